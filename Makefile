@@ -169,7 +169,7 @@ test-unit: setup-dev ## the tests that need no chain and no server; a few minute
 test-docs: setup-dev ## run the commands of all pages, and the examples, on a tiny model
 	@$(BIN)/python -m pytest -rfEP -m '' tests/e2e/test_docs.py tests/e2e/test_examples.py $(PYTEST_ARGS)
 
-test-services: setup-dev ## the tests with PostgreSQL, SeaweedFS, HAProxy, Chromium, llama.cpp and Ollama; it names those that are not installed
+test-services: setup-dev ## the tests with PostgreSQL, SeaweedFS, HAProxy, Prometheus, Chromium, llama.cpp and Ollama; it names those that are not installed
 	@$(BIN)/python -m tests.integration.services -rfE $(PYTEST_ARGS)
 
 test-kernels: setup-dev triton ## compile the kernels of the portable class for this CPU and for an NVIDIA GPU, and check them

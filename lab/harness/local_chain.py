@@ -9,6 +9,7 @@ from typing import Any
 
 from web3.types import TxParams
 
+from lab.harness.minter import Minter
 from sentinel_market.network.chain.abis import encode_call
 from sentinel_market.network.chain.deployer import (
     ACCEPTANCE_SECONDS,
@@ -17,7 +18,6 @@ from sentinel_market.network.chain.deployer import (
     deploy_contracts,
 )
 from sentinel_market.network.manifest import Network
-from sentinel_market.network.testnet.minter import Minter
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.utils.amounts import TEST_CURRENCY, Currency
 

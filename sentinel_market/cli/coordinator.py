@@ -107,11 +107,13 @@ def coordinator(
     max_address_connections: int,
     address_rate: int,
 ) -> None:
-    """Store and relay the data of the network's jobs, and serve their public page. It needs no key."""
+    """Store and relay the data of the network's jobs, and serve their public page."""
     from sentinel_market.coordinator.server import CoordinatorServer
     from sentinel_market.coordinator.settings import CoordinatorSettings
+    from sentinel_market.network.testnet.faucet_key import FAUCET_FILE_NAME
 
     start_logging()
+    faucet_key_file = context.settings.network_file.with_name(FAUCET_FILE_NAME)
     settings = CoordinatorSettings(
         directory=directory or context.settings.home / "coordinator" / context.reader.label,
         database=database,
@@ -132,6 +134,7 @@ def coordinator(
         max_connections=max_connections,
         max_address_connections=max_address_connections,
         address_rate=address_rate,
+        faucet_key_file=faucet_key_file if faucet_key_file.exists() else None,
     )
     server = CoordinatorServer(context.reader, settings, host=host, port=port, gateway=gateway)
     place = blobs or settings.directory

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -29,20 +29,6 @@ if TYPE_CHECKING:  # These are slow to import.
     from sentinel_market.cli.membership.consent import Consent
     from sentinel_market.cli.membership.roles import RoleOptions
     from sentinel_market.protocol.listing import ListedRole, Machine
-
-_SERVICE_INSTRUCTIONS: Final = """\
-Wrote {path}
-Start the service:
-  systemctl --user daemon-reload
-  systemctl --user enable {unit}
-  systemctl --user restart {unit}
-Let it run when you are logged out:
-  loginctl enable-linger
-Pause it, and let it work again:
-  sentinel pause
-  sentinel resume
-Read its log:
-  journalctl --user --follow --unit {unit}"""
 
 
 @command(
@@ -102,7 +88,7 @@ def _join(
     from sentinel_market.cli.membership.consent import Consent
     from sentinel_market.cli.membership.control import save_options
     from sentinel_market.cli.membership.roles import describe_admission, measure_job_policy, serve_role
-    from sentinel_market.cli.membership.systemd import install_unit, read_service_password
+    from sentinel_market.cli.membership.systemd import describe_unit, install_unit, read_service_password
 
     if role == "verifier" and stake is not None:
         raise ConfigError(f"--stake {stake} is only for workers, because a verifier needs no stake; leave it out")
@@ -131,7 +117,7 @@ def _join(
     if service:
         min_hold_period = context.reader.deployment.min_hold_period
         unit = install_unit(context.settings, consent, os.environ, min_hold_period=min_hold_period)
-        click.echo(_SERVICE_INSTRUCTIONS.format(path=unit, unit=unit.stem))
+        click.echo(f"{describe_unit(unit)}\nPause it, and let it work again:\n  sentinel pause\n  sentinel resume")
         if admission is not None:
             click.echo(admission)
         return

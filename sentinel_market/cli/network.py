@@ -38,12 +38,14 @@ for _command in (verifiers, *OWNER_COMMANDS):
     example="""
     sentinel network up --detach
     sentinel network up --share market.example
+    sentinel network up --share market.example --rpc $RPC --token test --service
     sentinel network up --share market.example --rpc $RPC --token $TOKEN
     """,
 )
 @click.option("--share", metavar="HOST", help="Let others join at this hostname or IP address.")
 @click.option("--port", type=_PORT, help="The port of the coordinator and its page. [8700]")
 @click.option("--detach", is_flag=True, help="Run in the background until `sentinel network down`.")
+@click.option("--service", is_flag=True, help="Write a systemd user unit instead of running now.")
 @click.option("--owner", metavar="NAME|ADDRESS", help="Who admits and removes verifiers. It must accept that first.")
 @click.option(
     "--verifier",
@@ -78,6 +80,9 @@ for _command in (verifiers, *OWNER_COMMANDS):
     metavar="ADDRESS|test",
     help="ERC-20 token for stake and payments, or `test` for one that anyone can mint.",
 )
+@click.option(
+    "--faucet-cap", metavar="AMOUNT", help="Gas that the faucet may give away per day, in the chain's coin. [0.5]"
+)
 @click.option("--tls-certificate", type=_FILE, help="A certificate chain of a public authority (PEM).")
 @click.option("--tls-key", type=_FILE, help="Its private key (PEM).")
 @click.option("--behind-proxy", is_flag=True, help="Serve plain HTTP on loopback, for a proxy that terminates TLS.")
@@ -103,7 +108,7 @@ for _command in (verifiers, *OWNER_COMMANDS):
     type=click.IntRange(0, 10_000),
     help="Confirmations before a block is considered final. [0; with --rpc: 3]",
 )
-def up(context: CommandContext, *, share: str | None, detach: bool, **options: Any) -> None:
+def up(context: CommandContext, *, share: str | None, detach: bool, service: bool, **options: Any) -> None:
     """Start a network, and run until Ctrl-C.
 
     It has a chain, a coordinator and two admitted verifiers. Without --share, only this machine can reach it.
@@ -111,8 +116,10 @@ def up(context: CommandContext, *, share: str | None, detach: bool, **options: A
     A change of the prices or of --contact-seconds gives it a new join line.
     The defaults marked "real" hold with --token ADDRESS.
     """
-    from sentinel_market.network.hosting.launch import run_detached, run_network
-    from sentinel_market.network.hosting.options import normalize_options
+    from sentinel_market.cli.membership.systemd import describe_unit, install_network_unit
+    from sentinel_market.network.hosting.folder import NetworkFolder
+    from sentinel_market.network.hosting.launch import run_detached, run_network, split_options
+    from sentinel_market.network.hosting.options import normalize_options, resolve_options
     from sentinel_market.utils.interrupts import interruptible
     from sentinel_market.utils.logs import start_logging
 
@@ -120,6 +127,12 @@ def up(context: CommandContext, *, share: str | None, detach: bool, **options: A
     # Testing `if value` would also drop a typed 0, as in `--fee-bps 0`.
     given = {name: value for name, value in options.items() if value not in (None, ()) and value is not False}
     given = normalize_options(given, context.settings, is_shared=share is not None)
+    if service:
+        resolve_options(given, NetworkFolder.in_home(context.settings).read_options())  # Check them now.
+        arguments, secrets = split_options(share, given)
+        unit = install_network_unit(context.settings, arguments, os.environ, secrets=secrets)
+        context.print_result({"unit": unit}, describe_unit(unit))
+        return
     context.print_note("Starting the network, which can take a few minutes ...")
     if detach:
         _print_ready(context, run_detached(context.settings, share, given))

@@ -66,6 +66,7 @@ class GatewaySettings:
         header_seconds: The timeout for the TLS handshake and the headers of a client's first request.
         address_rate: The rate limit of one IP address, in requests per second. `gateway/gateway.py` weights them.
         account_rate: The rate limit of one party over all its jobs, in requests per second.
+        faucet_key_file: The file of the faucet's key. Without it, this coordinator has no faucet.
         faucet_address_payouts: The maximum number of payouts of test money per day to one IP address.
         faucet_payouts: The maximum number of payouts of test money per day in total.
     """
@@ -79,5 +80,6 @@ class GatewaySettings:
     header_seconds: float = 15
     address_rate: float = 200
     account_rate: float = 500
+    faucet_key_file: Path | None = None
     faucet_address_payouts: int = 20
     faucet_payouts: int = 1000

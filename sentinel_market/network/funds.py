@@ -6,7 +6,10 @@ its hot key need gas.
 
 from __future__ import annotations
 
-from contextlib import closing
+import logging
+import threading
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from typing import Final
 
@@ -17,10 +20,14 @@ from sentinel_market.network.chain.staking import gas_reserve, withdraw_all_due
 from sentinel_market.network.chain.vault import Account
 from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.keys import Identity, Keystore
+from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.listing import ListedRole
 from sentinel_market.utils.amounts import brief_amount, exact_amount
-from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError
+from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, SentinelError
 
+log = logging.getLogger(__name__)
+
+_BLOCKS_PER_GAS_CHECK: Final = 10
 _TEST_STAKE: Final = 50
 """The default stake on a network with a faucet, in its currency. It is half of the faucet's gift."""
 _MIN_STAKE_MULTIPLE: Final = 10
@@ -87,6 +94,31 @@ def use_faucet(chain: ChainClient, identity: Identity) -> None:
         raise ConfigError(f"this network has no faucet; send money and the chain's coin to {identity.account}")
     with closing(connect_coordinator(chain)) as coordinator:
         coordinator.use_faucet(account=identity.account, hot_key=identity.hot)
+
+
+@contextmanager
+def keeping_gas_filled(chain: ChainClient, coordinator: CoordinatorClient, account: str) -> Iterator[None]:
+    """Within the block, a thread asks the faucet, if there is one, when the hot key `chain.address` is low on gas."""
+    done = threading.Event()
+
+    def watch() -> None:
+        has_warned = False
+        while chain.network.faucet and not done.is_set():
+            try:
+                if chain.gas_balance() < gas_reserve(chain):
+                    coordinator.use_faucet(account=account, hot_key=chain.address)
+                has_warned = False
+            except SentinelError as error:
+                if isinstance(error, CoordinatorUnavailableError) and not has_warned and not done.is_set():
+                    log.warning("The hot key %s is low on gas, and %s.", chain.address, error)
+                    has_warned = True
+            done.wait(_BLOCKS_PER_GAS_CHECK * chain.network.poll_seconds)
+
+    threading.Thread(target=watch, name="gas", daemon=True).start()
+    try:
+        yield
+    finally:
+        done.set()
 
 
 def require_funds(chain: ChainClient, identity: Identity, *, money: int, needs_hot_key: bool) -> None:

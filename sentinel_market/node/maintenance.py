@@ -1,4 +1,4 @@
-"""The periodic tasks of workers and verifiers: refill gas, withdraw pay and unbonded stake, and delete old files."""
+"""The periodic tasks of workers and verifiers: withdraw pay and unbonded stake, and delete old files."""
 
 from __future__ import annotations
 
@@ -6,14 +6,10 @@ import logging
 import shutil
 from collections.abc import Collection
 
-from sentinel_market.network.chain.staking import gas_reserve
 from sentinel_market.network.chain.vault import Account
 from sentinel_market.node.participant import Participant
 from sentinel_market.utils.amounts import show_amount
-from sentinel_market.utils.errors import (
-    CoordinatorUnavailableError,
-    TransactionRejectedError,
-)
+from sentinel_market.utils.errors import TransactionRejectedError
 from sentinel_market.utils.files import disk_errors
 
 log = logging.getLogger(__name__)
@@ -22,7 +18,6 @@ log = logging.getLogger(__name__)
 @disk_errors()
 def collect_money(participant: Participant) -> Account:
     """Withdraw the balance and the unbonded stake, and return the account before that. Raises RecoverableError."""
-    _refill_gas(participant)
     chain = participant.chain
     block = chain.block_number()
     account = chain.vault.get_account(participant.account, block=block)
@@ -33,16 +28,6 @@ def collect_money(participant: Participant) -> Account:
         except TransactionRejectedError as error:
             log.warning("The balance of %s stays in the vault: %s", show_amount(balance), error)
     return account
-
-
-def _refill_gas(participant: Participant) -> None:
-    """On a network with a faucet, ask it for gas when the hot key, which sends the transactions, runs low."""
-    chain = participant.chain
-    if chain.network.faucet and chain.gas_balance() < gas_reserve(chain):
-        try:
-            participant.coordinator.use_faucet(account=participant.account, hot_key=participant.key.address)
-        except CoordinatorUnavailableError as error:
-            log.warning("The hot key is low on gas, and %s.", error)
 
 
 def remove_old_files(participant: Participant, keep: Collection[str] = ()) -> None:

@@ -16,6 +16,7 @@ from typing import Final
 
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.connect import connect_coordinator
+from sentinel_market.network.funds import keeping_gas_filled
 from sentinel_market.network.keys import Keystore
 from sentinel_market.network.manifest import network_in_use
 from sentinel_market.network.transport.client import CoordinatorClient
@@ -92,6 +93,7 @@ def open_participant(settings: Settings, name: str, password: str, *, devices: D
             command = f"stake deposit {name} 0" if registered_key is None else f"key rotate {name}"
             raise ConfigError(f"the hot key of {name} is not registered; run `sentinel {command}`")
         coordinator = stack.enter_context(connect_coordinator(chain, key, account=account))
+        stack.enter_context(keeping_gas_filled(chain, coordinator, account))
         directory = settings.home / "jobs" / chain.label / name
         participant = Participant(
             chain=chain,

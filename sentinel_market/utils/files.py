@@ -107,15 +107,20 @@ def write_atomically(path: Path, content: str | bytes) -> None:
             out.flush()
             os.fsync(out.fileno())
         partial.replace(path)
-        folder = os.open(path.parent, os.O_RDONLY)
-        try:
-            os.fsync(folder)  # Otherwise a power cut brings the earlier version back.
-        finally:
-            os.close(folder)
+        sync_directory(path.parent)
     except OSError as error:
         with contextlib.suppress(OSError):
             partial.unlink()
         raise OSError(error.errno, error.strerror, str(path)) from error
+
+
+def sync_directory(path: Path) -> None:
+    """Make a folder's entries durable. Otherwise a power cut can undo a rename."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
 
 
 def find_lock_holder(path: Path) -> int | None:

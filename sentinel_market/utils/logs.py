@@ -8,15 +8,19 @@ from __future__ import annotations
 import json
 import logging
 import os
+import shutil
 import sys
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
 
 from sentinel_market.utils.errors import ConfigError
 
 if TYPE_CHECKING:  # A job's child process imports this module, and needs no rich.
     from rich.progress import TaskID
+
+MAX_LOG_BYTES: Final = 10_000_000
 
 
 class _JsonFormatter(logging.Formatter):
@@ -97,7 +101,8 @@ def start_logging(*, with_progress: bool = False) -> None:
         raise ConfigError(f"SENTINEL_LOG_FORMAT is {log_format!r}; set it to text or json")
     is_terminal = sys.stderr is not None and sys.stderr.isatty() and os.environ.get("TERM") != "dumb"
     output = _TerminalHandler() if with_progress and is_terminal and log_format == "text" else logging.StreamHandler()
-    logging.basicConfig(format="%(asctime)s %(message)s", datefmt="%H:%M:%S", handlers=[output])
+    date_format = "%H:%M:%S" if is_terminal else "%Y-%m-%d %H:%M:%S"
+    logging.basicConfig(format="%(asctime)s %(message)s", datefmt=date_format, handlers=[output])
     logging.raiseExceptions = False  # A log on a full disk only loses lines.
     root = logging.getLogger()
     root.setLevel(logging.INFO)
@@ -106,3 +111,17 @@ def start_logging(*, with_progress: bool = False) -> None:
             handler.setFormatter(_JsonFormatter())
     for library in ("httpx2", "botocore"):
         logging.getLogger(library).setLevel(logging.WARNING)
+
+
+def rotate_logs(directory: Path) -> None:
+    """Move the content of each large `NAME.log` to `NAME.log.1`. On a full disk it is dropped.
+
+    The file is copied and then truncated, so any program that appends to it can keep it open.
+    """
+    for file in directory.glob("*.log"):
+        if file.stat().st_size > MAX_LOG_BYTES:
+            with suppress(OSError):
+                backup = file.with_suffix(".log.1")
+                backup.touch(0o600)
+                shutil.copyfile(file, backup)
+            os.truncate(file, 0)

@@ -1,4 +1,4 @@
-"""A shared network on a chain that it does not own: a separate Anvil, with an ERC-20 of 6 decimals and no faucet."""
+"""A shared network on a chain that it does not own: a separate Anvil, of which it may use only the standard methods."""
 
 from __future__ import annotations
 
@@ -8,23 +8,27 @@ import re
 import subprocess
 import sys
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 
+import httpx
 import pytest
 
 from lab.harness.local_chain import LocalChain
 from sentinel_market.network.chain.abis import encode_creation
 from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.manifest import load_network
 from sentinel_market.network.testnet.anvil import find_anvil
 from sentinel_market.network.testnet.process import HOST, ServerProcess, find_free_port, wait_until_ready
+from sentinel_market.network.testnet.proxy import RpcProxy
 from sentinel_market.utils.amounts import parse_amount
 from sentinel_market.utils.ports import port_error
 from tests.support.command_line import PASSWORD, CommandLine
 from tests.support.jobs_on_chain import encode_calldata
 
-pytestmark = [pytest.mark.e2e, pytest.mark.soak, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.e2e, pytest.mark.soak, pytest.mark.live, pytest.mark.timeout(900)]
 DATA = Path(__file__).parents[2] / "examples" / "commands" / "train.jsonl"
 
 
@@ -52,25 +56,38 @@ class Wallet:
         return str(receipt["contractAddress"])
 
 
-def test_a_job_is_paid_in_a_token_of_six_decimals(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def forward_standard_method(node: httpx.Client, request: bytes) -> bytes:
+    if not json.loads(request)["method"].startswith("eth_") or b'"eth_sendTransaction"' in request:
+        return b'{"jsonrpc": "2.0", "id": 1, "error": {"code": -32601, "message": "method not found"}}'
+    return node.post("/", content=request, headers={"Content-Type": "application/json"}).content
+
+
+@pytest.mark.parametrize("has_faucet", [True, False], ids=["test-token", "six-decimals"])
+def test_a_stranger_gets_from_the_join_line_to_pay(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_faucet: bool
+) -> None:
+    """With the test token, only the operator is funded by hand. With a real one, each is told what to send."""
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     monkeypatch.chdir(tmp_path)
     operator, worker, submitter = (CommandLine(tmp_path / name) for name in ("operator", "worker", "submitter"))
     port = find_free_port()
     with ExitStack() as cleanup:
-        command = [str(find_anvil()), "--quiet", "--port", str(port), "--block-time", "1"]
+        command = [str(find_anvil()), "--quiet", "--port", str(port), "--block-time", "1", "--base-fee", str(2 * 10**9)]
         node = ServerProcess(command, log_file=tmp_path / "anvil.log")
         cleanup.enter_context(wait_until_ready(node, lambda: bool(port_error(HOST, port)), "Anvil"))
         wallet = Wallet(f"http://{HOST}:{port}")
+        http = cleanup.enter_context(httpx.Client(base_url=f"http://{HOST}:{port}", timeout=60, trust_env=False))
+        provider = cleanup.enter_context(closing(RpcProxy(partial(forward_standard_method, http))))
 
         network_up = ["network", "up", "--share", HOST, "--port", str(find_free_port()), "--detach"]
-        network_up += ["--rpc", f"http://{HOST}:{port}", "--token", wallet.token]
+        network_up += ["--rpc", provider.url, "--token", "test" if has_faucet else wallet.token]
         wallet.pay(operator(*network_up, code=2).output)
         line = operator.json(*network_up)["join_line"]
         cleanup.callback(operator, "network", "down")
 
         join = ["join", line, "--yes"]
-        wallet.pay(worker(*join, code=2).output)
+        if not has_faucet:
+            wallet.pay(worker(*join, code=2).output)
         log = cleanup.enter_context((tmp_path / "worker.log").open("w"))
         environment = os.environ | {"SENTINEL_HOME": str(worker.home), "SENTINEL_PASSWORD": PASSWORD}
         process = subprocess.Popen(
@@ -80,16 +97,20 @@ def test_a_job_is_paid_in_a_token_of_six_decimals(tmp_path: Path, monkeypatch: p
         cleanup.callback(process.kill)
 
         tune = ["tune", "tiny", DATA, "--offline", "--network", line, "--steps", "10", "--out", "my-model", "--yes"]
-        # The worker lists itself only after it has staked and measured its machine.
-        while "no worker is online" in (refusal := submitter(*tune, code=2).output):
-            assert process.poll() is None, (tmp_path / "worker.log").read_text()
-            time.sleep(2)
-        wallet.pay(refusal)
+        chain = ChainClient.connect(load_network(operator.home / "network.json"))
+        with connect_coordinator(chain) as coordinator:
+            # The worker lists itself only after it has staked and measured its machine.
+            while not any(listing.role == "worker" for listing in coordinator.get_listings()):
+                assert process.poll() is None, (tmp_path / "worker.log").read_text()
+                time.sleep(2)
+        if not has_faucet:
+            wallet.pay(submitter(*tune, code=2).output)
         submitter(*tune)
         assert json.loads((tmp_path / "my-model" / "receipt.json").read_text())["job_number"] == 1
         assert line in operator("network", "status").output
 
-        chain = ChainClient.connect(load_network(worker.home / "network.json"))
-        assert (chain.network.decimals, chain.network.faucet) == (6, False)
+        assert (chain.network.decimals, chain.network.faucet) == (18 if has_faucet else 6, has_faucet)
         account = worker.json("key", "list")[0]["account"]
-        assert chain.vault.get_account(account).balance + chain.token.balance_of(account) > 0
+        funds = chain.vault.get_account(account)
+        gift = parse_amount("100", 18) if has_faucet else funds.stake
+        assert funds.stake + funds.balance + chain.token.balance_of(account) > gift

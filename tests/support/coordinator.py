@@ -2,22 +2,35 @@
 
 from __future__ import annotations
 
+import secrets
 import shutil
 import threading
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
 
+from lab.harness.local_chain import LocalChain
 from sentinel_market.coordinator.history.indexer import Indexer
 from sentinel_market.coordinator.server import CoordinatorServer
 from sentinel_market.coordinator.settings import CoordinatorSettings, GatewaySettings
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.manifest import Network
+from sentinel_market.network.testnet.faucet_key import FAUCET_FILE_NAME, FaucetKey
+from sentinel_market.utils.files import write_atomically
 
 
 def index_all_blocks(indexer: Indexer) -> None:
     """Index all blocks that exist now."""
     while not indexer.step():
         pass
+
+
+def create_faucet_key(network: Network, directory: Path, *, cap: int = 10**22) -> Path:
+    """Write the file of a faucet's key that has just been filled, and return its path."""
+    faucet_key, path = FaucetKey(secret=secrets.token_hex(32), cap=cap), directory / FAUCET_FILE_NAME
+    LocalChain(network.rpc).rpc("hardhat_setBalance", faucet_key.key.address, hex(cap))
+    write_atomically(path, faucet_key.to_bytes())
+    return path
 
 
 class RunningCoordinator:
@@ -33,6 +46,8 @@ class RunningCoordinator:
         **settings: Any,
     ) -> None:
         self.gateway = gateway or GatewaySettings()
+        if network.faucet and self.gateway.faucet_key_file is None:
+            self.gateway = replace(self.gateway, faucet_key_file=create_faucet_key(network, directory))
         self.settings = CoordinatorSettings(directory=directory, **settings)
         self._network = network
         self._host = host

@@ -1,13 +1,13 @@
-"""Write the systemd user unit of `sentinel join --service`, which runs a worker or a verifier in the background.
+"""Write the systemd user units of `sentinel join --service` and `sentinel network up --service`.
 
-The unit calls `sentinel run`, which is non-interactive and deposits no stake.
+A member's unit calls `sentinel run`, which is non-interactive and deposits no stake.
 """
 
 from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -26,17 +26,19 @@ _INHERITED: Final = re.compile(
     r"|HSA_OVERRIDE_GFX_VERSION|TZ|CC|CXX|TORCH_COMPILE_DISABLE"
 )
 """The environment variables that are copied to the service, with the values that they have at the installation."""
+_INHERITED_BY_NETWORK: Final = re.compile(r"AWS_\w+|PG\w+|PATH")
+"""A network also needs the keys of its storage, and may find Anvil on the PATH."""
 _EXIT_SECONDS: Final = 180
 """The time for the last uploads and the last transaction of a program that has given up its round."""
 _UNIT: Final = """\
 [Unit]
-Description=Sentinel Market {role} ({name})
+Description=Sentinel Market {description}
 StartLimitIntervalSec=0
 
 [Service]
 EnvironmentFile={environment_file}
 ExecStart={command}
-Restart=always
+Restart={restart}
 RestartSec=30
 # A banned account, a removed verifier or another version of the protocol needs a person.
 RestartPreventExitStatus={fatal}
@@ -47,12 +49,26 @@ TimeoutStopSec={stop_seconds}
 [Install]
 WantedBy=default.target
 """
+_INSTRUCTIONS: Final = """\
+Wrote {path}
+Start the service:
+  systemctl --user daemon-reload
+  systemctl --user enable {unit}
+  systemctl --user restart {unit}
+Let it run when you are logged out:
+  loginctl enable-linger
+Read its log:
+  journalctl --user --follow --unit {unit}"""
+
+
+def describe_unit(path: Path) -> str:
+    """Return the instructions for starting a unit."""
+    return _INSTRUCTIONS.format(path=path, unit=path.stem)
 
 
 def read_service_password(settings: Settings) -> str:
     """Return the password as a service will read it. Raises ConfigError if it does not come from a file."""
-    if not psutil.LINUX:
-        raise ConfigError("--service needs systemd, which only Linux has; leave it out")
+    _require_systemd()
     password = settings.password.read()
     if password is None or settings.password.value is not None:
         raise ConfigError(
@@ -74,30 +90,86 @@ def install_unit(settings: Settings, consent: Consent, environment: Mapping[str,
         UserError: The service could not open the key, or the unit belongs to another home.
     """
     Keystore(settings.keys_dir).open_hot(consent.name, read_service_password(settings))
+    return _write_unit(
+        settings,
+        consent.name,
+        consent.options.to_run_arguments(consent.name),
+        environment=environment,
+        environment_file=settings.roles_dir / f"{consent.name}.env",
+        description=f"{consent.options.role} ({consent.name})",
+        restart="always",
+        stop_seconds=min_hold_period + STOP_SECONDS + _EXIT_SECONDS,
+    )
 
+
+def install_network_unit(
+    settings: Settings, arguments: Sequence[str], environment: Mapping[str, str], *, secrets: Mapping[str, str]
+) -> Path:
+    """Write the unit that runs `sentinel network up` with these arguments, and return its path. It is not started.
+
+    Args:
+        secrets: Further variables for its private environment file.
+
+    Raises:
+        UserError: The password does not come from a file, or the unit belongs to another home.
+    """
+    _require_systemd()
+    if settings.password.value is not None:
+        raise ConfigError("a service cannot use SENTINEL_PASSWORD; set SENTINEL_PASSWORD_FILE instead")
+    inherited = {name: value for name, value in environment.items() if _INHERITED_BY_NETWORK.fullmatch(name)}
+    return _write_unit(
+        settings,
+        "network",
+        ["network", "up", *arguments],
+        environment=environment,
+        environment_file=settings.home / "network.env",
+        description="network",
+        restart="on-failure",  # It stays down after `sentinel network down`.
+        stop_seconds=_EXIT_SECONDS,
+        extra_variables=inherited | dict(secrets),
+    )
+
+
+def _write_unit(
+    settings: Settings,
+    name: str,
+    arguments: Sequence[str],
+    *,
+    environment: Mapping[str, str],
+    environment_file: Path,
+    description: str,
+    restart: str,
+    stop_seconds: float,
+    extra_variables: Mapping[str, str] | None = None,
+) -> Path:
+    """Write the unit `sentinel-NAME` and its environment file, and return the unit's path."""
     variables = {name: value for name, value in environment.items() if _INHERITED.fullmatch(name)}
     variables |= {"SENTINEL_HOME": str(settings.home), "SENTINEL_NETWORK": str(settings.network_file)}
     if settings.password.file is not None:
         variables["SENTINEL_PASSWORD_FILE"] = str(settings.password.file)
-    environment_file = settings.roles_dir / f"{consent.name}.env"
+    variables.update(extra_variables or {})
     lines = [f"{name}={_quote(value)}\n" for name, value in sorted(variables.items())]
     write_atomically(environment_file, "".join(lines))
 
-    words = [sys.executable, "-P", "-m", "sentinel_market", *consent.options.to_run_arguments(consent.name)]
     unit = _UNIT.format(
-        role=consent.options.role,
-        name=consent.name,
+        description=description,
         environment_file=str(environment_file).replace("%", "%%"),
-        command=" ".join(map(_render_argument, words)),
+        command=" ".join(map(_render_argument, [sys.executable, "-P", "-m", "sentinel_market", *arguments])),
+        restart=restart,
         fatal=FatalError.exit_code,
-        stop_seconds=min_hold_period + STOP_SECONDS + _EXIT_SECONDS,
+        stop_seconds=stop_seconds,
     )
     config_home = Path(environment.get("XDG_CONFIG_HOME") or Path.home() / ".config")
-    path = config_home / "systemd" / "user" / f"sentinel-{consent.name}.service"
+    path = config_home / "systemd" / "user" / f"sentinel-{name}.service"
     if path.exists() and _environment_line(path.read_text()) != _environment_line(unit):
-        raise ConfigError(f"{path} belongs to another SENTINEL_HOME; delete it, or join with another --key")
+        raise ConfigError(f"{path} belongs to another SENTINEL_HOME; delete it, or rename it")
     write_atomically(path, unit)
     return path
+
+
+def _require_systemd() -> None:
+    if not psutil.LINUX:
+        raise ConfigError("--service needs systemd, which only Linux has; leave it out")
 
 
 def _environment_line(unit: str) -> list[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import shutil
 from typing import Final
 
 from fastapi import APIRouter, HTTPException, Response
@@ -85,4 +86,8 @@ async def get_metrics(*, coordinator: CoordinatorDep, gateway: GatewayDep, conte
         listings = await asyncio.wait_for(coordinator.directory.get_listings(), _METRICS_CHAIN_SECONDS)
         for role in ("worker", "verifier"):
             gateway.metrics.listings.labels(role).set(sum(listing.role == role for listing in listings))
+    with contextlib.suppress(OSError, ChainUnavailableError):
+        gateway.metrics.disk_free.set(shutil.disk_usage(coordinator.settings.directory).free)
+        if gateway.faucet is not None:
+            gateway.metrics.faucet_payouts_left.set(await asyncio.to_thread(gateway.faucet.count_payouts_left))
     return Response(generate_latest(gateway.metrics.registry), media_type=CONTENT_TYPE_LATEST)

@@ -2,19 +2,17 @@
 
 Daily limits apply per account, per IP address and in total, and are counted in memory. Anyone can name any account,
 which is harmless: the account gets the funds, its keys still get gas when they need it, and its owner is not refused
-while the funds are there.
+while the funds are there. The cap on gas is the balance of the faucet's key: see `network/testnet/faucet_key.py`.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import time
-from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
-from functools import cached_property
+from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Final
 
 from fastapi import HTTPException
@@ -22,17 +20,18 @@ from fastapi import HTTPException
 from sentinel_market.coordinator.gateway.addresses import ClientAddress
 from sentinel_market.coordinator.settings import GatewaySettings
 from sentinel_market.network.chain.client import ChainClient
-from sentinel_market.network.testnet.minter import GAS_GIFT_WEI, Minter
+from sentinel_market.network.chain.staking import gas_reserve
+from sentinel_market.network.testnet.faucet_key import DAY_SECONDS, FaucetKey
 from sentinel_market.network.transport.api import FaucetRequest
 from sentinel_market.protocol.signing import to_checksum_address
-from sentinel_market.utils.errors import ChainMismatchError, TransactionRejectedError
-
-log = logging.getLogger(__name__)
+from sentinel_market.utils.errors import TransactionRejectedError
 
 DAILY_AMOUNT: Final = 100
 """An account gets this much of the currency once a day."""
-LOW_GAS_WEI: Final = GAS_GIFT_WEI // 10
-DAY_SECONDS: Final = 86_400
+_GIFTS_PER_CAP: Final = 1000
+"""Where gas is cheap, a key gets this fraction of the cap. It gets at least twice its reserve."""
+_RESERVE_PER_FEES: Final = 20
+"""The fees of a payout's own transactions are less than this fraction of the reserve."""
 
 
 @dataclass(frozen=True)
@@ -42,11 +41,17 @@ class _Payout:
 
 
 class Faucet:
-    """Pays out test tokens and gas. One thread serves the requests in turn."""
+    """Pays out test tokens and gas. One thread serves the requests in turn.
 
-    def __init__(self, chain: ChainClient, settings: GatewaySettings) -> None:
+    Half of the daily gas is kept for admitted verifiers, so that strangers who empty the faucet cannot stop all jobs.
+    """
+
+    def __init__(self, chain: ChainClient, settings: GatewaySettings, key_file: Path) -> None:
         self._chain = chain
         self._settings = settings
+        self._key_file = key_file
+        # A request waits for one block. The member's own transactions wait for their confirmations later.
+        self._sender = ChainClient.connect(replace(chain.network, confirmations=0), key=FaucetKey.load(key_file).key)
         self._amount = DAILY_AMOUNT * 10**chain.network.decimals
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="faucet")
         self._payouts: list[_Payout] = []
@@ -55,6 +60,13 @@ class Faucet:
     def close(self) -> None:
         """Cancel the queued requests."""
         self._thread.shutdown(wait=False, cancel_futures=True)
+        self._sender.stop_waiting()
+
+    def count_payouts_left(self) -> int:
+        """Return how many new members the gas can still fund before the next refill."""
+        cap, reserve = FaucetKey.load(self._key_file).cap, gas_reserve(self._chain)
+        spare = self._chain.gas_balance(self._sender.address) - cap // 2
+        return max(0, spare) // max(1, _compute_cost(cap, reserve, num_keys=2))
 
     async def pay_in_thread(self, request: FaucetRequest, client: ClientAddress) -> None:
         """Call `pay` on the faucet's thread."""
@@ -66,18 +78,29 @@ class Faucet:
         self._payouts = [payout for payout in self._payouts if now - payout.paid_at < DAY_SECONDS]
         self._paid_at = {account: paid_at for account, paid_at in self._paid_at.items() if now - paid_at < DAY_SECONDS}
         account, hot_key = (to_checksum_address(key) for key in (request.account, request.hot_key))
-        keys_low_on_gas = [key for key in sorted({account, hot_key}) if self._chain.gas_balance(key) < LOW_GAS_WEI]
+        reserve = gas_reserve(self._chain)
+        keys_low_on_gas = [key for key in sorted({account, hot_key}) if self._chain.gas_balance(key) < reserve]
         paid_at = self._paid_at.get(account)
         if paid_at is not None and not keys_low_on_gas:
             # Somebody else may have asked for this account. While the money is still there, the request succeeds.
             if self._chain.token.balance_of(account) >= self._amount:
                 return
             raise _build_refusal(f"the account {account} has had its test money for today", since=now - paid_at)
-        self._check_daily_limits(client, now)
+        is_verifier = self._is_verifier(account, hot_key)
+        if not is_verifier:
+            self._check_daily_limits(client, now)
+        refill = FaucetKey.load(self._key_file)
+        spare = self._chain.gas_balance(self._sender.address) - (0 if is_verifier else refill.cap // 2)
+        if spare < _compute_cost(refill.cap, reserve, num_keys=len(keys_low_on_gas)):
+            since = self._chain.head_time() - refill.refilled_at
+            raise _build_refusal("the faucet has given all its gas for today", since=since)
         self._payouts.append(_Payout(now, client.ip))
-        amounts = {account: self._amount} if paid_at is None else {}  # A second payout in a day is only gas.
-        self._fund(keys_low_on_gas, amounts)
+        gifts = dict.fromkeys(keys_low_on_gas, _compute_gift(refill.cap, reserve))
+        self._send(gifts, minted_for=account if paid_at is None else None)  # A second payout in a day is only gas.
         self._paid_at.setdefault(account, now)
+
+    def _is_verifier(self, account: str, hot_key: str) -> bool:
+        return self._chain.registry.is_admitted(account) and self._chain.vault.get_account(account).hot_key == hot_key
 
     def _check_daily_limits(self, client: ClientAddress, now: float) -> None:
         client_payouts = [payout for payout in self._payouts if payout.ip == client.ip]
@@ -89,24 +112,34 @@ class Faucet:
                 "the faucet has given all that it gives in a day", since=now - self._payouts[0].paid_at
             )
 
-    def _fund(self, keys_low_on_gas: Sequence[str], amounts: dict[str, int]) -> None:
+    def _send(self, gifts: dict[str, int], *, minted_for: str | None) -> None:
+        """Send gas by address, and mint the daily amount. The transactions go out together, to fit in one block."""
+        transactor = self._sender.transactor
+        with ThreadPoolExecutor() as threads:
+            sending = [threads.submit(transactor.send_coin, address, wei) for address, wei in gifts.items()]
+            if minted_for is not None:
+                mint = self._sender.token.functions.faucet(minted_for, self._amount)
+                sending.append(threads.submit(transactor.send, mint, intent="mint test money"))
         try:
-            self._minter.fund(self._chain.network, gas=keys_low_on_gas, amounts=amounts)
+            for transaction in sending:
+                transaction.result()
         except TransactionRejectedError:
             raise HTTPException(
                 422, "the chain refuses a payment to these addresses; name those of your keys"
             ) from None
-        except ChainMismatchError as error:
-            log.error("The faucet cannot work: %s", error)
-            raise HTTPException(503, "the faucet does not work on this chain; tell the operator") from None
 
-    @cached_property
-    def _minter(self) -> Minter:
-        return Minter(self._chain.network.rpc)
+
+def _compute_gift(cap: int, reserve: int) -> int:
+    return max(2 * reserve, cap // _GIFTS_PER_CAP)
+
+
+def _compute_cost(cap: int, reserve: int, *, num_keys: int) -> int:
+    """Return the most wei that a payout with gas for `num_keys` keys takes from the faucet."""
+    return num_keys * _compute_gift(cap, reserve) + reserve // _RESERVE_PER_FEES
 
 
 def _build_refusal(reason: str, *, since: float) -> HTTPException:
     """Return the refusal for a daily limit whose oldest payout was `since` seconds ago."""
-    seconds = math.ceil(DAY_SECONDS - since)
+    seconds = max(1, math.ceil(DAY_SECONDS - since))
     hours, minutes = divmod(math.ceil(seconds / 60), 60)
     return HTTPException(429, f"{reason}; come again in {hours} h {minutes} min", {"Retry-After": str(seconds)})

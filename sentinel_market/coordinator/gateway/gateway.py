@@ -51,7 +51,8 @@ class Gateway:
         self.manifest = chain.network.manifest_bytes()
         self.metrics = PrometheusMetrics()
         self.relay = RpcRelay(chain.network)
-        self.faucet = Faucet(chain, settings) if chain.network.faucet else None
+        key_file = settings.faucet_key_file
+        self.faucet = Faucet(chain, settings, key_file) if chain.network.faucet and key_file else None
         self.address_limiter = RateLimiter(settings.address_rate, _BURST_SECONDS * settings.address_rate)
         self._account_limiter = RateLimiter(settings.account_rate, _BURST_SECONDS * settings.account_rate)
         self._listing_limiter = RateLimiter(rate=0.2, burst=30)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Final
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, ProcessCollector
@@ -19,6 +20,11 @@ class PrometheusMetrics:
         self.connections = Gauge("sentinel_connections", "Open connections.", registry=registry)
         self.listings = Gauge("sentinel_listings", "Machines that are online.", ["role"], registry=registry)
         self.stalled_jobs = Gauge("sentinel_stalled_jobs", "Jobs whose next record is overdue.", registry=registry)
+        self.disk_free = Gauge("sentinel_disk_free_bytes", "Free space in the data directory.", registry=registry)
+        self.faucet_payouts_left = Gauge(
+            "sentinel_faucet_payouts_left", "New members that the faucet's gas can fund today.", registry=registry
+        )
+        self.faucet_payouts_left.set(math.nan)  # It stays so without a faucet.
         self.refusals = Counter(
             "sentinel_refusals", "Connections and requests that a limit has ended.", ["reason"], registry=registry
         )

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from sentinel_market.coordinator.storage.blob_store import BlobStore, BlobWriter
+from sentinel_market.utils.files import sync_directory
 
 
 class FileBlobStore(BlobStore):
@@ -72,6 +73,8 @@ class _FileWriter(BlobWriter):
         os.fsync(self._file.fileno())
         self._final_path.parent.mkdir(parents=True, exist_ok=True)
         self._partial_path.replace(self._final_path)
+        for directory in self._final_path.parents[:2]:  # The job's folder may be new too.
+            sync_directory(directory)
 
     def close(self) -> None:
         self._partial_path.unlink(missing_ok=True)

@@ -27,6 +27,8 @@ from sentinel_market.utils.files import sqlite_os_error
 State = Literal["prepared", "mined", "reverted", "dropped"]
 """A `prepared` transaction is signed and has no receipt yet. A `dropped` one was refused, or lost its nonce."""
 
+KEPT_TRANSACTIONS: Final = 1000
+"""Older finished transactions are deleted. No reorganization reaches that far back."""
 _MEMORY: Final = Path(":memory:")
 _SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS tx (
@@ -126,6 +128,10 @@ class Journal:
             if unacknowledged:
                 self._db.execute("REPLACE INTO unacknowledged VALUES (?)", (entry.hash,))
             self._db.execute("REPLACE INTO tx VALUES (?,?,?,?,?,?,?,?,?)", astuple(entry))
+            self._db.execute(
+                "DELETE FROM tx WHERE nonce < ? AND state != 'prepared' AND hash NOT IN unacknowledged",
+                (entry.nonce - KEPT_TRANSACTIONS,),
+            )
 
     def replace(self, original: str, tx_hash: str, raw: bytes) -> None:
         """Record that the transaction `original` is replaced by `tx_hash`, which pays a higher fee."""

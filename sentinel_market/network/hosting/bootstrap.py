@@ -1,4 +1,4 @@
-"""The first transactions of a network: deploying the contracts, and admitting and funding its verifiers.
+"""The first transactions of a network: deploying the contracts, and admitting its verifiers, and sending gas.
 
 The *operator* runs `sentinel network up`, and with it two verifiers, unless the options name other accounts.
 `launch.py` calls this at every start.
@@ -6,6 +6,8 @@ The *operator* runs `sentinel network up`, and with it two verifiers, unless the
 
 from __future__ import annotations
 
+import secrets
+from collections.abc import Mapping
 from contextlib import closing
 from typing import Final
 
@@ -17,18 +19,19 @@ from sentinel_market.network.chain.rpc import FallbackProvider
 from sentinel_market.network.chain.staking import deposit_stake
 from sentinel_market.network.chain.transactor import Transactor
 from sentinel_market.network.hosting.folder import NetworkFolder
-from sentinel_market.network.hosting.options import TEST_TOKEN, ShareOptions, contract_parameters
+from sentinel_market.network.hosting.options import COIN, TEST_TOKEN, ShareOptions, contract_parameters
 from sentinel_market.network.keys.keystore import Identity
 from sentinel_market.network.manifest import Network
+from sentinel_market.network.testnet.faucet_key import DAY_SECONDS, FaucetKey
 from sentinel_market.utils.amounts import TEST_CURRENCY, format_amount
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.files import write_atomically
 
 OPERATOR: Final = "operator"
 """The identity that deploys, is the first owner, funds its verifiers, and gets the coordinator's fees."""
 OWN_VERIFIERS: Final = ("verifier-1", "verifier-2")
 """The identities of the operator's verifiers. It takes two to slash a worker."""
 
-_COIN_DECIMALS: Final = 18
 _DEPLOYMENT_GAS: Final = 18_000_000
 _ACCOUNT_GAS: Final = 1_000_000
 """The gas for an account's own few transactions, such as the registration of its hot key."""
@@ -97,12 +100,48 @@ class Bootstrapper:
                 if not reader.registry.is_admitted(identity.account):
                     continue
                 if reader.vault.get_account(identity.account).hot_key is None:
-                    with closing(self._connect(network, OPERATOR)) as chain:
-                        _send_gas(chain, identity)
+                    self._send_gas(reader, _plan_top_ups(reader, identity))
                     with closing(self._connect(network, name)) as chain:
                         deposit_stake(chain, 0, hot_key=identity.hot)
                 admitted[name] = identity.account
         return admitted
+
+    def refill_gas(self, network: Network) -> None:
+        """Fill the faucet's key once a day. Without a faucet, top up the operator's verifiers that are low on gas.
+
+        Raises:
+            ConfigError: The operator's account lacks gas.
+        """
+        with closing(ChainClient.connect(network)) as reader:
+            if network.faucet:
+                self._refill_faucet(reader)
+                return
+            for name in list_own_verifiers(self._options):
+                identity = self.identities[name]
+                if reader.registry.is_admitted(identity.account):
+                    self._send_gas(reader, _plan_top_ups(reader, identity))
+
+    def _refill_faucet(self, reader: ChainClient) -> None:
+        file, cap, now = self._folder.faucet_file, self._options.parse_faucet_cap(), reader.head_time()
+        if not file.exists():
+            write_atomically(file, FaucetKey(secret=secrets.token_hex(32)).to_bytes())
+        last = FaucetKey.load(file)
+        if cap != last.cap or now - last.refilled_at >= DAY_SECONDS:
+            missing = cap - reader.gas_balance(last.key.address)
+            self._send_gas(reader, {last.key.address: missing} if missing > 0 else {})
+            write_atomically(file, FaucetKey(secret=last.secret, cap=cap, refilled_at=now).to_bytes())
+
+    def _send_gas(self, reader: ChainClient, amounts: Mapping[str, int]) -> None:
+        """Send wei by address from the operator's account, which keeps some for its own transactions."""
+        if not amounts:
+            return
+        operator = self.identities[OPERATOR].account
+        missing = sum(amounts.values()) + _ACCOUNT_GAS * reader.transactor.gas_price() - reader.gas_balance(operator)
+        if missing > 0:
+            raise ConfigError(_describe_missing_gas(operator, missing, reader.network.chain_id))
+        with closing(self._connect(reader.network, OPERATOR)) as chain:
+            for address, wei in amounts.items():
+                chain.transactor.send_coin(address, wei)
 
     def _ensure_identity(self, name: str) -> Identity:
         if self._keystore.has(name):
@@ -127,27 +166,21 @@ class Bootstrapper:
             return
         gas = _DEPLOYMENT_GAS + (_ACCOUNT_GAS + _HOT_KEY_GAS) * len(list_own_verifiers(self._options))
         cost = gas * Transactor(reader, chain_id=chain_id, confirmations=0).gas_price()
-        missing_wei = cost - reader.gas_balance(operator)
+        missing_wei = cost + self._options.parse_faucet_cap() - reader.gas_balance(operator)
         if missing_wei > 0:
-            raise _missing_gas_error(operator, missing_wei, chain_id)
+            request = _describe_missing_gas(operator, missing_wei, chain_id)
+            raise ConfigError(f"{request}, then run the same command again")
 
 
-def _send_gas(chain: ChainClient, identity: Identity) -> None:
-    """Top up each key of an identity from the operator's account, if it has less than half of its gas."""
-    price = chain.transactor.gas_price()
-    for address, gas in ((identity.account, _ACCOUNT_GAS), (identity.hot, _HOT_KEY_GAS)):
-        if 2 * chain.gas_balance(address) >= gas * price:
-            continue
-        # The operator must keep some gas for its own transactions.
-        missing = (gas + _ACCOUNT_GAS) * price - chain.gas_balance()
-        if missing > 0:
-            raise _missing_gas_error(chain.address, missing, chain.network.chain_id)
-        chain.transactor.send_coin(address, gas * price)
+def _plan_top_ups(reader: ChainClient, identity: Identity) -> dict[str, int]:
+    """Return the wei for each key of an identity that has less than half of its gas."""
+    price = reader.transactor.gas_price()
+    amounts = {identity.account: _ACCOUNT_GAS * price, identity.hot: _HOT_KEY_GAS * price}
+    return {address: wei for address, wei in amounts.items() if 2 * reader.gas_balance(address) < wei}
 
 
-def _missing_gas_error(operator: str, wei: int, chain_id: int) -> ConfigError:
-    needs = f"{_format_coin_request(wei)} of the chain's coin for gas"
-    return ConfigError(f"send {needs} to {operator} on chain {chain_id}, then run the same command again")
+def _describe_missing_gas(operator: str, wei: int, chain_id: int) -> str:
+    return f"send {_format_coin_request(wei)} of the chain's coin for gas to {operator} on chain {chain_id}"
 
 
 def _format_coin_request(wei: int) -> str:
@@ -155,4 +188,4 @@ def _format_coin_request(wei: int) -> str:
     wei += wei // 4
     unit = 10 ** max(0, len(str(wei)) - 2)
     rounded_up = (wei + unit - 1) // unit * unit
-    return format_amount(rounded_up, _COIN_DECIMALS)
+    return format_amount(rounded_up, COIN.decimals)

@@ -11,6 +11,7 @@ from pydantic import ValidationError
 from sentinel_market.network.hosting.options import ShareOptions
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.network.manifest import Network, load_network
+from sentinel_market.network.testnet.faucet_key import FAUCET_FILE_NAME
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.files import write_atomically
 from sentinel_market.utils.settings import PasswordSource, Settings
@@ -56,6 +57,11 @@ class NetworkFolder:
     def chain_file(self) -> Path:
         """The state of the test chain."""
         return self.path / "chain.json.gz"
+
+    @property
+    def faucet_file(self) -> Path:
+        """The key of the faucet."""
+        return self.path / FAUCET_FILE_NAME
 
     @property
     def keystore(self) -> Keystore:

@@ -12,6 +12,7 @@ import os
 import secrets
 import socket
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
@@ -22,20 +23,20 @@ from typing import Any, Final, NoReturn
 from urllib.parse import urlsplit
 
 from sentinel_market.network.chain.plan import TransactionPlan
-from sentinel_market.network.hosting.bootstrap import Bootstrapper
+from sentinel_market.network.hosting.bootstrap import OPERATOR, Bootstrapper
 from sentinel_market.network.hosting.certificate import leaf_certificate, make_certificate, read_certificate
 from sentinel_market.network.hosting.folder import NetworkFolder
 from sentinel_market.network.hosting.home import lock_home, start_detached
-from sentinel_market.network.hosting.options import ShareOptions, public_url, resolve_options, to_arguments
+from sentinel_market.network.hosting.options import TEST_TOKEN, ShareOptions, public_url, resolve_options, to_arguments
 from sentinel_market.network.manifest import Network, load_network
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.network.testnet.anvil import Anvil
-from sentinel_market.network.testnet.minter import Minter
 from sentinel_market.network.testnet.process import HOST
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.market import Domain
-from sentinel_market.utils.errors import ChainUnavailableError, ConfigError, CoordinatorUnavailableError
+from sentinel_market.utils.errors import ChainUnavailableError, ConfigError, CoordinatorUnavailableError, SentinelError
 from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.logs import rotate_logs
 from sentinel_market.utils.ports import port_error, require_free_port
 from sentinel_market.utils.settings import PasswordSource, Settings
 from sentinel_market.utils.supervisor import Program, Supervisor, read_tail
@@ -45,6 +46,8 @@ log = logging.getLogger(__name__)
 _TICK_SECONDS: Final = 0.25
 _START_SECONDS: Final = 300
 """The startup timeout of each program."""
+_REFILL_SECONDS: Final = 60
+_TEST_CHAIN_WEI: Final = 10**27
 _FIRST_TEST_CHAIN_ID: Final = 7 * 10**9
 _TEST_CHAIN_POLL_SECONDS: Final = 1.0
 _PORT_SECONDS: Final = 5.0
@@ -61,17 +64,19 @@ class RunningNetwork:
 
     supervisor: Supervisor
     anvil: Anvil | None
+    log_dir: Path
 
     def run_forever(self) -> NoReturn:
-        """Tick the test chain, and restart the programs that exit, until Ctrl-C."""
-        warnings = WarningLog(log)
+        """Tick the test chain, restart the programs that exit, and rotate their logs, until Ctrl-C."""
+        tasks: list[Callable[[], None]] = [self.supervisor.restart_ended, partial(rotate_logs, self.log_dir)]
+        tasks += [] if self.anvil is None else [self.anvil.tick]
+        warnings = {task: WarningLog(log) for task in tasks}
         while True:
-            try:
-                self.supervisor.restart_ended()
-                if self.anvil is not None:
-                    self.anvil.tick()
-            except (ConfigError, ChainUnavailableError, OSError) as error:  # A full disk, for example, may go away.
-                warnings.warn(error)
+            for task in tasks:
+                try:
+                    task()
+                except (ConfigError, ChainUnavailableError, OSError) as error:  # A full disk, for example, may go away.
+                    warnings[task].warn(error)
             time.sleep(_TICK_SECONDS)
 
 
@@ -103,7 +108,13 @@ def run_network(settings: Settings, host: str | None, given: dict[str, Any]) -> 
             anvil.start()
         # Members must pin a self-signed certificate, because no public authority vouches for it.
         pin = certificate if options.is_self_signed else None
-        network, verifiers = _prepare_chain(folder, options, anvil=anvil, password=password, pin=pin)
+        rpc = options.rpc if anvil is None else (anvil.url,)
+        bootstrapper = Bootstrapper(folder, options, rpc=rpc, password=password.read() or "")
+        if anvil is not None:
+            anvil.set_balance(bootstrapper.identities[OPERATOR].account, _TEST_CHAIN_WEI)
+        network = replace(_deploy_once(folder, options, bootstrapper, pin=pin), rpc=rpc)
+        verifiers = bootstrapper.fund_verifiers(network)
+        stack.enter_context(_refilling_gas(bootstrapper, network))
         gas_price, storage_price = options.parse_prices(network.currency)
         network = replace(
             network,
@@ -143,20 +154,23 @@ def run_network(settings: Settings, host: str | None, given: dict[str, Any]) -> 
         write_atomically(folder.options_file, options.model_dump_json(indent=2))
         write_atomically(folder.join_line_file, network.join_line(url) + "\n")
         _replace_symlink(settings.network_file, folder.member_file)
-        yield RunningNetwork(supervisor, anvil)
+        yield RunningNetwork(supervisor, anvil, log_dir)
 
 
 def run_detached(settings: Settings, host: str | None, given: dict[str, Any]) -> int:
     """Run `run_network` in the background, wait until the network is up, and return the process id."""
+    arguments, variables = split_options(host, given)
+    password = {"SENTINEL_PASSWORD": settings.password.value, "SENTINEL_PASSWORD_FILE": settings.password.file}
+    variables |= {name: str(value) for name, value in password.items() if value}
+    return start_detached(settings, arguments, variables)
+
+
+def split_options(host: str | None, given: dict[str, Any]) -> tuple[list[str], dict[str, str]]:
+    """Return the arguments of `sentinel network up` for these options, and the variables for the secret ones."""
     public = {name: value for name, value in given.items() if name not in _SECRET_OPTIONS}
+    variables = {"SENTINEL_RPC": ",".join(given.get("rpc", ())), "SENTINEL_DATABASE": given.get("database")}
     arguments = to_arguments(public if host is None else {"share": host} | public)
-    variables = {
-        "SENTINEL_RPC": ",".join(given.get("rpc", ())),
-        "SENTINEL_DATABASE": given.get("database"),
-        "SENTINEL_PASSWORD": settings.password.value,
-        "SENTINEL_PASSWORD_FILE": settings.password.file,
-    }
-    return start_detached(settings, arguments, {name: str(value) for name, value in variables.items() if value})
+    return arguments, {name: value for name, value in variables.items() if value}
 
 
 def _wait_for_program(
@@ -224,36 +238,48 @@ def _create_anvil(folder: NetworkFolder, log_file: Path) -> Anvil:
     return Anvil(folder.chain_file, chain_id=chain_id, log_file=log_file)
 
 
-def _prepare_chain(
-    folder: NetworkFolder, options: ShareOptions, *, anvil: Anvil | None, password: PasswordSource, pin: str | None
-) -> tuple[Network, dict[str, str]]:
-    """Deploy if needed, and return the network with the chain's own RPC URL, and the operator's verifiers by name.
+def _deploy_once(
+    folder: NetworkFolder, options: ShareOptions, bootstrapper: Bootstrapper, *, pin: str | None
+) -> Network:
+    """Return the folder's network, and deploy it first if there is none.
 
     Args:
-        anvil: The network's own test chain, or None if it uses the chain of `--rpc`.
         pin: The certificate that members will pin. None trusts public authorities.
     """
-    rpc = options.rpc if anvil is None else (anvil.url,)
-    bootstrapper = Bootstrapper(folder, options, rpc=rpc, password=password.read() or "")
     if folder.coordinator_file.exists():
-        network = replace(load_network(folder.coordinator_file), rpc=rpc)
-    else:
-        if anvil is not None:
-            minter = Minter(rpc)
-            for identity in bootstrapper.identities.values():
-                minter.give_gas(identity.account)
-                minter.give_gas(identity.hot)
-        plan = TransactionPlan(None)
-        network = replace(bootstrapper.deploy(plan), certificate=pin)
-        if anvil is not None:
-            network = replace(network, faucet=True, poll_seconds=_TEST_CHAIN_POLL_SECONDS)
-        # Only starting the programs tests the excluded options, so `run_network` stores those afterwards.
-        write_atomically(
-            folder.options_file, options.model_dump_json(indent=2, exclude={"database", "blobs", "device"})
-        )
-        network.save(folder.coordinator_file)
-        plan.acknowledge()
-    return network, bootstrapper.fund_verifiers(network)
+        return load_network(folder.coordinator_file)
+    plan = TransactionPlan(None)
+    network = replace(bootstrapper.deploy(plan), certificate=pin, faucet=options.token == TEST_TOKEN)
+    if not options.rpc:
+        network = replace(network, poll_seconds=_TEST_CHAIN_POLL_SECONDS)
+    # Only starting the programs tests the excluded options, so `run_network` stores those afterwards.
+    write_atomically(folder.options_file, options.model_dump_json(indent=2, exclude={"database", "blobs", "device"}))
+    network.save(folder.coordinator_file)
+    plan.acknowledge()
+    return network
+
+
+@contextmanager
+def _refilling_gas(bootstrapper: Bootstrapper, network: Network) -> Iterator[None]:
+    """Refill the gas now, and then regularly in a thread, so that a slow chain delays no restart of a program."""
+    warnings, done = WarningLog(log), threading.Event()
+
+    def refill() -> None:
+        try:
+            bootstrapper.refill_gas(network)
+        except (SentinelError, OSError) as error:
+            warnings.warn(ConfigError(f"the gas of the faucet or of your verifiers cannot be refilled: {error}"))
+
+    def repeat() -> None:
+        while not done.wait(_REFILL_SECONDS):
+            refill()
+
+    refill()
+    threading.Thread(target=repeat, name="refill", daemon=True).start()
+    try:
+        yield
+    finally:
+        done.set()
 
 
 def _coordinator_arguments(folder: NetworkFolder, options: ShareOptions, address: str, *, has_tls: bool) -> list[str]:

@@ -27,6 +27,7 @@ from sentinel_market.utils.settings import Settings, host_of
 
 TEST_TOKEN: Final = "test"
 """The value of `--token` that deploys an ERC-20 which anybody can mint."""
+COIN: Final = Currency("the chain's coin", 18)
 _NO_CLASS: Final = "none"
 """The value of `--slashing-class` that empties the list."""
 _MAX_AMOUNT: Final = 2**80
@@ -68,6 +69,7 @@ class ShareOptions(BaseModel):
         fee_bps: The operator's fee on all pay, in basis points.
         grace_minutes: How long a closed job can still record and pay its last steps.
         slashable_minutes: How long a worker can still be reported after it has left a job.
+        faucet_cap: The most gas that the faucet gets in a day, as a decimal number of the chain's coin.
         confirmations: The depth at which a block is considered final.
     """
 
@@ -95,12 +97,17 @@ class ShareOptions(BaseModel):
     fee_bps: int = 200
     grace_minutes: int = 60
     slashable_minutes: int = 1440
+    faucet_cap: str = "0.5"
     confirmations: int = 3
 
     def parse_prices(self, currency: Currency) -> tuple[int, int]:
         """Return the gas price and the storage price in base units. Raises ConfigError."""
         gas_price = _parse_amount_option("--gas-price", self.gas_price, currency)
         return gas_price, _parse_amount_option("--storage-price", self.storage_price, currency)
+
+    def parse_faucet_cap(self) -> int:
+        """Return the faucet's daily gas in wei, which is 0 with a real token. Raises ConfigError."""
+        return _parse_amount_option("--faucet-cap", self.faucet_cap, COIN) if self.token == TEST_TOKEN else 0
 
     @property
     def is_self_signed(self) -> bool:
@@ -162,6 +169,7 @@ def resolve_options(given: dict[str, Any], stored: ShareOptions | None) -> Share
         problem = error.errors()[0]
         flag = option_flag(str(problem["loc"][0]))
         raise ConfigError(f"{flag} {problem['input']!r} is not allowed; see `sentinel network up --help`") from None
+    options.parse_faucet_cap()
     if stored is not None:
         _require_same_network(options, stored)
     return options
@@ -189,6 +197,7 @@ def _choose_defaults(given: dict[str, Any]) -> dict[str, Any]:
     defaults = dict(_TEST_TOKEN_DEFAULTS) if is_test_money else {}
     if "rpc" not in given:
         defaults["confirmations"] = 0  # The network's own test chain never reorganizes.
+        defaults["faucet_cap"] = "10000"  # Its coin is free.
     return defaults
 
 

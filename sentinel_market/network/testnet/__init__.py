@@ -2,6 +2,6 @@
 
 - `anvil.py` runs it, and keeps its state. Start reading there.
 - `proxy.py` is the server through which its clients reach it.
-- `minter.py` funds accounts on it, for the faucet and for the operator.
+- `faucet_key.py` has the key from which the faucet pays, on this chain or on another.
 - `process.py` ensures that no node outlives the program that started it.
 """

@@ -149,6 +149,11 @@ class Anvil:
             elif is_due:
                 self._mine()
 
+    def set_balance(self, address: str, wei: int) -> None:
+        """Set the native token balance of an address."""
+        with self._saving():
+            self._provider.request("anvil_setBalance", address, hex(wei))
+
     def stop(self) -> None:
         """End the node for good. All that its clients have seen is saved already."""
         self._proxy.close()

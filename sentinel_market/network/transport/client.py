@@ -59,6 +59,8 @@ from sentinel_market.utils.throttle import Throttle
 log = logging.getLogger(__name__)
 
 _TOKEN_RENEWAL_SECONDS: Final = 60
+_FAUCET_SECONDS: Final = 120
+"""The faucet answers when its transactions are mined, and after the requests that came earlier."""
 _MAX_SIGNED_URL_BYTES: Final = 8192
 _MAX_STEP_ENVELOPE_BYTES: Final = 8192
 _MAX_HISTORIES_BYTES: Final = 1 << 19
@@ -369,7 +371,7 @@ class CoordinatorClient:
     def use_faucet(self, *, account: str, hot_key: str) -> None:
         """Request test tokens for an account, and gas for both keys. Only a test network has a faucet."""
         body = FaucetRequest(account=account, hot_key=hot_key).to_bytes()
-        self._require_success(self._request("POST", "/faucet", body=body))
+        self._require_success(self._request("POST", "/faucet", body=body, wait=_FAUCET_SECONDS))
 
     def _parse_response(self, response: Response, model: type[_Model], description: str) -> _Model:
         self._require_success(response)

@@ -33,7 +33,6 @@ from sentinel_market.network.keys import Keystore
 from sentinel_market.network.manifest import Network, load_network
 from sentinel_market.network.testnet.process import find_free_port
 from sentinel_market.node import measurement
-from sentinel_market.node.maintenance import collect_money
 from sentinel_market.node.participant import open_participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.listing import Listing
@@ -348,7 +347,8 @@ def test_a_running_program_gets_gas_from_the_faucet(market: SharedMarket, member
     market.net.chain.rpc("hardhat_setBalance", hot_key, "0x1")
     assert member.status()["low_on_gas"] == [hot_key]
     with open_participant(settings, "worker", settings.password.read() or "", devices=Devices()) as node:
-        collect_money(node)
+        while node.chain.gas_balance() == 1:  # It does not wait for the next maintenance.
+            node.stopping.wait(0.05)
         assert (member.status()["low_on_gas"], member.status()["pid"]) == ([], os.getpid())
     assert member.status()["pid"] is None
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import shlex
+import shutil
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -73,3 +76,24 @@ def test_a_network_overwrites_no_other_network_file(sentinel: CommandLine, tmp_p
     command = ("network", "up", "--detach", "--owner", STRANGER)
     assert "main.json" in sentinel(*command, code=2, SENTINEL_NETWORK=str(tmp_path / "main.json")).output
     assert (tmp_path / "main.json").read_text() == "{}"
+
+
+def test_a_service_keeps_its_secrets_out_of_the_unit(sentinel: CommandLine, tmp_path: Path) -> None:
+    command = ("network", "up", "--share", "market.example", "--service", "--rpc", "https://node.example/secret")
+    assert "--token" in sentinel(*command, code=2).output
+    command += ("--token", "test")
+    assert "SENTINEL_PASSWORD_FILE" in sentinel(*command, code=2).output
+    settings = {"XDG_CONFIG_HOME": str(tmp_path), "AWS_SECRET_ACCESS_KEY": "secret", "SENTINEL_PASSWORD": None}
+    assert "enable sentinel-network" in sentinel(*command, **settings).output
+    assert running_pid(sentinel.home) is None
+
+    path = tmp_path / "systemd" / "user" / "sentinel-network.service"
+    unit = dict(line.split("=", 1) for line in path.read_text().splitlines() if "=" in line)
+    assert unit["ExecStart"].endswith("network up --share=market.example --token=test")
+    assert unit["Restart"] == "on-failure"
+    variables = dict(word.split("=", 1) for word in shlex.split(Path(unit["EnvironmentFile"]).read_text()))
+    assert (variables["SENTINEL_RPC"], variables["AWS_SECRET_ACCESS_KEY"]) == ("https://node.example/secret", "secret")
+    assert variables["SENTINEL_HOME"] == str(sentinel.home)
+    if shutil.which("systemd-analyze"):
+        check = subprocess.run(["systemd-analyze", "verify", path], capture_output=True, timeout=60, check=True)
+        assert path.name.encode() not in check.stderr

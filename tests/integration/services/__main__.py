@@ -20,6 +20,7 @@ def main(arguments: list[str]) -> int:
         "postgres": (find_postgres(), "PostgreSQL (Debian's package postgresql)"),
         "s3": (find_seaweedfs(), "SeaweedFS (conda-forge's package seaweedfs; `weed` must be on the PATH)"),
         "proxy": (find_haproxy(), "HAProxy (Debian's package haproxy)"),
+        "prometheus": (shutil.which("promtool"), "promtool (Debian's package prometheus)"),
         "browser": (shutil.which("chromium"), "Chromium (Debian's package chromium)"),
         "gguf": (
             shutil.which("convert_hf_to_gguf.py") and shutil.which("llama-server") and shutil.which("ollama"),

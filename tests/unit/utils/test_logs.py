@@ -6,11 +6,12 @@ import json
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.utils.logs import start_logging
+from sentinel_market.utils.logs import rotate_logs, start_logging
 
 PROGRAM = """
 import logging
@@ -35,3 +36,15 @@ def test_an_unknown_format_gets_a_sentence(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setenv("SENTINEL_LOG_FORMAT", "xml")
     with pytest.raises(ConfigError, match="'xml'; set it to text or json"):
         start_logging()
+
+
+def test_a_large_log_is_rotated_while_its_program_keeps_it_open(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sentinel_market.utils.logs.MAX_LOG_BYTES", 10)
+    with (tmp_path / "chain.log").open("ab", buffering=0) as output:
+        for line in (b"the first long line\n", b"the second long line\n", b"short\n"):
+            output.write(line)
+            rotate_logs(tmp_path)
+    contents = {file.name: file.read_bytes() for file in tmp_path.iterdir()}
+    assert contents == {"chain.log": b"short\n", "chain.log.1": b"the second long line\n"}

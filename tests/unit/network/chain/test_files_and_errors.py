@@ -10,7 +10,7 @@ from eth_abi.abi import encode
 from web3 import Web3
 
 from sentinel_market.network.chain.abis import ZERO_ADDRESS, load_contract, require_in_range
-from sentinel_market.network.chain.journal import Journal, JournalEntry
+from sentinel_market.network.chain.journal import KEPT_TRANSACTIONS, Journal, JournalEntry
 from sentinel_market.network.chain.reverts import SENTENCES, decode_revert, errors_by_selector
 from sentinel_market.network.manifest import CONTRACTS, Network, load_network, parse_network
 from sentinel_market.utils.errors import ConfigError
@@ -92,3 +92,14 @@ def test_a_number_that_does_not_fit_is_named() -> None:
     claim_slot = load_contract(Web3(), "Market", ZERO_ADDRESS).functions.claimSlot
     with pytest.raises(ConfigError, match="slot is 65536, but it must be from 0 to 65535"):
         require_in_range(claim_slot.abi, bytes(32), 65_536, ZERO_ADDRESS)
+
+
+def test_a_journal_forgets_only_old_transactions_that_are_settled() -> None:
+    journal = Journal()
+    for nonce in range(3):
+        entry = JournalEntry(f"0x0{nonce}", nonce, "pay", target="0x02", data=b"", raw=b"")
+        journal.prepare(entry, unacknowledged=nonce == 1)
+    journal.finish("0x00", "mined", 7)
+    journal.finish("0x01", "mined", 8)
+    journal.prepare(JournalEntry("0xff", KEPT_TRANSACTIONS + 3, "pay", target="0x02", data=b"", raw=b""))
+    assert [entry.hash for entry in journal.list_mined(0) + journal.list_unfinished()] == ["0x01", "0x02", "0xff"]

@@ -1,0 +1,38 @@
+# Prometheus alert rules for a network. They expect its coordinators in a scrape job named `sentinel`.
+groups:
+  - name: sentinel
+    rules:
+      - alert: SentinelCoordinatorDown
+        expr: up{job="sentinel"} == 0 or absent(up{job="sentinel"})
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: The coordinator does not answer. See network.log and coordinator.log.
+
+      - alert: SentinelJobsStalled
+        expr: sentinel_stalled_jobs > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A job has stopped making progress. The network's page shows the reason.
+
+      - alert: SentinelDiskLow
+        expr: sentinel_disk_free_bytes < 5e9
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: The coordinator's disk has less than 5 GB free. Uploads and the test chain stop when it is full.
+
+      - alert: SentinelDiskFilling
+        expr: predict_linear(sentinel_disk_free_bytes[6h], 24 * 3600) < 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: At this rate, the coordinator's disk is full within a day.
+
+      - alert: SentinelFaucetEmpty
+        expr: sentinel_faucet_payouts_left < 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The faucet cannot fund new members. Fund the operator's account, or raise --faucet-cap.
