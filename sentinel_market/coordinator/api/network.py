@@ -86,8 +86,9 @@ async def get_metrics(*, coordinator: CoordinatorDep, gateway: GatewayDep, conte
         listings = await asyncio.wait_for(coordinator.directory.get_listings(), _METRICS_CHAIN_SECONDS)
         for role in ("worker", "verifier"):
             gateway.metrics.listings.labels(role).set(sum(listing.role == role for listing in listings))
-    with contextlib.suppress(OSError, ChainUnavailableError):
+    with contextlib.suppress(OSError, ChainUnavailableError):  # A TimeoutError is an OSError.
         gateway.metrics.disk_free.set(shutil.disk_usage(coordinator.settings.directory).free)
         if gateway.faucet is not None:
-            gateway.metrics.faucet_payouts_left.set(await asyncio.to_thread(gateway.faucet.count_payouts_left))
+            payouts = await asyncio.wait_for(gateway.faucet.count_payouts_in_thread(), _METRICS_CHAIN_SECONDS)
+            gateway.metrics.faucet_payouts_left.set(payouts)
     return Response(generate_latest(gateway.metrics.registry), media_type=CONTENT_TYPE_LATEST)

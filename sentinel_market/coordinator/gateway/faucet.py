@@ -62,6 +62,10 @@ class Faucet:
         self._thread.shutdown(wait=False, cancel_futures=True)
         self._sender.stop_waiting()
 
+    async def count_payouts_in_thread(self) -> int:
+        """Call `count_payouts_left` on the faucet's thread, so that a slow node occupies no other."""
+        return await asyncio.get_running_loop().run_in_executor(self._thread, self.count_payouts_left)
+
     def count_payouts_left(self) -> int:
         """Return how many new members the gas can still fund before the next refill."""
         cap, reserve = FaucetKey.load(self._key_file).cap, gas_reserve(self._chain)
