@@ -86,6 +86,10 @@ def _run_slot(spec: JobSpec, strategy: Strategy, generator: random.Random, earni
     def drawn(step: int) -> bool:
         return is_drawn(secret, "cheat", str(step), rate=rate)
 
+    def choose_unaudited(steps: range) -> int:
+        step = generator.choice(steps)
+        return step if step > 0 and not drawn(step) else choose_unaudited(steps)
+
     earnings.offered += slot_steps
     for start in range(0, slot_steps, round_steps):
         steps = range(start, min(start + round_steps, slot_steps))
@@ -93,8 +97,7 @@ def _run_slot(spec: JobSpec, strategy: Strategy, generator: random.Random, earni
         refuted = next(filter(drawn, skipped), None)
         published = steps if refuted is None else range(start, refuted)
         earnings.computed += len(published) - sum(step in published for step in skipped)
-        unaudited = [step for step in steps if step > 0 and not drawn(step)] if skipped else []
-        if refuted is not None or (unaudited and generator.choice(unaudited) in skipped):
+        if refuted is not None or (skipped and choose_unaudited(steps) in skipped):
             earnings.before_false += skipped[0] - start
             earnings.drops += 1
             return
