@@ -6,6 +6,7 @@ The wallet is an account's own ERC-20 balance, whereas its stake and its balance
 from __future__ import annotations
 
 from collections.abc import Iterator
+from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -94,6 +95,7 @@ def status_to_json(status: AccountStatus) -> dict[str, Any]:
         "working": [job.number for job in status.working],
         "verifying": [job.number for job in status.verifying],
         "submitted": [job.number for job in status.submitted],
+        "drops": status.drops and [dict(drop) | {"amount": str(drop.amount)} for drop in status.drops],
     }
 
 
@@ -173,6 +175,12 @@ def _describe_work(status: AccountStatus) -> _Fields:
         if is_over(job):
             text += f"; `sentinel job close {job.number}` returns the rest"
         yield "Submitted", text
+    if status.drops is None:
+        yield "Dropped", "unknown, because the coordinator does not answer"
+    for drop in status.drops or ():
+        when = f"{datetime.fromtimestamp(drop.time).astimezone():%Y-%m-%d %H:%M}"
+        reason = drop.reason or "the reason is no longer stored"
+        yield "Dropped", f"from job {drop.job} on {when}, which burnt {show_amount(drop.amount)}: {reason}"
 
 
 def _describe_job(job: Job) -> str:

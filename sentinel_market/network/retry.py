@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import re
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -16,6 +17,7 @@ from sentinel_market.utils.text import escape_controls
 _SKIP_SECONDS: Final = 60
 _MAX_DOUBLINGS: Final = 4
 _REPEAT_SECONDS: Final = 600
+_NUMBER: Final = re.compile(r"[0-9a-f]*[0-9][0-9a-f]*")
 
 
 class WarningLog:
@@ -23,20 +25,20 @@ class WarningLog:
 
     def __init__(self, logger: logging.Logger) -> None:
         self._logger = logger
-        self._previous = ""
-        self._repeat_at = 0.0
+        self._repeat_at: dict[str, float] = {}
 
-    def warn(self, error: Exception) -> None:
-        """Log the error, unless the same one was logged a short time ago."""
-        if str(error) != self._previous or time.monotonic() >= self._repeat_at:
-            self._previous = str(error)
-            self._repeat_at = time.monotonic() + _REPEAT_SECONDS
+    def warn(self, error: Exception | str) -> None:
+        """Log the error, unless it was logged a short time ago, perhaps with other numbers or digests."""
+        now, text = time.monotonic(), _NUMBER.sub("", str(error))
+        self._repeat_at = {known: at for known, at in self._repeat_at.copy().items() if at > now}
+        if text not in self._repeat_at:
+            self._repeat_at[text] = now + _REPEAT_SECONDS
             self._logger.warning("%s; trying again", error)
 
     def note_success(self, sentence: str) -> None:
         """Log a recovery message if the previous attempt has failed."""
-        if self._previous:
-            self._previous = ""
+        if self._repeat_at:
+            self._repeat_at.clear()
             self._logger.info(sentence)
 
 

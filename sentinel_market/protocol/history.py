@@ -6,11 +6,15 @@ Amounts are in base units, times are Unix seconds of the chain's clock, and addr
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Literal
+from typing import Annotated, Final, Literal
 
-from sentinel_market.protocol.market import Address, Job
+from pydantic import ConfigDict, Field
+
+from sentinel_market.protocol.market import Address, Job, Uint32
+from sentinel_market.protocol.messages import PrintableText
 from sentinel_market.utils.blobs import JsonModel
 
+MAX_DROPS: Final = 10
 JobEventKind = Literal["posted", "accepted", "round", "claimed", "left", "dropped", "slashed", "closed", "refunded"]
 PaidRole = Literal["worker", "verifier", "coordinator", "reporter", "countersigner"]
 
@@ -104,6 +108,28 @@ class Leader:
     earned: int
     steps: int
     jobs: int
+
+
+class Drop(JsonModel):
+    """A worker's drop from the job with this number.
+
+    Attributes:
+        reason: A verifier's sentence, or "" if its vote is no longer stored.
+        amount: The burnt deposit, which may be 0. `burnt` is the same as text with the currency's symbol.
+    """
+
+    job: Uint32
+    time: Uint32
+    reason: PrintableText
+    amount: Annotated[int, Field(ge=0, lt=2**256)]
+    burnt: str
+
+
+class AccountDrops(JsonModel):
+    """The part of an account's view that has its newest drops."""
+
+    model_config = ConfigDict(extra="ignore")
+    drops: Annotated[tuple[Drop, ...], Field(max_length=MAX_DROPS, fail_fast=True)]
 
 
 class VerifierHistories(JsonModel):

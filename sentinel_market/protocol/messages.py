@@ -13,6 +13,7 @@ millionths of a nat. `EvidenceIndex` is not a message, but a small JSON blob tha
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Annotated, Final, Generic, Literal, TypeVar
 
@@ -358,6 +359,12 @@ class Signed(Generic[M_co]):
     digest: str
     signer: str
     envelope: Envelope = field(repr=False)
+
+
+def collect_drop_reasons(votes: Iterable[VoteMessage]) -> dict[LeaseId, str]:
+    """Return the reason for each drop that these votes name, without a full stop. A later vote overrides an earlier."""
+    pairs = (pair for vote in votes for pair in zip(vote.record.dropped, vote.reasons, strict=False))
+    return {worker: reason.rstrip(".") for worker, reason in pairs}
 
 
 def sign_message(key: SigningKey, message: M) -> Signed[M]:

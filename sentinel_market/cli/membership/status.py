@@ -13,11 +13,13 @@ from sentinel_market.cli.membership.control import Program, read_program
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.staking import Reservation, gas_reserve, list_reservations
 from sentinel_market.network.chain.vault import Account
+from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.keys import Identity
-from sentinel_market.protocol.history import AccountHistory
+from sentinel_market.protocol.history import AccountHistory, Drop
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.signing import to_checksum_address
+from sentinel_market.utils.errors import SentinelError
 from sentinel_market.utils.settings import Settings
 
 
@@ -38,6 +40,7 @@ class AccountStatus:
         working: The running jobs in which the account is a worker.
         verifying: The running jobs that name it as a verifier.
         submitted: Its own jobs that are not refunded yet.
+        drops: Its newest drops, or None if the coordinator does not give them.
     """
 
     account: str
@@ -53,6 +56,7 @@ class AccountStatus:
     working: tuple[Job, ...]
     verifying: tuple[Job, ...]
     submitted: tuple[Job, ...]
+    drops: tuple[Drop, ...] | None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -98,9 +102,18 @@ def read_status(chain: ChainClient, settings: Settings, accounts: Sequence[Ident
             working=tuple(job for job in running_jobs if _holds_slot(account, job)),
             verifying=tuple(job for job in running_jobs if account in job.terms.verifiers),
             submitted=tuple(job for job in open_jobs if job.submitter == account),
+            drops=_read_drops(chain, account) if vault.hot_key or vault.stake else (),
         )
         statuses.append(status)
     return statuses
+
+
+def _read_drops(chain: ChainClient, account: str) -> tuple[Drop, ...] | None:
+    try:
+        with connect_coordinator(chain) as coordinator:
+            return coordinator.get_drops(account)
+    except SentinelError:
+        return None
 
 
 def _holds_slot(account: str, job: Job) -> bool:

@@ -94,13 +94,13 @@ class ProgressRepository:
             for (steps, checkpoint), loss_by_verifier in sorted(losses_by_checkpoint.items())
         ]
 
-    def list_newest_votes(self, job_id: str, *, recorded_steps: int) -> list[VoteMessage]:
+    def list_newest_votes(self, job_id: str, *, recorded_steps: int, limit: int = _MAX_VOTES) -> list[VoteMessage]:
         """Return the newest votes that go no further than the recorded steps, ordered by their verifier."""
         newest = (
             select(MESSAGES.c.position, func.length(MESSAGES.c.text))
             .where(MESSAGES.c.job == job_id, MESSAGES.c.kind == "vote", MESSAGES.c.cursor <= recorded_steps)
             .order_by(MESSAGES.c.cursor.desc())
-            .limit(_MAX_VOTES)
+            .limit(limit)
         )
         with self._engine.begin() as connection:
             rows = connection.execute(newest).all()

@@ -14,9 +14,11 @@ from sentinel_market.coordinator.database.database import Database
 from sentinel_market.coordinator.database.tables import INDEX_EVENTS, INDEX_JOBS, INDEX_TOTALS, JOBS
 from sentinel_market.coordinator.history.store import ALL_DAYS, ALL_JOBS, DAY, decode_event, read_head, read_rounds
 from sentinel_market.protocol.history import (
+    MAX_DROPS,
     AccountHistory,
     AccountJob,
     DailyEarnings,
+    Drop,
     Event,
     IndexHead,
     JobEventKind,
@@ -26,6 +28,8 @@ from sentinel_market.protocol.history import (
 )
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Domain, Job, LeaseId, Slash
+from sentinel_market.protocol.messages import collect_drop_reasons
+from sentinel_market.utils.amounts import show_amount
 from sentinel_market.verification.cases import Case, collect_cases
 
 _JOB: Final = TypeAdapter(Job)
@@ -34,6 +38,7 @@ _PAID_ROLES: Final = get_args(PaidRole)
 _ROLES: Final = {"posted": "submitter", "claimed": "worker", **{role: role for role in _PAID_ROLES}}
 """The role that an event of this kind gives to its account."""
 _MAX_CASE_MESSAGES: Final = 200
+_VOTES_PER_DROP: Final = 32
 _OVER_ALL_DAYS: Final = INDEX_TOTALS.c.day == ALL_DAYS
 
 
@@ -156,6 +161,25 @@ class History:
             roles = tuple(dict.fromkeys(role for kind, role in _ROLES.items() if kind in kinds))
             account_jobs.append(AccountJob(job=job, roles=roles, **_sum_pay(rows)))
         return account_jobs
+
+    def list_drops(self, account: str) -> list[Drop]:
+        """Return a worker's newest drops, each with the reason from a vote for its record."""
+        jobs = select(INDEX_TOTALS.c.job).where(_OVER_ALL_DAYS).filter_by(account=account, kind="dropped")
+        record = INDEX_EVENTS.alias()
+        is_its_record = (record.c.job == INDEX_EVENTS.c.job) & (record.c.transaction == INDEX_EVENTS.c.transaction)
+        query = (
+            select(INDEX_EVENTS, INDEX_JOBS.c.number, record.c.steps.label("recorded_steps"))
+            .join_from(INDEX_EVENTS, INDEX_JOBS, INDEX_JOBS.c.job == INDEX_EVENTS.c.job)
+            .join(record, is_its_record & (record.c.kind == "round"))
+            .where(INDEX_EVENTS.c.job.in_(jobs), INDEX_EVENTS.c.kind == "dropped", INDEX_EVENTS.c.account == account)
+        )
+        drops = []
+        list_votes = self._database.progress.list_newest_votes
+        for row in self._fetch(query.order_by(INDEX_EVENTS.c.id.desc()).limit(MAX_DROPS)):
+            votes = list_votes(row.job, recorded_steps=row.recorded_steps, limit=_VOTES_PER_DROP)
+            reason, amount = collect_drop_reasons(votes).get(LeaseId(row.slot, row.lease), ""), int(row.amount)
+            drops.append(Drop(job=row.number, time=row.time, reason=reason, amount=amount, burnt=show_amount(amount)))
+        return drops
 
     def list_daily_earnings(self, account: str, *, days: int = 30) -> list[DailyEarnings]:
         """Return an account's pay on each of the last days, oldest first. The last is the day of the index's head."""

@@ -130,6 +130,7 @@ class ViewReader:
             totals=history.get_account(address),
             days=history.list_daily_earnings(address),
             jobs=history.list_account_jobs(address, limit=_MAX_ROWS),
+            drops=history.list_drops(address),
             cases=history.list_account_cases(address, limit=_MAX_ROWS),
             listings=self._database.listings.find_last([address]),
             now=time.time(),

@@ -42,6 +42,7 @@ export function renderAccount([account]) {
     earningsCard(account),
     jobsCard(account),
     account.reservations.length > 0 && reservationsCard(account),
+    account.drops.length > 0 && dropsCard(account),
     account.reports.length > 0 && reportsCard(account),
   ];
   const side = [
@@ -147,6 +148,22 @@ function jobsCard(account) {
         { title: "Role", cell: (job) => capitalize(job.roles.join(", ")) },
         { title: "Paid steps", isNumber: true, cell: (job) => (job.steps ? formatCount(job.steps) : "–") },
         { title: "Earned", isNumber: true, cell: (job) => strong(job.earned) },
+      ],
+    }),
+  );
+}
+
+function dropsCard(account) {
+  return card(
+    "Recent drops",
+    {},
+    table(account.drops, {
+      key: (drop, index) => index,
+      columns: [
+        { title: "Job", cell: (drop) => strong(jobLink(drop.job)) },
+        { title: "Time", cell: (drop) => formatTime(drop.time) },
+        { title: "Reason", cell: (drop) => capitalize(drop.reason || "no longer stored") },
+        { title: "Burnt", isNumber: true, cell: (drop) => strong(drop.burnt) },
       ],
     }),
   );

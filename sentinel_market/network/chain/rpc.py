@@ -29,6 +29,7 @@ from web3.providers import JSONBaseProvider
 from web3.types import BlockData, RPCEndpoint, RPCResponse
 
 from sentinel_market.network.chain.rpc_schemas import BadAnswerError, validate_result
+from sentinel_market.network.retry import WarningLog
 from sentinel_market.network.transport.http import NETWORK_ERRORS, HttpClient
 from sentinel_market.network.transport.proxy import describe_route, host_and_port
 from sentinel_market.network.transport.tls import client_context
@@ -144,6 +145,7 @@ class FallbackProvider(JSONBaseProvider):
         self._timeout = timeout
         self._pauses = tuple(pauses)
         self._sleep = sleep
+        self._warnings = WarningLog(log)
         self._endpoints: dict[str, _Endpoint] = {}
         self._genesis = b""
         self._headers: dict[int, BlockData] = {}  # The latest headers by number. Each is the parent of the next.
@@ -174,20 +176,17 @@ class FallbackProvider(JSONBaseProvider):
 
     def retry(self, read: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Retry `read` with exponential backoff on ChainUnavailableError, for at most `retry_seconds`."""
-        has_warned = False
 
-        def warn_once(state: RetryCallState) -> None:
-            nonlocal has_warned
-            if not has_warned and state.outcome is not None and time.monotonic() - state.start_time > 1:
-                has_warned = True
-                log.warning("%s; trying again for up to %.0f s", state.outcome.exception(), self.retry_seconds)
+        def warn(state: RetryCallState) -> None:
+            if state.outcome is not None and time.monotonic() - state.start_time > 1:
+                self._warnings.warn(str(state.outcome.exception()))
 
         retrying = Retrying(
             retry=retry_if_exception(self._is_worth_retrying),
             # `stop_after_delay` would not notice that another thread has lowered `retry_seconds`.
             stop=lambda state: time.monotonic() - state.start_time >= self.retry_seconds,
             wait=wait_exponential(multiplier=0.1, max=1.0),
-            before_sleep=warn_once,
+            before_sleep=warn,
             sleep=self._sleep,
             reraise=True,
         )

@@ -29,6 +29,7 @@ from sentinel_market.network.chain.plan import PlannedTransaction, TransactionPl
 from sentinel_market.network.chain.reader import ChainReader
 from sentinel_market.network.chain.reverts import decode_revert, format_chain_time
 from sentinel_market.network.chain.rpc import POOL_LAG, RevertError, RpcError
+from sentinel_market.network.retry import WarningLog
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.utils.errors import ChainUnavailableError, TransactionRejectedError
 
@@ -110,6 +111,7 @@ class Transactor:
         self._sender = Web3.to_checksum_address(self.address)
         self.journal = journal or Journal()
         self.receipt_timeout = RECEIPT_TIMEOUT_SECONDS
+        self._warnings = WarningLog(log)
         self._reader = reader
         self._provider = reader.provider
         self._eth = reader.w3.eth
@@ -301,7 +303,7 @@ class Transactor:
             try:
                 self._broadcast(self._reprice(entry))
             except (TransactionRejectedError, ChainUnavailableError) as error:
-                log.warning("%s could not be sent again: %s", entry.hash, error)
+                self._warnings.warn(f"{entry.hash} could not be sent again: {error}")
 
     def _reprice(self, entry: JournalEntry) -> JournalEntry:
         """Bump the fees of a pending transaction if they are below the current ones."""
@@ -313,7 +315,7 @@ class Transactor:
         tip = max(tip, fields["maxPriorityFeePerGas"] * 9 // 8 + 1)
         price = max(2 * base_fee + tip, fields["maxFeePerGas"] * 9 // 8 + 1)
         if price * fields["gas"] > self._reader.gas_balance(self.address):
-            log.warning("%s: fees have risen; send %s more of the chain's coin", entry.intent, self.address)
+            self._warnings.warn(f"{entry.intent}: fees have risen; send {self.address} more of the chain's coin")
             return entry
         raw, tx_hash = self._sign(entry, value=fields["value"], gas=fields["gas"], price=price, tip=tip)
         self.journal.replace(entry.hash, tx_hash, raw)
@@ -350,7 +352,7 @@ class Transactor:
                     self.journal.finish(entry.hash, "dropped")
                 raise self._explain_refusal(error, entry.intent) from None
             if not _mentions(error, _ALREADY_SENT_PHRASES):
-                log.warning("%s: %s; the same transaction is sent again until it is mined", entry.intent, error)
+                self._warnings.warn(f"{entry.intent}: {error}; the transaction may still be mined")
 
     def _find_receipt(self, entry: JournalEntry) -> TxReceipt | None:
         """Return the receipt of the entry or of one of its fee bumps, if its block is canonical."""

@@ -36,7 +36,7 @@ from sentinel_market.network.transport.api import (
 from sentinel_market.network.transport.http import HttpClient, Response
 from sentinel_market.network.transport.signed_urls import SignedUrlClient
 from sentinel_market.network.transport.tls import client_context
-from sentinel_market.protocol.history import VerifierHistories
+from sentinel_market.protocol.history import AccountDrops, Drop, VerifierHistories
 from sentinel_market.protocol.job import MAX_JOB_FILE_BYTES, JobSpec
 from sentinel_market.protocol.listing import (
     MAX_LISTING_BYTES,
@@ -337,6 +337,11 @@ class CoordinatorClient:
         """Return the track record of each admitted verifier, from the event index. It is for display only."""
         response = self._request("GET", "/history/verifiers", max_bytes=_MAX_HISTORIES_BYTES)
         return self._parse_response(response, VerifierHistories, "the history of verifiers")
+
+    def get_drops(self, account: str) -> tuple[Drop, ...]:
+        """Return an account's newest drops, from its view on the public page. They are for display only."""
+        response = self._request("GET", f"/api/accounts/{account}", max_bytes=_MAX_HISTORIES_BYTES)
+        return self._parse_response(response, AccountDrops, "an account").drops
 
     def put_listing(self, listing: Listing) -> None:
         """Publish the listing of this account. It expires after LISTING_SECONDS."""

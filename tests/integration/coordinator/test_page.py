@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any
 
 import httpx
 import jsonschema_rs
 import pytest
+from click.testing import CliRunner
 from starlette.routing import compile_path
 
+from sentinel_market.cli.main import cli
 from sentinel_market.coordinator.api import cache
 from sentinel_market.coordinator.page import reader
 from sentinel_market.coordinator.page.reader import ViewReader
@@ -19,6 +22,7 @@ from sentinel_market.coordinator.wheel import build_wheel
 from sentinel_market.protocol.messages import ScreenHistory
 from sentinel_market.protocol.status import Awaited, Status
 from sentinel_market.utils.amounts import format_amount, show_amount
+from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.text import short_address
 from tests.integration.coordinator.support import Parties, PostedJob, Server, wait_until
 from tests.support.coordinator import RunningCoordinator, index_all_blocks
@@ -316,6 +320,31 @@ def test_invented_names_use_up_a_budget_and_then_read_nothing(
     assert fetch(server, first_path).status_code == first_status
     assert reads == []
     assert fetch(server, "market").status_code == 200
+
+
+def test_each_drop_is_listed_with_its_job_its_time_its_reason_and_its_cost(
+    parties: Parties, server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job, worker = parties.post_job(), parties.net.party(2 * parties.net.reader.deployment.min_stake)
+    server.client(parties.submitter).put_job_file(job.id, job.spec.to_bytes())
+    manifest, _ = server.put_checkpoint(parties.verifiers[0], job)
+    for reason in ("it has lost contact", "it was too slow"):
+        fields = {"checkpoint": manifest, "dropped": [job.claim(worker, 0)]}
+        server.post(
+            parties.verifiers[0], job.vote(job.build_record(**fields)).model_copy(update={"reasons": (reason,)})
+        )
+        job.close_round(**fields)
+    state = job.read()
+
+    newest, oldest = get_json(server, f"accounts/{worker.account}")["drops"]
+    assert (newest["reason"], oldest["reason"]) == ("it was too slow", "it has lost contact")
+    assert (newest["job"], newest["burnt"]) == (state.number, show_amount(state.terms.deposit))
+    assert newest["time"] == parties.net.reader.reader.block_time(state.newest_record_block)
+
+    monkeypatch.setenv("SENTINEL_HOME", str(tmp_path))
+    replace(parties.net.network, coordinator=server.url).save(load_settings().network_file)
+    output = " ".join(CliRunner().invoke(cli, ["status", worker.account]).output.split())
+    assert output.count(f"job {state.number}") == 2 and "too slow" in output and newest["burnt"] in output
 
 
 def test_the_page_has_one_count_of_audits_and_one_pace(parties: Parties, server: Server) -> None:

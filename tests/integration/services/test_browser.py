@@ -28,13 +28,14 @@ from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.listing import Listing
-from sentinel_market.protocol.market import LeaseId
+from sentinel_market.protocol.market import NO_CHECKPOINT, LeaseId, RoundRecord
 from sentinel_market.protocol.messages import ReportMessage, sign_message
+from sentinel_market.protocol.status import Status
 from sentinel_market.train.compute.classes import portable_class
 from sentinel_market.train.config.spec import ComputeClass, ModelSection
 from tests.integration.programs.misbehavior import hanging_trainer, lying_trainer
 from tests.support.coordinator import RunningCoordinator
-from tests.support.jobs_on_chain import accept_job, make_report
+from tests.support.jobs_on_chain import accept_job, make_report, send_record
 from tests.support.localnet import UNIT, Party, run_localnet
 from tests.support.market import Market, make_spec, run_market
 from tests.support.models import load_test_model, write_model
@@ -224,3 +225,33 @@ def test_all_views_follow_a_live_network(
     browser.run("ignoreFailedRequests")
     browser.run("assertNoProblems")
     export_docs_images(tmp_path, Path(os.environ.get("PAGE_IMAGES_DIR", tmp_path)))
+
+
+def test_a_stall_and_a_drop_are_shown(market: Market, browser: Browser) -> None:
+    verifier, worker, url = market.verifier(), market.party(), market.coordinator.url
+    job_id = market.post(make_spec(LARGE_MODEL, steps=1000, rounds=RoundsSection(steps=50)), [verifier])
+    accept_job(job_id, [verifier])
+
+    def record(roster: LeaseId, *dropped: LeaseId) -> None:
+        job = market.job(job_id)
+        fields = {"work": (), "checkpoint": NO_CHECKPOINT, "roster": (roster,), "cursors": (0,), "dropped": dropped}
+        send_record(job, RoundRecord(job=job_id, parent=job.newest_record, last=False, **fields), [verifier])
+
+    lease = worker.chain.market.claim_slot(job_id, 0, worker.account)
+    record(lease)
+    market.net.advance_time(900)
+    browser.run("open", f"{url}/#/jobs")
+    browser.run("waitForText", "Stalled")
+    with market.connect(verifier) as client:
+        reason = "it cannot send the record, because it lacks gas"
+        client.put_status(job_id, Status(role="verifier", account=verifier.account, state="working", reason=reason))
+    browser.run("search", "1")
+    browser.run("waitForText", "Stalled", "The job is stalled", reason)
+    browser.run("checkLayout", "job-stalled")
+
+    record(LeaseId(0, 0), lease)
+    browser.run("waitForText", "was dropped from slot 0", "Waiting")
+    browser.run("search", worker.account)
+    browser.run("waitForText", "Recent drops", "No longer stored")
+    browser.run("checkLayout", "account-dropped")
+    browser.run("assertNoProblems")

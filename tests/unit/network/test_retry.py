@@ -27,3 +27,13 @@ def test_a_later_outage_is_logged_again(caplog: pytest.LogCaptureFixture, monkey
         clock.monotonic.return_value = seconds
         warnings.warn(OSError("no answer"))
     assert caplog.messages == ["no answer; trying again"] * 2
+
+
+def test_errors_that_alternate_or_differ_only_in_their_numbers_are_logged_once(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    warnings = WarningLog(log)
+    for block in range(20):
+        warnings.warn(RuntimeError(f"the node is at block {block}"))
+        warnings.warn(RuntimeError("the coordinator does not answer"))
+    assert len(caplog.messages) == 2

@@ -13,7 +13,7 @@ from sentinel_market.coordinator.database.listings import LastListing
 from sentinel_market.coordinator.history.queries import JobCase
 from sentinel_market.coordinator.page.views.market import ListingView, build_listing_view
 from sentinel_market.network.chain.vault import Account
-from sentinel_market.protocol.history import AccountHistory, AccountJob, DailyEarnings
+from sentinel_market.protocol.history import AccountHistory, AccountJob, DailyEarnings, Drop
 from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.utils.amounts import currency_symbol, format_amount, show_amount
 
@@ -71,6 +71,7 @@ class AccountView:
         stake: All its bonded stake, which includes `reserved_stake`.
         unbonding_ends_at: When `unbonding` can be withdrawn, or None if nothing is unbonding.
         burnt_deposits: The sum of the deposits that it has lost in drops.
+        drops: Its newest drops.
         daily_earnings: Pairs of a day, counted from 1970 in UTC, and an approximate amount in `symbol`, for a plot.
         jobs: Its newest jobs.
         names: The names that owners have chosen, by account.
@@ -88,6 +89,7 @@ class AccountView:
     unbonding: str
     unbonding_ends_at: int | None
     burnt_deposits: str
+    drops: Sequence[Drop]
     reservations: list[ReservationView]
     jobs: list[AccountJobView]
     reports: list[ReportView]
@@ -116,6 +118,7 @@ class AccountFacts:
     totals: AccountHistory
     days: Sequence[DailyEarnings]
     jobs: Sequence[AccountJob]
+    drops: Sequence[Drop]
     cases: Sequence[JobCase]
     listings: Sequence[LastListing]
     now: float
@@ -137,6 +140,7 @@ def build_account_view(facts: AccountFacts, names: dict[str, str]) -> AccountVie
         unbonding=show_amount(account.unbonding),
         unbonding_ends_at=account.unbonding_ends_at if account.unbonding else None,
         burnt_deposits=show_amount(facts.totals.burnt_deposits),
+        drops=facts.drops,
         reservations=[_build_reservation_view(job, lease) for job, lease in facts.slots],
         jobs=[
             AccountJobView(

@@ -15,7 +15,7 @@ from sentinel_market.coordinator.page.views.case import Accusation, ScreenPoint,
 from sentinel_market.protocol.history import Event, Round
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import MAX_SCREEN_POINTS, VoteMessage
+from sentinel_market.protocol.messages import MAX_SCREEN_POINTS, VoteMessage, collect_drop_reasons
 from sentinel_market.utils.amounts import show_amount
 
 _MAX_AUDIT_STEPS: Final = 200
@@ -136,10 +136,7 @@ def measure_throughput(spec: JobSpec, rounds: Sequence[Round]) -> tuple[list[tup
 
 def describe_events(events: Sequence[Event], rounds: Sequence[VotedRound]) -> list[EventView]:
     """Return the event log, newest first like `events`. A drop has the verifier's reason while its vote is recent."""
-    reasons: dict[LeaseId, str] = {}
-    for voted in rounds:
-        reasons |= zip(voted.votes[0].record.dropped, voted.votes[0].reasons, strict=False)
-
+    reasons = collect_drop_reasons(voted.votes[0] for voted in rounds)
     views = []
     for event in events:
         if event.kind == "round" and not event.amount:  # It has only changed the roster, which other events show.
@@ -147,7 +144,7 @@ def describe_events(events: Sequence[Event], rounds: Sequence[VotedRound]) -> li
         text = _EVENT_TEXTS[event.kind].format(amount=show_amount(event.amount), slot=event.slot, steps=event.steps)
         worker = LeaseId(event.slot or 0, event.lease or 0)
         if event.kind == "dropped" and worker in reasons:
-            text += f" Reason: {reasons[worker].rstrip('.')}."
+            text += f" Reason: {reasons[worker]}."
         account = event.account if event.kind in _ACCOUNT_EVENT_TEXTS else None
         views.append(EventView(time=event.time, kind=event.kind, account=account, text=text, case_id=event.case))
     return views
