@@ -12,11 +12,11 @@ import threading
 from collections.abc import Callable, Sequence
 
 from sentinel_market.network.retry import WarningLog
+from sentinel_market.network.stalls import BlockClock, StallWatch
 from sentinel_market.node.availability import Availability
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.presence import Presence
 from sentinel_market.node.snapshot import JobSnapshot
-from sentinel_market.node.stalls import StallWatch
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.protocol.rounds import ReplicaPlan
@@ -74,7 +74,8 @@ class LeaseKeeper:
         self._last_round: ReplicaPlan | None = None
         self._verifiers_missed_at: float | None = None
         self._next_search = 0.0
-        self._watch = StallWatch(job, participant.chain.network, participant.clock, recorded_at=job.time)
+        blocks = BlockClock(participant.chain.network, participant.clock.now, participant.clock.wall_time)
+        self._watch = StallWatch(job, blocks, recorded_at=job.time)
         self._wait = Wait()
 
     @property

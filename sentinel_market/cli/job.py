@@ -23,8 +23,7 @@ from sentinel_market.network.chain.submitter import (
     require_submitter,
 )
 from sentinel_market.network.identity import choose_submitter
-from sentinel_market.node.clock import Clock
-from sentinel_market.node.stalls import StallWatch
+from sentinel_market.network.stalls import BlockClock, StallWatch
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.submitter.books import acceptance_fees, describe_refund
@@ -181,8 +180,8 @@ def _read_state(context: CommandContext, job: Job) -> str:
     if job.is_closed or not job.claimed:
         return get_job_state(job)
     recorded_at = context.reader.reader.block_time(job.newest_record_block)
-    wait = StallWatch(job, context.network, Clock(), recorded_at=recorded_at).explain(job, _read_spec(context, job), "")
-    return "stalled" if wait.is_stalled else get_job_state(job)
+    watch = StallWatch(job, BlockClock(context.network), recorded_at=recorded_at)
+    return "stalled" if watch.explain(job, _read_spec(context, job), ()).is_stalled else get_job_state(job)
 
 
 def _read_spec(context: CommandContext, job: Job) -> JobSpec | None:

@@ -25,9 +25,8 @@ from sentinel_market.network.funds import has_open_job, require_funds
 from sentinel_market.network.identity import choose_submitter
 from sentinel_market.network.keys.keystore import Identity, Keystore
 from sentinel_market.network.manifest import network_in_use
+from sentinel_market.network.stalls import BlockClock, StallWatch
 from sentinel_market.network.transport.client import CoordinatorClient, RequestRefusedError
-from sentinel_market.node.clock import Clock
-from sentinel_market.node.stalls import StallWatch
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.signing import SigningKey
@@ -346,7 +345,7 @@ class Client:
         statuses: tuple[SeenStatus, ...] = ()
         spec = self._read_spec(job)
         recorded_at = self.chain.reader.block_time(job.newest_record_block)
-        watch = StallWatch(job, self.chain.network, Clock(), recorded_at=recorded_at)
+        watch = StallWatch(job, BlockClock(self.chain.network), recorded_at=recorded_at)
         pace = PaceEstimator()
         samples = SampleReader(self._store.read)
         next_file_check = time.monotonic()

@@ -16,8 +16,7 @@ from sentinel_market.coordinator.history.events import JOB_LOGS, interpret_logs
 from sentinel_market.coordinator.history.store import IndexStore
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.logs import ChainEvent
-from sentinel_market.node.clock import Clock
-from sentinel_market.node.stalls import BlockClock
+from sentinel_market.network.stalls import BlockClock
 from sentinel_market.protocol.history import IndexHead
 from sentinel_market.protocol.market import Job
 from sentinel_market.utils.errors import ChainUnavailableError, TransactionRejectedError
@@ -38,7 +37,7 @@ class Indexer:
     """Copies the contracts' events into the index, in steps of bounded size. Several may share a database."""
 
     def __init__(self, chain: ChainClient, engine: DatabaseEngine) -> None:
-        self.blocks = BlockClock(chain.network, Clock())
+        self.blocks = BlockClock(chain.network)
         self._chain = chain
         self._store = IndexStore(engine, chain.label, chain.network.deployed_block)
         self._blocks_per_request = MAX_BLOCKS

@@ -59,7 +59,7 @@ class Coordinator:
         self.directory = DirectoryService(chain, self.database)
         self.indexer = Indexer(chain.client, self.database.engine)
         self.history = History(self.database, chain.domain, chain.client.label)
-        self.stalls = StallService(chain.client.network, self.database, self.history, self.indexer.blocks)
+        self.stalls = StallService(self.database, self.history, self.indexer.blocks)
 
     async def follow_other_coordinators(self) -> None:
         """Apply other coordinators' writes to the in-memory feeds and statuses, until the task is cancelled."""

@@ -10,8 +10,7 @@ from typing import Final
 
 from sentinel_market.coordinator.database.database import Database
 from sentinel_market.coordinator.history.queries import History
-from sentinel_market.network.manifest import Network
-from sentinel_market.node.stalls import BlockClock
+from sentinel_market.network.stalls import BlockClock
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.waits import Wait, explain_wait, is_stalled
@@ -23,8 +22,8 @@ _COUNT_SHARE: Final = 0.05
 class StallService:
     """Blocking, thread-safe queries. The indexer keeps `blocks` up to date."""
 
-    def __init__(self, network: Network, database: Database, history: History, blocks: BlockClock) -> None:
-        self._contact_seconds = network.contact_seconds
+    def __init__(self, database: Database, history: History, blocks: BlockClock) -> None:
+        self._contact_seconds = blocks.contact_seconds
         self._database = database
         self._history = history
         self._blocks = blocks

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -15,7 +16,6 @@ from click.testing import CliRunner
 
 from sentinel_market.cli.main import cli
 from sentinel_market.network.transport.health import find_coordinator_problem
-from sentinel_market.node.clock import Clock
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.status import Status
@@ -86,14 +86,14 @@ def test_a_job_without_a_record_is_stalled_everywhere_until_the_next_one(
 def test_a_chain_that_stands_still_is_unhealthy_and_stalls_its_jobs(
     parties: Parties, server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    coordinator, now = server.running.app.state.coordinator, Clock.now
+    coordinator = server.running.app.state.coordinator
     with training_job(parties, server) as (job, _):
         number = job.read().number
         parties.net.chain.rpc("evm_setIntervalMining", 0)
         try:
             index_all_blocks(coordinator.indexer)
             assert find_coordinator_problem(server.url) is None
-            monkeypatch.setattr(Clock, "now", lambda clock: now(clock) + LONG_SECONDS)
+            monkeypatch.setattr(coordinator.indexer.blocks, "_now", lambda: time.monotonic() + LONG_SECONDS)
             assert "no new block" in (find_coordinator_problem(server.url) or "")
 
             with monkeypatch.context() as patch:

@@ -2,43 +2,44 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from sentinel_market.network.manifest import Network
-from sentinel_market.node.clock import Clock
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.status import SeenStatus
 from sentinel_market.protocol.waits import Wait, explain_wait
 
 _MISSED_POLLS: Final = 30
+_Timer = Callable[[], float]
 
 
 class BlockClock:
     """Times the gap since the newest block. The wall clock dates only the first one, so a wrong clock does no harm."""
 
-    def __init__(self, network: Network, clock: Clock) -> None:
-        self._clock = clock
+    def __init__(self, network: Network, now: _Timer = time.monotonic, wall_time: _Timer = time.time) -> None:
+        self._now, self._wall_time = now, wall_time
+        self.contact_seconds = network.contact_seconds
         self._usual_seconds = max(network.contact_seconds, _MISSED_POLLS * network.poll_seconds)
         self._block_time = 0
-        self._seen_at = clock.now()
+        self._seen_at = now()
 
     def measure_halt(self, block_time: int) -> int:
         """Note the time of the newest known block. Return the seconds without another, or 0 if that gap is normal."""
         if block_time != self._block_time:
-            age = 0 if self._block_time else max(0, self._clock.wall_time() - block_time)
-            self._seen_at, self._block_time = self._clock.now() - age, block_time
-        seconds = int(self._clock.now() - self._seen_at)
+            age = 0 if self._block_time else max(0, self._wall_time() - block_time)
+            self._seen_at, self._block_time = self._now() - age, block_time
+        seconds = int(self._now() - self._seen_at)
         return seconds if seconds > self._usual_seconds else 0
 
 
 class StallWatch:
     """Follows one job for a terminal. `recorded_at` is the block time of the job's newest record."""
 
-    def __init__(self, job: Job, network: Network, clock: Clock, *, recorded_at: int) -> None:
-        self._blocks = BlockClock(network, clock)
-        self._contact_seconds = network.contact_seconds
+    def __init__(self, job: Job, blocks: BlockClock, *, recorded_at: int) -> None:
+        self._blocks = blocks
         self._rounds, self._recorded_at = job.rounds, recorded_at
 
     def explain(self, job: Job, spec: JobSpec | None, statuses: Sequence[SeenStatus] | str) -> Wait:
@@ -47,5 +48,5 @@ class StallWatch:
             self._rounds, self._recorded_at = job.rounds, job.time
         halt = self._blocks.measure_halt(job.time)
         return explain_wait(
-            job, spec, statuses, recorded_at=self._recorded_at, halt=halt, contact_seconds=self._contact_seconds
+            job, spec, statuses, recorded_at=self._recorded_at, halt=halt, contact_seconds=self._blocks.contact_seconds
         )
