@@ -172,27 +172,16 @@ def _require_disk(spec: JobSpec, policy: ModelPolicy) -> None:
         raise ConfigError(f"its model needs {format_gigabytes(needed)} of disk, and {format_gigabytes(limit)} fit here")
 
 
-def require_fair_terms(
-    spec: JobSpec, terms: Terms, *, hourly_price: int, paid_seconds: float, gas_price: int, min_deposit: int
-) -> None:
-    """Raise ConfigError if serving the job would be a loss, or if its workers could stall it too cheaply."""
+def require_fair_terms(spec: JobSpec, terms: Terms, *, hourly_price: int, paid_seconds: float, gas_price: int) -> None:
+    """Raise ConfigError if serving the job would be a loss, or if its workers could stall it for too long."""
     num_verifiers = len(terms.verifiers)
     price = fees.min_verifier_price(
         spec, num_verifiers, gas_price, hourly_price=hourly_price, busy_seconds=paid_seconds
     )
     start_fee = fees.min_start_fee(spec, num_verifiers, gas_price, hourly_price=hourly_price)
-    deposit = fees.claim_deposit(
-        spec,
-        num_verifiers,
-        highest_price=terms.highest_price,
-        verifier_price=terms.verifier_price,
-        min_deposit=min_deposit,
-        stake=terms.stake,
-    )
     for name, offered, least in (
         ("price of a step for a verifier", terms.verifier_price, price),
         ("start fee", terms.start_fee, start_fee),
-        ("deposit", terms.deposit, deposit),
     ):
         if offered < least:
             raise ConfigError(f"its {name} is {show_amount(offered)}, and must be at least {show_amount(least)}")

@@ -203,7 +203,6 @@ class JobTable:
             job.terms,
             hourly_price=0 if self._policy.machine is None else self._policy.hourly_price,
             gas_price=chain.network.gas_price,
-            min_deposit=chain.deployment.min_deposit,
         )
         # A job that was accepted before a restart is finished on its terms, whatever the load.
         if not job.is_accepted:

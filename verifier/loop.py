@@ -34,6 +34,7 @@ from verifier.capacity import has_complete_replica, has_threshold
 from verifier.checkpoints import CheckpointManager
 from verifier.decision import RoundEnd, RoundState, decide_round_ends
 from verifier.evaluation import HeldOutEvaluator
+from verifier.obstacles import StorageCheck
 from verifier.peers import Peers
 from verifier.replica import JobContext, ReplicaTracker, StepStatus
 from verifier.reporter import Reporter
@@ -61,7 +62,6 @@ class _Round:
         suspects: Every step of these workers is audited.
         voted_for: The records for which this verifier has published a vote.
         held_back: The records that are due, while its vote waits for the passes of other verifiers.
-        has_checked_storage: Whether it has made sure, before blaming a worker, that the worker could catch up.
         process_failures: The errors with which the job's process has failed in this round.
     """
 
@@ -74,7 +74,6 @@ class _Round:
     suspects: set[LeaseId]
     voted_for: list[RoundEnd] = field(default_factory=list)
     held_back: list[RoundEnd] = field(default_factory=list)
-    has_checked_storage: bool = False
     process_failures: list[ProcessFailedError] = field(default_factory=list)
 
     @property
@@ -99,13 +98,11 @@ class _Wait:
 
     Attributes:
         is_liable: Whether the worker is dropped at the deadline. Otherwise the replica is given up without blame.
-        is_finishing: Whether a member has left, and is finishing the round.
     """
 
     worker: LeaseId
     deadline: Deadline
     is_liable: bool
-    is_finishing: bool
 
     @property
     def is_overdue(self) -> bool:
@@ -122,6 +119,7 @@ class JobVerifier:
         self._spec = context.session.spec
         self._reporter = Reporter(context.session, context.qualifications)
         self._checkpoints = CheckpointManager(context.session, context.stages)
+        self._storage = StorageCheck(context, self._checkpoints)
         self._evaluator = HeldOutEvaluator(context, self._checkpoints)
         self._peers = Peers(context)
         self._round: _Round | None = None
@@ -216,6 +214,11 @@ class JobVerifier:
             return False
         return self._idle_record is None
 
+    @property
+    def _refusal(self) -> str | None:
+        """The error with which the coordinator refuses this verifier's uploads, or None."""
+        return self._session.outbox.refusal or self._storage.refusal
+
     def _has_last_uploads(self) -> bool:
         """Return whether evidence, or the best checkpoint with the last loss, is still on its way."""
         outbox = self._session.outbox
@@ -275,6 +278,7 @@ class JobVerifier:
         """Check the next step of each replica, where it has arrived. Return whether anything has changed."""
         if not current.can_compute or self._is_paused(current, snapshot):
             return False
+        self._check_storage(current, snapshot)
         has_progressed = False
         for index, tracker in enumerate(current.trackers):
             if self._lacks_audits(current, tracker, snapshot):
@@ -304,6 +308,17 @@ class JobVerifier:
             current.suspects |= self._reporter.accused | {worker for worker, _ in disputed}
         return any(worker in current.suspects or (worker, cursor) in disputed for worker, cursor in tracker.unaudited)
 
+    def _check_storage(self, current: _Round, snapshot: JobSnapshot) -> None:
+        """Forgive the workers' delays if the coordinator lacks a blob that they need, or refuses their uploads."""
+        waits = [
+            wait for tracker in current.trackers if (wait := self._find_wait(tracker, snapshot)) and wait.is_liable
+        ]
+        keys = {snapshot.leases[wait.worker].key for wait in waits}
+        is_reported = any(seen.key in keys and seen.status.reason for seen in self._context.presence.statuses)
+        is_overdue = any(wait.is_overdue for wait in waits)
+        if self._storage.find_obstacle(snapshot, is_overdue=is_overdue, is_reported=is_reported):
+            self._clocks.excuse(snapshot.leases)
+
     def _check_next_step(self, current: _Round, tracker: ReplicaTracker, snapshot: JobSnapshot) -> bool:
         """Check one replica's next step, and act on the result. Return whether the step was complete."""
         members = tracker.replica_plan.members
@@ -315,12 +330,7 @@ class JobVerifier:
             status = tracker.audit_awaited_inputs()
         wait = self._find_wait(tracker, snapshot) if status is StepStatus.INCOMPLETE else None
         if wait is not None and wait.is_overdue and wait.is_liable and not tracker.has_tried_awaited_step:
-            # A lost blob, the job, or a false input from another stage may explain the worker's silence.
-            is_lost = not current.has_checked_storage and self._checkpoints.upload_if_lost(snapshot)
-            current.has_checked_storage = True
-            if is_lost:
-                self._clocks.excuse(members)
-                return True
+            # The job, or a false input from another stage, may explain the worker's silence.
             is_gone = self._is_gone(wait, snapshot)
             status = tracker.audit_awaited_inputs() if is_gone else tracker.try_awaited_step()
 
@@ -357,7 +367,6 @@ class JobVerifier:
         timed_out = {}
         compute_ms: dict[LeaseId, int] = {}
         expected = set(snapshot.job.holders)
-        lasted_until = self._clock.now()
         for tracker in trackers:
             compute_ms |= tracker.compute_ms
             members = tracker.replica_plan.members
@@ -368,9 +377,6 @@ class JobVerifier:
                     expected.difference_update(members)
                 continue
             expected.update(members)
-            if wait.is_finishing:
-                # Only one of its steps can end the round by time. Otherwise it could stall until then without blame.
-                lasted_until = min(lasted_until, tracker.accepted_at)
             if wait.is_overdue and (tracker.has_tried_awaited_step or self._is_gone(wait, snapshot)):
                 timed_out[wait.worker] = wait.deadline.reason
         state = RoundState(
@@ -380,7 +386,7 @@ class JobVerifier:
             timed_out=timed_out,
             compute_ms=compute_ms,
             failure=current.failure,
-            seconds=lasted_until - current.began_at,
+            seconds=self._clock.now() - current.began_at,
         )
         return decide_round_ends(self._spec, snapshot.plan, snapshot.job, state=state)
 
@@ -410,7 +416,7 @@ class JobVerifier:
             self._context.presence.statuses,
             has_left=snapshot.job.is_closed or not is_staffed,
         )
-        wait = _Wait(worker=worker, deadline=deadline, is_liable=worker in liable, is_finishing=not is_staffed)
+        wait = _Wait(worker=worker, deadline=deadline, is_liable=worker in liable)
         if wait.is_overdue and not wait.is_liable:
             return None
         if not is_staffed and (not liable or self._clocks.is_disputed(deadline)):
@@ -429,13 +435,11 @@ class JobVerifier:
         has_verifiers = has_threshold(
             snapshot.job, presence.statuses, ["working"], account=account, contact_seconds=self._contact_seconds
         )
-        can_vote = (
-            self._session.is_connected and self._session.outbox.refusal is None and not self._checkpoints.is_awaited
-        )
+        can_vote = self._session.is_connected and self._refusal is None and not self._checkpoints.is_awaited
         return can_vote and presence.is_current and has_verifiers
 
     def _publish_status(self, current: _Round, snapshot: JobSnapshot) -> None:
-        if (obstacle := self._obstacle or self._session.outbox.refusal or self._checkpoints.obstacle) is not None:
+        if (obstacle := self._obstacle or self._refusal or self._checkpoints.obstacle) is not None:
             self._context.presence.set("queued", obstacle)
             self._obstacle = None
             return

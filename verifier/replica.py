@@ -74,7 +74,6 @@ class ReplicaTracker:
         compute_ms: The milliseconds that each worker states for its newest accepted step.
         fault: The refused step, or None.
         failure: The job's own failure: the next step gives NaN or Inf here too, or is too slow here too.
-        accepted_at: The time at which the newest step was accepted.
     """
 
     def __init__(
@@ -88,7 +87,6 @@ class ReplicaTracker:
         self.compute_ms: dict[LeaseId, int] = {}
         self.fault: StageFault | None = None
         self.failure: str | None = None
-        self.accepted_at = context.session.participant.clock.now()
         self._tried: tuple[int, int] | None = None
         self._context = context
         self._round_plan = snapshot.plan
@@ -194,7 +192,6 @@ class ReplicaTracker:
                 self.unaudited.add((member, self.cursor))
         self.states = states
         self.steps += 1
-        self.accepted_at = self._context.session.participant.clock.now()
         self._newest_updates = tuple(update.signed.digest for update in updates)
         self._step = self._begin_step()
         return StepStatus.ACCEPTED

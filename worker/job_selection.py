@@ -25,7 +25,7 @@ from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError
 
 MAX_LOST_DEPOSITS: Final = 3
-"""A worker does not return to a job in which this many deposits were burnt that its pay did not make up for."""
+"""A worker does not return to a job in which this many deposits were burnt."""
 
 
 @dataclass(frozen=True)
@@ -95,7 +95,7 @@ def require_worthwhile(job: Job, spec: JobSpec, policy: JobPolicy, *, account: s
     """Return the lowest price of a step for which this worker takes the job.
 
     Args:
-        max_deposit: The largest deposit that the job's size justifies, in base units.
+        max_deposit: The network's deposit, in base units. The contract also allows a higher one.
 
     Raises:
         ConfigError: This worker will never take the job.
@@ -107,7 +107,7 @@ def require_worthwhile(job: Job, spec: JobSpec, policy: JobPolicy, *, account: s
         raise ConfigError(f"it needs a stake of {show_amount(terms.stake)}, which is above --max-stake")
     if terms.deposit > max_deposit:
         raise ConfigError(
-            f"it asks for a deposit of {show_amount(terms.deposit)}, and its size justifies {show_amount(max_deposit)}"
+            f"it asks for a deposit of {show_amount(terms.deposit)}, and the network's is {show_amount(max_deposit)}"
         )
     if machine is None:
         return PayEstimate(min_price=0, step_seconds=None)

@@ -95,6 +95,10 @@ class LeaseKeeper:
             self.reason = reason
             log.info("Job %d: leaving slot %d: %s.", self.job.number, self.lease.id.slot, reason)
 
+    def report_obstacle(self, error: str | None) -> None:
+        """Publish the error of a download or an upload that holds this worker up, or None. The verifiers test it."""
+        self._presence.set("working", error or "")
+
     def excuse(self) -> None:
         """Note that the worker owes no further step."""
         self._is_excused = True

@@ -83,6 +83,7 @@ class TrainingRun:
         self._pay_tracker = pay_tracker
         # This is the time for which the current step has waited for the neighbouring stages.
         self._waited_seconds = 0.0
+        self._download_error: str | None = None
 
     def train(self) -> None:
         """Train from the round's checkpoint until the run is over.
@@ -178,7 +179,9 @@ class TrainingRun:
 
         def wait(error: RecoverableError) -> None:
             warnings.warn(error)
+            self._download_error = str(error)
             self._wait()
+            self._download_error = None
 
         def after_step() -> None:
             self._pay_tracker.excuse_catching_up()
@@ -254,6 +257,7 @@ class TrainingRun:
         # A record can be ahead of a worker that has restarted. The chain can also undo the record of this run's start.
         if not self._replica.cursor <= replica.cursor <= self._cursor:
             raise RunEndedError
+        self._keeper.report_obstacle(self._download_error or self._session.outbox.refusal)
         has_delivered = self._cursor > self._first_step.cursor and self._session.outbox.is_sent(self._first_step)
         if not self._keeper.update(snapshot, self._session.spec, self._pay_tracker, has_delivered=has_delivered):
             raise RunEndedError

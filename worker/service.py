@@ -28,7 +28,6 @@ from sentinel_market.node.policy import JobPolicy
 from sentinel_market.node.presence import Presence, send_status
 from sentinel_market.node.session import FLUSH_SECONDS, JobSession, require_job_file
 from sentinel_market.node.snapshot import read_signing_keys
-from sentinel_market.protocol.costs.fees import claim_deposit
 from sentinel_market.protocol.costs.storage import round_bytes
 from sentinel_market.protocol.job import JobSpec, require_current_version
 from sentinel_market.protocol.limits import STOP_SECONDS
@@ -330,14 +329,7 @@ class Worker:
         require_current_version(spec.version)
         options.policy.require_class(spec.compute_class)
         terms = job.terms
-        max_deposit = claim_deposit(
-            spec,
-            len(terms.verifiers),
-            highest_price=terms.highest_price,
-            verifier_price=terms.verifier_price,
-            min_deposit=participant.chain.deployment.min_deposit,
-            stake=terms.stake,
-        )
+        max_deposit = participant.chain.deployment.min_deposit
         pay = require_worthwhile(job, spec, options.policy, account=participant.account, max_deposit=max_deposit)
         # The price of a vacant slot rises with time. Come back when it has reached this worker's minimum.
         if (seconds := seconds_until_price(job, slot, pay.min_price)) > 0:
@@ -523,6 +515,7 @@ class Worker:
                     continue
             except CoordinatorUnavailableError as error:
                 warnings.warn(error)
+                keeper.report_obstacle(str(error))
             except ProcessFailedError as error:
                 if paid_at_failure == (paid_steps := session.snapshot.paid_steps.get(lease.id, 0)):
                     raise
@@ -542,9 +535,14 @@ class Worker:
         log.info("Job %d: released slot %d, %s earned so far.", job.number, slot, earned)
         if not (lease.dropped or lease.slashed):
             return
-        self._lost_deposits[job.id] += lease.earned < job.terms.deposit
         reason, finding = _read_drop(self._participant, job, lease)
-        loss = f"The deposit of {show_amount(job.terms.deposit)} is burnt" if lease.dropped else "It is slashed"
+        if not (lease.burnt or lease.slashed):
+            log.warning(
+                "Job %d: this worker was dropped: %s. It keeps its deposit, and may claim again.", job.number, reason
+            )
+            return
+        self._lost_deposits[job.id] += 1
+        loss = f"The deposit of {show_amount(job.terms.deposit)} is burnt" if lease.burnt else "It is slashed"
         log.warning("Job %d: this worker was dropped: %s. %s.", job.number, reason, loss)
         if finding is not None:
             if finding.cause == "first step":

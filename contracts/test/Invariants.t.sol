@@ -195,6 +195,8 @@ contract Handler is Fixture {
     function _slash() private {
         Market.Lease memory lease = _drawLease();
         (, Terms memory terms, ) = market.getJob(jobId);
+        (StakeVault.Account memory account, uint128 reserved) = vault.getAccount(lease.worker);
+        if (account.stake > reserved && _draw(2) == 0) _unbond(lease.worker, account.stake - reserved);
         uint256 due = _cap(lease.worker, terms.stake / 2);
         uint256 balancesBefore = _sumBalances();
         uint256 unbondingBefore = getAccount(lease.worker).unbonding;
@@ -335,7 +337,7 @@ contract InvariantsTest is Assertions {
     }
 
     function test_RandomHistoriesReachTheDeepStates() public {
-        for (uint256 seed = 0; seed < 700; ++seed) {
+        for (uint256 seed = 0; seed < 1100; ++seed) {
             try _handler.act(seed) {} catch {}
         }
         string[15] memory states = [

@@ -65,7 +65,8 @@ def describe_events(history: JobHistory, names: Mapping[str, str]) -> list[str]:
         if worker in findings:
             lines += _describe_finding(findings[worker], name)
         if lease.dropped:
-            lines.append(f"{name} is dropped and loses its deposit. Its round is trained again.")
+            loss = " and loses its deposit" if lease.burnt else ""
+            lines.append(f"{name} is dropped{loss}. Its round is trained again.")
         if worker in slashes:
             lines += _describe_slash(slashes[worker], names)
     return lines

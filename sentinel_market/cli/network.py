@@ -92,7 +92,7 @@ for _command in (verifiers, *OWNER_COMMANDS):
 @click.option(
     "--min-deposit",
     metavar="AMOUNT",
-    help="Minimum deposit that a dropped worker loses. It should cover a record's gas. [0.01]",
+    help="Deposit that a faulty or unpaid worker loses in a drop. It should cover a record's gas. [0.01]",
 )
 @click.option("--fee-bps", type=click.IntRange(0, 10_000), help="Your fee on all payments, in basis points. [200]")
 @click.option(

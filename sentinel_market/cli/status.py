@@ -131,7 +131,7 @@ def _describe_money(status: AccountStatus) -> _Fields:
 
 def _describe_reservation(reservation: Reservation) -> str:
     text = f"{brief_amount(reservation.amount)} for slot {reservation.slot} of job {reservation.job}"
-    return f"{text}; a drop would burn {show_amount(reservation.deposit)}" if reservation.deposit else text
+    return f"{text}; a drop can burn {show_amount(reservation.deposit)}" if reservation.deposit else text
 
 
 def _describe_unbonding(status: AccountStatus) -> str:

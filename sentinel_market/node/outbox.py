@@ -26,9 +26,7 @@ log = logging.getLogger(__name__)
 # For a blob above this size, or one without a message, the outbox first asks whether the coordinator already has it.
 _LARGE_BLOB_BYTES: Final = 32 << 20
 # An upload is not retried after these HTTP statuses: Bad Request, Gone and Unprocessable Content.
-# An exceeded storage limit is not permanent, because the coordinator's operator can raise the limit.
 _PERMANENT_REFUSALS: Final = (400, 410, 422)
-_QUOTA_EXCEEDED: Final = 413
 # An upload yields for at most this long before each chunk, so that it keeps the coordinator's minimum speed.
 _MAX_YIELD_SECONDS: Final = 4.0
 
@@ -64,7 +62,7 @@ class Outbox:
     when the process ends. So a restarted program finds the data, even if the coordinator has lost it.
 
     Attributes:
-        refusal: The coordinator's quota error for the next upload, or None.
+        refusal: The coordinator's error if it lacks room for the next upload, or None.
     """
 
     def __init__(self, coordinator: CoordinatorClient, job_id: str, directory: Path) -> None:
@@ -182,7 +180,7 @@ class Outbox:
             if upload.envelope is not None:
                 self._coordinator.post_message(self._job_id, upload.envelope)
         except RequestRefusedError as error:
-            if error.status == _QUOTA_EXCEEDED:
+            if error.lacks_room:
                 self.refusal = str(error)
             if error.status not in _PERMANENT_REFUSALS:
                 raise

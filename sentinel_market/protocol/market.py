@@ -15,6 +15,8 @@ from sentinel_market.protocol.signing import keccak256
 from sentinel_market.train.config.spec import STRICT, Digest
 
 MAX_SLOTS: Final = 4096
+MAX_IDLE_SECONDS: Final = 86_400
+"""Market.sol closes an accepted job that has had no worker for this long."""
 NO_CHECKPOINT: Final = "0" * 64
 """The checkpoint of a record that is made before any training, such as the acceptance."""
 Address = Annotated[str, Field(pattern=r"^0x[0-9a-fA-F]{40}$")]
@@ -242,6 +244,12 @@ class Job:
     def is_closed(self) -> bool:
         """Whether it is too late to claim a slot or to start a step."""
         return self.time >= self.closes_at
+
+    @property
+    def closes_for_lack_of_workers(self) -> bool:
+        """Whether `closes_at` is a day after the acceptance, or after the last worker was gone."""
+        departures = [slot.newest.ends_at for slot in self.slots if slot.newest is not None]
+        return self.closes_at == max([self.accepted_at, *departures]) + MAX_IDLE_SECONDS
 
     @property
     def has_ended(self) -> bool:

@@ -217,6 +217,8 @@ def _describe_vacancy(job: Job, statuses: Sequence[SeenStatus]) -> str:
     is_rising = any(slot.price < job.terms.highest_price for slot in slots)
     outlook = "The price is rising" if is_rising else "The price is at its highest"
     sentences = [f"Waiting for {wanted}, so far {_for(job.time - since)}.", f"{outlook}."]
+    if not job.holders:
+        sentences.append(f"If none comes, the job closes {_within(job.closes_at - job.time)}, with a refund.")
 
     holder_keys = {holder.key for holder in job.holders.values()}
     skipping = [seen for seen in statuses if seen.status.state == "skipping" and seen.key not in holder_keys]

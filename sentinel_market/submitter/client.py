@@ -640,6 +640,8 @@ class Client:
             )
         if history is not None and history.failure:
             raise FatalError(f"{ended}, because the verifiers could not continue: {history.failure}")
+        if job.closes_for_lack_of_workers:
+            raise FatalError(f"{ended}, because it had no worker for a day; offer more with --highest-price")
         cause = "reached its deadline" if job.closes_at >= job.terms.deadline else "was closed"
         raise FatalError(f"{ended}, because it {cause}")
 

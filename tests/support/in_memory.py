@@ -16,7 +16,18 @@ from sentinel_market.network.manifest import CONTRACTS, Network
 from sentinel_market.network.transport.client import FeedPage, RequestRefusedError
 from sentinel_market.node.clock import Clock
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.market import Domain, Job, Lease, LeaseId, Report, RoundRecord, Slash, Slot, Terms
+from sentinel_market.protocol.market import (
+    MAX_IDLE_SECONDS,
+    Domain,
+    Job,
+    Lease,
+    LeaseId,
+    Report,
+    RoundRecord,
+    Slash,
+    Slot,
+    Terms,
+)
 from sentinel_market.protocol.messages import Envelope, Message, ReportMessage, Signed, find_topic, open_envelope
 from sentinel_market.protocol.signing import recover
 from sentinel_market.protocol.status import SeenStatus, Status
@@ -27,7 +38,6 @@ JOB = "1" * 64
 CONTACT_SECONDS = 60
 MIN_HOLD_SECONDS = 120
 GRACE_SECONDS = 3600
-MAX_IDLE_SECONDS = 86_400
 SLASHABLE_SECONDS = 40_000
 _ADDRESS = "0x" + "1" * 40
 
@@ -128,6 +138,9 @@ class MemoryChain:
 
     def get_lease(self, job_id: str, lease: LeaseId, *, block: int | None = None) -> Lease:
         return replace(self._leases[lease], ends_at=min(self._leases[lease].ends_at, self._ends_at))
+
+    def list_held_leases(self, account: str, *, block: int | None = None) -> list[Lease]:
+        return [lease for lease in self.get_job().holders.values() if lease.worker == account]
 
     def newest_record(self, job: Job) -> RoundRecord | None:
         return next(self.iter_records(job), None)

@@ -14,7 +14,6 @@ from typing import Any, TypeVar
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
-from sentinel_market.protocol.costs.fees import claim_deposit
 from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
 from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.protocol.market import Job, RoundRecord, Terms
@@ -150,12 +149,10 @@ class Market:
             "start_fee": 0,
             "storage_fee": 0,
             "stake": STAKE,
+            "deposit": self.chain.deployment.min_deposit,
             "verifiers": tuple(sorted((party.account for party in verifiers), key=str.lower)),
         }
         terms = defaults | terms
-        bounds = {name: terms[name] for name in ("highest_price", "verifier_price", "stake")}
-        deposit = claim_deposit(spec, len(verifiers), min_deposit=self.chain.deployment.min_deposit, **bounds)
-        terms.setdefault("deposit", deposit)
         job_id = self.submitter.cold_chain.market.post_job(Terms(**terms), secrets.token_bytes(32))
         for blob in ((corpus or chats()).to_bytes(), *blobs):
             self.client.put_blob(job_id, blob)

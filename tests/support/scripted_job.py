@@ -248,6 +248,7 @@ class ScriptedJob:
         verifiers: Their loops, from `start` on.
         workers: The participant of each lease.
         worker_states: The status that each lease keeps renewing. One without an entry is out of contact.
+        worker_reasons: The reason in each of those statuses, if any.
     """
 
     def __init__(
@@ -294,6 +295,7 @@ class ScriptedJob:
         self.verifiers: list[Verifier] = []
         self.workers: dict[LeaseId, Participant] = {}
         self.worker_states: dict[LeaseId, State] = {}
+        self.worker_reasons: dict[LeaseId, str] = {}
         self._stages = self.build_stages()
         self._runs: dict[str, _Run] = {}
 
@@ -373,7 +375,7 @@ class ScriptedJob:
 
     def _poll(self, seconds: float) -> None:
         for lease, state in self.worker_states.items():
-            send_status(self.workers[lease], JOB, "worker", state)
+            send_status(self.workers[lease], JOB, "worker", state, self.worker_reasons.get(lease, ""))
         for verifier in self.verifiers:
             if verifier.is_active:
                 verifier.poll(seconds)

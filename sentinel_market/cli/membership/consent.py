@@ -104,8 +104,8 @@ def _worker_risks(chain: ChainClient, options: RoleOptions, stake: int) -> dict[
             f"{_describe_period(deployment.slashable_period)}. Pay never waits."
         ),
         "Deposit": (
-            f"A part of that, {show_amount(deployment.min_deposit)} or more, is burnt if you go silent or leave in "
-            "the middle of a round. Ctrl-C and `sentinel pause` finish the round, and keep it."
+            f"A part of that, {show_amount(deployment.min_deposit)}, is burnt if a step fails its check, or if you go "
+            "silent before your first paid step in a slot. Ctrl-C and `sentinel pause` finish the round, and keep it."
         ),
         "At risk": (
             f"You lose half of the slot's stake, and are banned, if {deployment.countersignatures + 1} verifiers sign "

@@ -30,6 +30,7 @@ from sentinel_market.protocol.listing import (
 _JOB_READS_PER_SECOND: Final = 50
 """Refreshing the open jobs costs at most this many chain reads, however many jobs there are."""
 _MAX_LISTINGS_FOR_INSTANT_REFRESH: Final = 50
+_TURN_SECONDS: Final = 60
 
 
 class DirectoryService:
@@ -139,7 +140,17 @@ class DirectoryService:
             job for job in jobs if job.is_accepted and not job.is_closed and any(slot.vacant for slot in job.slots)
         ]
         open_jobs.sort(key=lambda job: job.number)
-        return [job.id for job in open_jobs[-MAX_OPEN_JOBS:]]  # Old jobs that nobody takes must not hide new ones.
+        return select_listed([job.id for job in open_jobs], turn=int(time.time()) // _TURN_SECONDS)
+
+
+def select_listed(job_ids: list[str], *, turn: int) -> list[str]:
+    """Return at most MAX_OPEN_JOBS of these jobs, oldest first. The newest fill half, and the others take turns."""
+    if len(job_ids) <= MAX_OPEN_JOBS:
+        return job_ids
+    half = MAX_OPEN_JOBS // 2
+    older = job_ids[:-half]
+    start = turn % math.ceil(len(older) / half) * half
+    return older[start : start + half] + job_ids[-half:]
 
 
 def _build_open_jobs(job_ids: list[str]) -> OpenJobs:

@@ -124,7 +124,7 @@ function unbondingCard(account) {
 function reservationsCard(account) {
   return card(
     "Reserved stake",
-    { hint: "The stake is released when the slot ends. Its deposit is burnt if the worker is dropped." },
+    { hint: "The stake is released when the slot ends. A drop burns its deposit only for a false or malformed step, or before its first pay." },
     table(account.reservations, {
       key: (slot) => `${slot.job}-${slot.slot}`,
       columns: [

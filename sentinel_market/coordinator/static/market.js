@@ -192,7 +192,7 @@ function risksCard(market) {
       bulletPoint("Submitters trust their verifiers,", "whose signatures release the escrow. Payments are final."),
       bulletPoint(
         "Workers trust the admitted verifiers.",
-        `A report signed by ${signers} slashes half of a slot's stake, even if faulty hardware was the cause. A timeout can burn the slot's deposit.`,
+        `A report signed by ${signers} slashes half of a slot's stake, even if faulty hardware was the cause. A timeout burns the slot's deposit only before its first pay.`,
       ),
       bulletPoint("Sampled audits can miss a backdoor.", "Auditing every step rules that out, for twice the compute."),
     ),

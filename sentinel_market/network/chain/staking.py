@@ -22,7 +22,7 @@ class Reservation:
 
     Attributes:
         job: The job's number.
-        deposit: The part that a drop would burn.
+        deposit: The part that a drop can burn.
     """
 
     job: int

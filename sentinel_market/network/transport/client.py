@@ -75,12 +75,18 @@ class RequestRefusedError(CoordinatorUnavailableError):
         status: 401 without a valid access token; 402 if the job's storage fee is too low; 403 if the sender or the
             signer lacks the role; 404 for an unknown job; 409 if a message names an absent blob, or two machines
             share a key; 410 if the job is no longer kept; 413 beyond a limit of size or storage; 422 for a wrong body;
-            429 for too many requests at once.
+            429 for too many requests at once;
+            507 if the storage is full or has failed.
     """
 
     def __init__(self, status: int, message: str) -> None:
         self.status = status
         super().__init__(message)
+
+    @property
+    def lacks_room(self) -> bool:
+        """Whether an upload exceeds a limit or the free storage. The coordinator's operator can change that."""
+        return self.status in (413, 507)
 
 
 @dataclass(frozen=True)
@@ -425,7 +431,7 @@ class CoordinatorClient:
         if response.status in (200, 204):
             return
         reason = escape_controls((response.body or b"").decode(errors="replace")[:300]) or "it gives no reason"
-        if 400 <= response.status < 500:
+        if 400 <= response.status < 500 or response.status == 507:
             raise RequestRefusedError(
                 response.status, f"the coordinator at {self.url} refuses ({response.status}): {reason}"
             )

@@ -1,4 +1,4 @@
-"""The minimum fees and deposit of a job. The quote offers them, and the other parties check them.
+"""The minimum fees of a job. The quote offers them, and the other parties check them.
 
 Amounts are in base units. `gas_price` is the worth of a million gas, and `storage_price` that of a gigabyte for a day,
 as in the network's manifest. All functions are pure, and need no torch.
@@ -6,7 +6,6 @@ as in the network's manifest. All functions are pure, and need no torch.
 
 from __future__ import annotations
 
-import math
 from typing import Final
 
 from sentinel_market.protocol.costs.rates import planned_step_seconds, step_price
@@ -20,7 +19,6 @@ from sentinel_market.protocol.costs.storage import (
 )
 from sentinel_market.protocol.costs.workload import download_bytes
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.rounds import max_unrecorded_steps
 from sentinel_market.train.planning.workload import stored_base_bytes
 
 # The gas of `Market.closeRound`, rounded up: once, for each paid slot, and for each verifier.
@@ -33,8 +31,6 @@ _SETUP_SECONDS: Final = 10
 _SETUP_BYTES_PER_SECOND: Final = 50_000_000
 _KEPT_CHECKPOINTS: Final = 3
 _GIGABYTE_DAY: Final = 10**9 * 86_400
-_DEPOSITS_PER_STALL: Final = 10
-_MIN_DEPOSITS_IN_STAKE: Final = 4
 
 
 def record_cost(spec: JobSpec, num_verifiers: int, gas_price: int) -> int:
@@ -87,22 +83,6 @@ def storage_fee(spec: JobSpec, num_verifiers: int, seconds: int, storage_price: 
         + _KEPT_CHECKPOINTS * checkpoint_bytes(spec) * KEEP_RESULT_SECONDS
     )
     return _divide_up(byte_seconds * storage_price, _GIGABYTE_DAY)
-
-
-def claim_deposit(
-    spec: JobSpec, num_verifiers: int, *, highest_price: int, verifier_price: int, min_deposit: int, stake: int
-) -> int:
-    """Return the deposit of a lease: a tenth of a stall's cost to the replica's other stages and the verifiers.
-
-    A stall wastes one round, or the time until the worker is dropped if that is longer.
-    The deposit is at most a quarter of the slot's `stake`, as the contract requires, and at least `min_deposit`.
-    Verifiers refuse less and workers refuse more, so a change here is a change of the protocol.
-    """
-    round_steps = min(spec.rounds.steps, max_unrecorded_steps(spec))
-    waited_steps = math.ceil((spec.rounds.step_seconds + spec.rounds.timeout_seconds) / planned_step_seconds(spec))
-    step_pay = (spec.parallelism.stages - 1) * highest_price + num_verifiers * verifier_price
-    deposit = _divide_up(max(round_steps, waited_steps) * step_pay, _DEPOSITS_PER_STALL)
-    return max(min_deposit, min(deposit, stake // _MIN_DEPOSITS_IN_STAKE))
 
 
 def _divide_up(dividend: int, divisor: int) -> int:

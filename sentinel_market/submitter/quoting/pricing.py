@@ -85,20 +85,7 @@ def plan_terms(plan: JobPlan, options: Options, rules: NetworkRules) -> Terms:
     if options.stake is None:
         terms = replace(terms, stake=min(plan.stake, _max_stake(terms, rules)))
     _require_within_bounds(terms, rules)
-    return with_deposit(terms, spec, rules)
-
-
-def with_deposit(terms: Terms, spec: JobSpec, rules: NetworkRules) -> Terms:
-    """Return the terms with the only deposit that both verifiers and workers accept."""
-    deposit = fees.claim_deposit(
-        spec,
-        len(terms.verifiers),
-        highest_price=terms.highest_price,
-        verifier_price=terms.verifier_price,
-        min_deposit=rules.min_deposit,
-        stake=terms.stake,
-    )
-    return replace(terms, deposit=deposit)
+    return terms
 
 
 def expected_cost(plan: JobPlan, options: Options, rules: NetworkRules) -> int:

@@ -12,10 +12,12 @@ from types import SimpleNamespace
 import pytest
 
 from sentinel_market.coordinator.services import chain_cache
+from sentinel_market.coordinator.services.directory import select_listed
 from sentinel_market.coordinator.settings import GatewaySettings
 from sentinel_market.network.chain.vault import Account, StakeVault
 from sentinel_market.network.transport.api import MAX_SPEED_TEST_BYTES
 from sentinel_market.network.transport.client import CoordinatorClient
+from sentinel_market.protocol.listing import MAX_OPEN_JOBS
 from tests.integration.coordinator.support import Parties, Server, get_status
 from tests.support.localnet import new_key
 from tests.unit.coordinator.support import make_listing
@@ -83,7 +85,14 @@ def test_old_jobs_do_not_hide_new_ones(parties: Parties, server: Server, monkeyp
     client, jobs = server.client(parties.submitter), [parties.post_job() for _ in range(3)]
     for job in jobs:
         client.put_job_file(job.id, job.spec.to_bytes())
-    assert client.get_open_jobs().jobs == (jobs[1].id, jobs[2].id)
+    assert client.get_open_jobs().jobs in [(old.id, jobs[2].id) for old in jobs[:2]]
+
+
+def test_new_jobs_do_not_hide_old_ones() -> None:
+    job_ids = [str(number) for number in range(3 * MAX_OPEN_JOBS)]
+    lists = [select_listed(job_ids, turn=turn) for turn in range(5)]
+    assert all(len(set(listed)) == MAX_OPEN_JOBS and job_ids[-1] in listed for listed in lists)
+    assert set().union(*lists) == set(job_ids)
 
 
 def test_an_account_has_a_budget_that_strangers_cannot_use_up(

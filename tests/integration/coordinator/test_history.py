@@ -65,7 +65,7 @@ def past(localnet: LocalNet) -> Past:
     submitter.cold_chain.market.refund_job(first)
     second = post_job(net, submitter, [verifier], opening_price=0, highest_price=1, auction_period=3600)
     claim = cheat.chain.market.claim_slot(second, 0, cheat.account)
-    close_round(second, [verifier], claim, 2, dropped=(claim,), cursors=(2**32 - 1,))
+    close_round(second, [verifier], claim, 2, dropped=(claim,), faulty=(claim,), cursors=(2**32 - 1,))
     case = slash(make_report(second, verifier, claim), verifier, [judge])
     parties = {"submitter": submitter, "verifier": verifier, "judge": judge, "honest": honest, "cheat": cheat}
     return Past(net=net, jobs=(first, second), case=case, **parties)

@@ -19,6 +19,7 @@ from sentinel_market.coordinator.api import cache
 from sentinel_market.coordinator.page import reader
 from sentinel_market.coordinator.page.reader import ViewReader
 from sentinel_market.coordinator.wheel import build_wheel
+from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import ScreenHistory
 from sentinel_market.protocol.status import Awaited, Status
 from sentinel_market.utils.amounts import format_amount, show_amount
@@ -26,7 +27,7 @@ from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.text import short_address
 from tests.integration.coordinator.support import Parties, PostedJob, Server, wait_until
 from tests.support.coordinator import RunningCoordinator, index_all_blocks
-from tests.support.jobs_on_chain import slash
+from tests.support.jobs_on_chain import send_record, slash
 from tests.support.localnet import Party
 from tests.unit.coordinator.support import COMPUTE_CLASS, DATA, PRICE, make_listing
 
@@ -361,3 +362,17 @@ def test_the_page_has_one_count_of_audits_and_one_pace(parties: Parties, server:
     tokens_left = (job.spec.training.steps - 4) * job.spec.training.batch_size * job.spec.model.seq_len
     assert view["seconds_left"] == round(tokens_left / view["tokens_per_second"])
     assert [value for _, value in view["settings"] if "%" in value] == []
+
+
+def test_unfit_records_break_neither_the_index_nor_the_page(parties: Parties, server: Server) -> None:
+    job, worker = parties.post_job(stages=2), parties.workers[0]
+    server.client(parties.submitter).put_job_file(job.id, job.spec.to_bytes())
+    lease, stranger = job.claim(worker, 0), LeaseId(65_535, 9)
+    for changes in (
+        {"roster": (), "cursors": ()},
+        {"roster": (lease, lease), "cursors": (2**32 - 1,) * 2},
+        {"roster": (stranger,), "faulty": (stranger,), "dropped": (lease, lease)},
+    ):
+        send_record(job.read(), replace(job.build_record(), **changes), parties.verifiers)
+        for path in ("market", f"jobs/{job.read().number}", f"accounts/{worker.account}"):
+            get_json(server, path)

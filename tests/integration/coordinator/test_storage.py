@@ -18,6 +18,7 @@ import pytest
 
 from sentinel_market.coordinator.database.blobs import BlobRepository
 from sentinel_market.network.chain.market import Market
+from sentinel_market.network.transport.client import RequestRefusedError
 from sentinel_market.protocol.costs.storage import plan_storage
 from sentinel_market.protocol.messages import Envelope, VoteMessage, sign_message
 from sentinel_market.utils.blobs import digest_blob
@@ -186,8 +187,9 @@ def test_the_job_file_narrows_a_workers_limit(parties: Parties, server: Server) 
 def test_a_full_disk_refuses_blobs_and_keeps_the_feed_going(parties: Parties, start_server: StartServer) -> None:
     server = start_server(min_free_bytes=2**60)
     job = parties.post_job()
-    with pytest.raises(CoordinatorUnavailableError, match="disk is full"):
+    with pytest.raises(RequestRefusedError, match="disk is full") as refusal:
         server.client(parties.submitter).put_blob(job.id, DATA)
+    assert refusal.value.lacks_room
     server.post(parties.verifiers[0], job.held_out())
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from sentinel_market.network.transport.client import RequestRefusedError
 from sentinel_market.node.presence import send_status
-from sentinel_market.protocol.market import Report, RoundRecord
+from sentinel_market.protocol.market import MAX_IDLE_SECONDS, Report, RoundRecord
 from sentinel_market.protocol.messages import CASES_TOPIC, VERDICTS_TOPIC, ReportMessage, sign_message
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.utils.blobs import digest_blob
@@ -37,7 +37,7 @@ def posted(request: pytest.FixtureRequest, model: ModelSection, tmp_path: Path) 
         parties = sorted((market.verifier() for _ in range(2)), key=lambda party: party.account.lower())
         *verifiers, worker = (market.start(party, lambda _: None).participant for party in (*parties, market.party()))
         yield SimpleNamespace(
-            id=market.post(make_spec(model), parties),
+            id=market.post(make_spec(model), parties, deadline=market.chain.head_time() + 3 * MAX_IDLE_SECONDS),
             verifiers=verifiers,
             worker=worker,
             close=market.submitter.chain.market.close_job,
@@ -104,10 +104,26 @@ def test_deposits_and_the_size_of_records(posted: SimpleNamespace) -> None:
     send(posted, make_acceptance(market.get_job(job_id)))
     for steps, is_faulty, is_burnt in [(1, False, False), (0, False, True), (1, True, True)]:
         lease = market.claim_slot(job_id, 0, posted.worker.account)
+        assert [held.id for held in market.list_held_leases(posted.worker.account)] == [lease]
         record = make_record(market.get_job(job_id), lease, steps, dropped=(lease,), faulty=(lease,) * is_faulty)
         assert send(posted, replace(record, roster=(lease,) * 2)) == "RecordTooLarge"
         assert (send(posted, record), market.newest_record(market.get_job(job_id))) == (None, record)
         assert market.get_lease(job_id, lease).burnt == is_burnt
+
+
+def test_a_job_without_workers_closes_after_a_day(posted: SimpleNamespace) -> None:
+    market, job_id = posted.worker.chain.market, posted.id
+    send(posted, make_acceptance(market.get_job(job_id)))
+    job = market.get_job(job_id)
+    assert job.closes_at == job.accepted_at + MAX_IDLE_SECONDS
+    market.claim_slot(job_id, 0, posted.worker.account)
+    assert market.get_job(job_id).closes_at == job.terms.deadline
+
+    posted.wait(MIN_HOLD_SECONDS)
+    market.leave_slot(job_id, FIRST)
+    posted.wait(MAX_IDLE_SECONDS)
+    job = market.get_job(job_id)
+    assert job.is_closed and job.closes_for_lack_of_workers
 
 
 def test_blobs_messages_and_statuses(posted: SimpleNamespace) -> None:

@@ -21,13 +21,12 @@ from sentinel_market.protocol.market import LeaseId
 from sentinel_market.submitter import Client, Options
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.planning.tiny_model import tiny_model
-from sentinel_market.utils.amounts import exact_amount
 from sentinel_market.utils.errors import ConfigError, DeviceError, ProcessFailedError
 from sentinel_market.utils.settings import PasswordSource, Settings
 from sentinel_market.utils.text import short_address
 from tests.integration.programs.checks import assert_complete, dropped_accounts, read_wait
 from tests.support.localnet import UNIT, LocalNet, Party
-from tests.support.market import DEPOSIT, STAKE, Market, Program, make_spec, run_market
+from tests.support.market import STAKE, Market, Program, make_spec, run_market
 from tests.support.models import cpu_class
 from tests.unit.submitter.support import chat_rows
 from verifier.timeouts import LOST_CONTACT
@@ -155,11 +154,9 @@ def test_a_worker_that_wakes_is_told_why_it_was_dropped_and_returns(
     def worker_log() -> str:
         return "\n".join(record.getMessage() for record in caplog.records if record.name.startswith("worker"))
 
-    # Without the burnt deposit it has too little stake for the slot, and names the amount.
-    market.wait_until(lambda: f"lacks {exact_amount(DEPOSIT)}" in worker_log())
+    market.wait_until(lambda: "keeps its deposit" in worker_log())  # The dropping record has paid its first step.
     assert LOST_CONTACT in worker_log()
-    assert not folder.exists()
-    party.cold_chain.vault.deposit(DEPOSIT)
+    assert market.chain.vault.get_account(party.account).stake == STAKE
 
     assert_complete(market, spec, market.wait_for_end(job_id))
 

@@ -172,7 +172,9 @@ def test_audits_count_only_in_votes_for_the_record_on_the_chain(script: Scripted
     script.vote(second, replace(rival, parent=script.market.job(script.job_id).newest_record), audited=(2, 3))
     script.vote(second, script.record(1), audited=(2,))
     script.accuse(first, "<script>")
-    script.vote(first, script.record(0, work=(), dropped=(script.lease,), last=True), reason="it lied")
+    script.vote(
+        first, script.record(0, work=(), dropped=(script.lease,), faulty=(script.lease,), last=True), reason="it lied"
+    )
 
     history.refresh()
     assert [(steps.steps, steps.record) for steps in history.unaudited] == [(((0, 1),), 2)]

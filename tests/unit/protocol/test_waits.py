@@ -50,6 +50,16 @@ def test_a_vacancy_gives_the_commonest_reasons_of_the_workers_that_skip_the_job(
     assert {reason for reason in (*reasons, "before its claim") if reason in wait} == {"too slow", "cheap", "no disk"}
 
 
+def test_a_job_without_any_worker_says_when_it_ends() -> None:
+    times = {"closes_at": 1000 + 5 * 3600, "ends_at": 10**6}
+    assert "within 5 hours" in describe(accepted_job(**times), verifier_status("accepted"))
+    assert "within" not in describe(accepted_job([0], stages=2, **times), verifier_status("accepted"))
+
+
+def test_a_worker_that_is_held_up_is_quoted() -> None:
+    assert "disk is full" in describe(accepted_job([0]), awaiting(100), worker_status("working", reason="disk is full"))
+
+
 def test_a_job_waits_only_for_verifiers_that_its_threshold_needs() -> None:
     job, working = accepted_job([0], verifiers=3), verifier_status("working", 0)
     assert not describe(job, working, verifier_status("working", 1), verifier_status("queued", 2, reason="full"))
@@ -71,7 +81,7 @@ def test_a_worker_is_named_when_it_is_out_of_contact_or_slower_than_a_step() -> 
 def test_the_line_changes_rarely() -> None:
     job = accepted_job()
     lines = {describe(replace(job, time=time), verifier_status("accepted")) for time in range(1000, 4600)}
-    assert 1 < len(lines) <= 8
+    assert 1 < len(lines) <= 9
 
 
 def test_silence_is_that_of_the_last_verifier_that_a_record_needs() -> None:

@@ -92,9 +92,8 @@ def test_each_verifier_accepts_the_terms_where_gas_and_storage_cost_money() -> N
             hourly_price=member.hourly_price,
             paid_seconds=estimates.verifier_seconds(spec, member.machine),
             gas_price=rules.gas_price,
-            min_deposit=rules.min_deposit,
         )
-    assert terms.deposit > rules.min_deposit
+    assert terms.deposit == rules.min_deposit
     assert terms.storage_fee >= fees.storage_fee(spec, 2, terms.deadline, rules.storage_price) > 0
 
 

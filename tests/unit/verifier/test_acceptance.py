@@ -44,24 +44,22 @@ def test_a_job_is_refused_if_it_never_fits_or_the_queue_outlasts_it() -> None:
         require_room(small, small, backlog_seconds=11, seconds_left=10)
 
 
-@pytest.mark.parametrize("short", [None, "verifier_price", "start_fee", "deposit", "timeout_seconds"])
-def test_a_job_is_refused_if_it_pays_too_little_or_is_too_cheap_to_stall(short: str | None) -> None:
+@pytest.mark.parametrize("short", [None, "verifier_price", "start_fee", "timeout_seconds"])
+def test_a_job_is_refused_if_it_pays_too_little_or_can_stall_for_too_long(short: str | None) -> None:
     spec, costs = make_spec(stages=2), {"gas_price": 10**9, "hourly_price": 10**9}
     price = fees.min_verifier_price(spec, 1, **costs, busy_seconds=10)
-    bounds = {"highest_price": 10**9, "stake": 10**12}
     spec = replace(
         spec, rounds=replace(spec.rounds, timeout_seconds=STALL_TIMEOUT_SECONDS + (short == "timeout_seconds"))
     )
     least = {
         "verifier_price": price,
         "start_fee": fees.min_start_fee(spec, 1, **costs),
-        "deposit": fees.claim_deposit(spec, 1, verifier_price=price, min_deposit=1, **bounds),
     }
-    terms = replace(accepted_job(stages=2).terms, **bounds, **{name: least[name] - (name == short) for name in least})
+    terms = replace(accepted_job(stages=2).terms, **{name: least[name] - (name == short) for name in least})
     subject = {"verifier_price": "price of a step", "start_fee": "start fee"}.get(short, short)
 
     with pytest.raises(ConfigError, match=subject) if short else nullcontext():
-        require_fair_terms(spec, terms, **costs, paid_seconds=10, min_deposit=1)
+        require_fair_terms(spec, terms, **costs, paid_seconds=10)
 
 
 def test_only_verifiers_in_contact_and_in_the_right_state_count_for_the_threshold() -> None:

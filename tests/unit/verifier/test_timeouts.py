@@ -12,7 +12,7 @@ from sentinel_market.protocol.market import GAP, LeaseId
 from sentinel_market.protocol.messages import DIVERGED_REASON, UpdateMessage, VoteMessage
 from sentinel_market.protocol.status import Awaited
 from tests.support.in_memory import CONTACT_SECONDS, JOB, SLASHABLE_SECONDS
-from tests.support.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob, overflow, scale
+from tests.support.scripted_job import FIRST, ROUNDS, SMALL_LIE, ScriptedJob, StartJob, overflow, scale
 from tests.unit.worker.support import accepted_job, worker_status
 from verifier.timeouts import LEFT, LOST_CONTACT, TOO_SLOW, Deadline, WorkerClocks, find_deadline, find_liable
 
@@ -257,6 +257,56 @@ def test_a_worker_is_not_blamed_for_a_checkpoint_that_it_could_not_rebuild(start
     assert job.uploaded_steps == {8}
 
 
+@pytest.mark.parametrize(("steps", "is_burnt"), [(0, True), (1, False), (4, False)])
+def test_an_outage_that_spares_the_verifier_costs_only_an_unpaid_worker_its_deposit(
+    start_job: StartJob, steps: int, is_burnt: bool
+) -> None:
+    job = start_job()
+    job.train(steps)  # A single step has no record yet.
+    del job.worker_states[FIRST]
+    job.wait(85)
+
+    assert (job.dropped, job.chain.get_lease(JOB, FIRST).burnt) == ({FIRST}, is_burnt)
+
+
+@pytest.mark.parametrize(
+    "fault", [{"lies": SMALL_LIE}, {"change": lambda message: message.model_copy(update={"previous": JOB})}]
+)
+def test_a_false_or_malformed_step_costs_a_paid_worker_its_deposit(start_job: StartJob, fault: Any) -> None:
+    job = start_job(audit="all")
+    job.train(4)
+    job.train(**fault)
+
+    assert (job.paid_steps(), job.records[-1].faulty, job.chain.get_lease(JOB, FIRST).burnt) == (4, (FIRST,), True)
+
+
+@pytest.mark.parametrize("is_true", [True, False])
+def test_a_worker_that_cannot_upload_is_excused_only_while_the_verifier_cannot_either(
+    start_job: StartJob, is_true: bool
+) -> None:
+    job = start_job()
+    job.storage.max_blob_bytes = 1000 if is_true else None  # A vote still fits.
+    job.worker_reasons[FIRST] = "the limit is 1,000"
+    if is_true:
+        assert job.wait_for_record(SLOW_SECONDS + 100) is None
+        status, _ = job.storage.statuses[job.parties[0].key.address]
+        assert (status.state, status.reason) == ("queued", "the limit is 1,000")
+        job.storage.max_blob_bytes = None
+
+    assert SLOW_SECONDS <= job.wait_for_record() <= SLOW_SECONDS + CONTACT_SECONDS
+    assert job.dropped == {FIRST}
+
+
+def test_data_that_the_coordinator_has_lost_is_restored_before_a_worker_is_blamed(start_job: StartJob) -> None:
+    job = start_job()
+    job.verifiers[0].session.outbox.add("job", blobs=[job.corpus.to_bytes()])
+    job.settle()
+    del job.storage.blobs[job.spec.data.digest]
+
+    assert job.wait_for_record(SLOW_SECONDS + 100) is None
+    assert job.spec.data.digest in job.storage.blobs
+
+
 def test_a_round_ends_by_time_with_the_steps_that_have_arrived(start_job: StartJob) -> None:
     job = start_job(rounds=replace(ROUNDS, seconds=30))
     job.train(2)
@@ -276,16 +326,15 @@ def test_a_worker_that_leaves_and_finishes_its_round_is_paid_in_full(start_job: 
 
 
 @pytest.mark.parametrize(("state", "seconds"), [("working", ROUNDS.step_seconds + CONTACT_SECONDS), ("skipping", 10)])
-def test_a_worker_that_leaves_in_a_round_is_dropped_and_cannot_outwait_it(
+def test_a_worker_that_leaves_without_a_step_is_dropped_and_cannot_outwait_the_round(
     start_job: StartJob, state: Any, seconds: int
 ) -> None:
     job = start_job(rounds=replace(ROUNDS, seconds=5))
-    job.train()
     job.worker_states[FIRST] = state
     job.leave()
 
     assert job.wait_for_record() == after(seconds)
-    assert (job.dropped, job.last_vote.reasons, job.paid_steps()) == ({FIRST}, (LEFT,), 1)
+    assert (job.dropped, job.last_vote.reasons, job.paid_steps()) == ({FIRST}, (LEFT,), 0)
 
 
 def test_a_step_of_a_worker_that_has_left_can_end_the_round_by_time(start_job: StartJob) -> None:

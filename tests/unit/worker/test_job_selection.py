@@ -46,7 +46,7 @@ def switches(own: Standstill, other: Opening, *, has_left_before: bool = False) 
     return should_switch(own, other, max_wait_seconds=MAX_WAIT_SECONDS, has_left_before=has_left_before)
 
 
-def test_a_deposit_above_what_the_job_justifies_is_refused() -> None:
+def test_a_deposit_above_that_of_the_network_is_refused() -> None:
     job = accepted_job()
     require_worthwhile(job, make_spec(), JobPolicy(), account="", max_deposit=job.terms.deposit)
     with pytest.raises(ConfigError, match="deposit"):

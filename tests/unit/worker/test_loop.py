@@ -74,6 +74,21 @@ def test_a_worker_stops_when_the_job_is_closed_and_is_paid_for_all_its_updates(s
     assert (job.records[-1].last, job.paid_steps(), len(job.messages(UpdateMessage))) == (True, 5, 5)
 
 
+@pytest.mark.parametrize(("obstacle", "reason"), [("fetch", "the coordinator lacks"), ("store", "the limit is 10")])
+def test_a_worker_that_cannot_fetch_or_store_says_so(start_job: StartJob, obstacle: str, reason: str) -> None:
+    job = start_job(steps=25)
+    job.train(4)
+    if obstacle == "fetch":
+        del job.storage.blobs[job.messages(UpdateMessage)[0].blob]
+    else:
+        job.storage.max_blob_bytes = 10
+    holder = Holder(job)
+    holder.train(holder.abandoning.set)
+    holder.presence.renew()
+
+    assert reason in job.storage.statuses[holder.participant.key.address][0].reason
+
+
 def test_a_job_that_really_diverges_ends_with_its_finite_steps(start_job: StartJob) -> None:
     job = start_job(steps=200, learning_rate=10.0, weight_decay=10.0, rounds=replace(ROUNDS, steps=20))
     Holder(job).train(job.settle)

@@ -15,12 +15,13 @@ from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.node.presence import send_status
 from sentinel_market.protocol.costs.rates import hourly_price, step_price
+from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import FindingMessage
 from sentinel_market.utils.errors import ConfigError
-from tests.support.in_memory import CONTACT_SECONDS, JOB
+from tests.support.in_memory import CONTACT_SECONDS, JOB, MIN_HOLD_SECONDS
 from tests.support.models import cpu_class
 from tests.support.scripted_job import FIRST, PRICE, SMALL_LIE, ScriptedJob, StartJob
-from tests.unit.worker.holder import make_availability
+from tests.unit.worker.holder import append_record, make_availability
 from verifier.timeouts import LOST_CONTACT
 from worker.job_selection import MAX_LOST_DEPOSITS
 from worker.service import Worker, WorkerOptions
@@ -132,6 +133,7 @@ def test_a_worker_returns_after_a_drop_until_it_has_lost_too_many_deposits(
     start_job: StartJob, caplog: pytest.LogCaptureFixture
 ) -> None:
     job = start_job()
+    job.chain.terms = replace(job.chain.terms, deposit=2 * PRICE)
     participant, lease = job.workers[FIRST], FIRST
     worker = make_worker(participant)
     worker.explain_end(job.snapshot.job, job.chain.get_lease(JOB, lease), "")  # It was not dropped.
@@ -149,9 +151,27 @@ def test_a_worker_returns_after_a_drop_until_it_has_lost_too_many_deposits(
         lease = job.claim(0, participant)
         job.settle()
 
-    drop_and_explain(1)  # One step makes up for the deposit.
-    assert LOST_CONTACT in caplog.text
+    for _ in range(MAX_LOST_DEPOSITS):
+        drop_and_explain(1)
+    assert LOST_CONTACT in caplog.text and "keeps its deposit" in caplog.text and "burnt" not in caplog.text
     for _ in range(MAX_LOST_DEPOSITS - 1):
         drop_and_explain(0)
     with pytest.raises(ConfigError, match=f"{MAX_LOST_DEPOSITS} times"):
         drop_and_explain(0)
+
+
+@pytest.mark.parametrize("unfit", [{"roster": ()}, {"roster": (LeaseId(0, 9),)}, {"cursor": 2**32 - 1}])
+def test_a_restarted_worker_leaves_a_job_whose_record_is_unfit_and_does_not_return(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch, unfit: Any
+) -> None:
+    job = start_job()
+    participant = job.workers[FIRST]
+    worker = make_worker(participant)
+    monkeypatch.setattr(worker, "_prepare_trainer", Mock())
+    append_record(job, **{"cursor": 0} | unfit)
+    job.clock.advance(MIN_HOLD_SECONDS)
+    worker.resume_slots()
+
+    offer(job)
+    assert not job.chain.get_job().holders and not worker.find_candidates([JOB])
+    assert "record" in read_reason(job, participant)

@@ -66,15 +66,3 @@ def test_the_storage_fee_pays_for_the_week_in_which_the_data_is_kept() -> None:
         return fees.storage_fee(spec, 2, 0, 10**9) - fees.planned_storage_bytes(spec, 2)
 
     assert fee_beyond_quota(3000) - fee_beyond_quota(2000) == 7 * 1000
-
-
-@pytest.mark.parametrize(
-    ("price", "round_steps", "expected"), [(1, 4, 10), (10, 4, 36), (10, 20, 60), (10_000, 4, 250)]
-)
-def test_the_deposit_is_a_tenth_of_a_stall_within_its_bounds(price: int, round_steps: int, expected: int) -> None:
-    """The other stage and two verifiers go unpaid for a round, or for the 12 steps until the timeout."""
-    rounds = RoundsSection(steps=round_steps, step_seconds=600, timeout_seconds=120)
-    spec = replace(make_spec(stages=2, steps=100), rounds=rounds)
-    assert (
-        fees.claim_deposit(spec, 2, highest_price=price, verifier_price=price, min_deposit=10, stake=1000) == expected
-    )
