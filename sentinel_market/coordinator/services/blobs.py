@@ -92,11 +92,15 @@ class BlobService:
                 raise HTTPException(429, "too many large uploads are in progress")
             if known_size not in (None, charged_size):
                 raise HTTPException(422, f"the blob {digest[:16]} has another size")
-            if shutil.disk_usage(self._settings.directory).free - size < self._settings.min_free_bytes:
-                raise HTTPException(507, "the coordinator's disk is full")
+            self.require_room(size)
             await self._receive(access, digest, chunks, charged_size=charged_size)
         finally:
             access.state.uploading_bytes[party] -= charged_size
+
+    def require_room(self, size: int) -> None:
+        """Raise HTTPException if a blob of `size` bytes would leave too little free space."""
+        if shutil.disk_usage(self._settings.directory).free - size < self._settings.min_free_bytes:
+            raise HTTPException(507, "the coordinator's disk is full")
 
     async def _receive(
         self, access: JobAccess, digest: str, chunks: AsyncIterator[bytes], *, charged_size: int

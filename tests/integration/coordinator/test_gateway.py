@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import httpx
@@ -302,6 +303,12 @@ def test_health_needs_the_storage(server: Server, monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.setattr(FileBlobStore, "get_size", fail)
     assert httpx.get(f"{server.url}/healthz", trust_env=False).status_code == 507
+
+
+def test_health_needs_room_on_the_disk(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=0))
+    assert httpx.get(f"{server.url}/healthz", trust_env=False).status_code == 507
+    assert "sentinel_disk_free_bytes 0.0" in server.metrics()
 
 
 def test_health_needs_a_database_that_takes_writes(server: Server) -> None:
