@@ -12,11 +12,11 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 from sentinel_market.node import rank
-from sentinel_market.node.estimates import can_audit_in_time, verifier_seconds, workload_on
+from sentinel_market.node.estimates import find_verifier_delay, verifier_seconds, workload_on
 from sentinel_market.node.job_process import choose_rank_devices
 from sentinel_market.node.policy import JobPolicy, ModelPolicy, require_public_model
 from sentinel_market.protocol.costs import fees, rates
-from sentinel_market.protocol.costs.workload import checking_seconds
+from sentinel_market.protocol.costs.workload import checking_seconds, evaluation_seconds
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
 from sentinel_market.protocol.listing import Machine
@@ -32,6 +32,7 @@ from sentinel_market.train.engine.self_test import require_implementation
 from sentinel_market.train.models.architecture import require_valid_architecture
 from sentinel_market.train.models.base_model import missing_disk_bytes
 from sentinel_market.train.models.store import list_downloaded_models, store_folder
+from sentinel_market.train.planning.lengths import require_true_lengths
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, ProcessFailedError
 from sentinel_market.utils.isolation import START_SECONDS, ChildProcess, call_all, limit_memory
@@ -57,6 +58,7 @@ class Inspection:
         paid_seconds: The billable time of a step. See `estimates.verifier_seconds`.
         compute_seconds: The part of it in which the verifier computes.
         audit_seconds: The time of one audit.
+        evaluation_seconds: The time of one held-out loss.
     """
 
     spec: JobSpec
@@ -64,6 +66,7 @@ class Inspection:
     paid_seconds: float = 0.0
     compute_seconds: float = 0.0
     audit_seconds: float = 0.0
+    evaluation_seconds: float = 0.0
 
     def remaining_seconds(self, job: Job) -> float:
         """Return this verifier's remaining compute time for the job, up to the job's deadline."""
@@ -130,9 +133,11 @@ def _inspect(
         require_public_model(spec.model)
     require_trainable_spec(spec)
     if data is not None:
-        require_valid_reference(spec, read_corpus(spec, data))
-    if data is not None:  # An accepted job waits for room instead.
-        _require_disk(spec, policy)
+        corpus = read_corpus(spec, data)
+        require_valid_reference(spec, corpus)
+        require_true_lengths(spec, corpus)
+        del corpus
+        _require_disk(spec, policy)  # An accepted job waits for room instead.
 
     num_ranks = len(choose_rank_devices(spec, devices))
     capacity = measure_capacity(machine)
@@ -140,10 +145,9 @@ def _inspect(
     plan = choose_memory_plan(plans, host_bytes=capacity.host_bytes, device_bytes=capacity.gpu_bytes // num_ranks)
     if machine is None:
         return Inspection(spec=spec, demand=Resources(host_bytes=plan.host_bytes))
+    if data is not None and (delay := find_verifier_delay(spec, machine)):
+        raise ConfigError(f"this machine is {delay.reason}")
     workload = workload_on(spec, machine)
-    audit_seconds = workload.audit_seconds(spec.training.batch_size)
-    if not can_audit_in_time(spec, machine):
-        raise ConfigError(f"an audit takes {format_duration(audit_seconds)} here, too long for the job's rounds")
     compute_seconds = checking_seconds(workload, spec) / spec.training.steps
     demand = Resources(
         host_bytes=plan.host_bytes,
@@ -156,7 +160,8 @@ def _inspect(
         demand=demand,
         paid_seconds=paid_seconds,
         compute_seconds=compute_seconds,
-        audit_seconds=audit_seconds,
+        audit_seconds=workload.audit_seconds(spec.training.batch_size),
+        evaluation_seconds=evaluation_seconds(workload, spec),
     )
 
 
@@ -172,13 +177,17 @@ def _require_disk(spec: JobSpec, policy: ModelPolicy) -> None:
         raise ConfigError(f"its model needs {format_gigabytes(needed)} of disk, and {format_gigabytes(limit)} fit here")
 
 
-def require_fair_terms(spec: JobSpec, terms: Terms, *, hourly_price: int, paid_seconds: float, gas_price: int) -> None:
+def require_fair_terms(
+    spec: JobSpec, terms: Terms, *, hourly_price: int, paid_seconds: float, evaluation_seconds: float, gas_price: int
+) -> None:
     """Raise ConfigError if serving the job would be a loss, or if its workers could stall it for too long."""
     num_verifiers = len(terms.verifiers)
     price = fees.min_verifier_price(
         spec, num_verifiers, gas_price, hourly_price=hourly_price, busy_seconds=paid_seconds
     )
-    start_fee = fees.min_start_fee(spec, num_verifiers, gas_price, hourly_price=hourly_price)
+    start_fee = fees.min_start_fee(
+        spec, num_verifiers, gas_price, hourly_price=hourly_price, evaluation_seconds=evaluation_seconds
+    )
     for name, offered, least in (
         ("price of a step for a verifier", terms.verifier_price, price),
         ("start fee", terms.start_fee, start_fee),

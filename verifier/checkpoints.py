@@ -3,6 +3,7 @@
 Each vote carries the manifest of its checkpoint, which is small. The tensors are uploaded
 
 - before the vote, for the last record, and for every record of a job with several replicas (see `votes`);
+- after the job's end, for the best one, and for the last one of a closed job (see `evaluation`);
 - in the background, once in `checkpoint_steps`, so that catching up stays short and older blobs can be deleted;
 - when the coordinator lacks something that `node.catch_up` needs, and before the verifier leaves an idle job.
 """
@@ -73,8 +74,8 @@ class CheckpointManager:
 
     @property
     def is_awaited(self) -> bool:
-        """Whether the job must wait for an upload, because the coordinator has lost data or holds too many updates."""
-        if self._upload is None or not self.is_uploading:
+        """Whether an open job must wait for an upload, since the coordinator has lost data or has too many updates."""
+        if self._upload is None or not self.is_uploading or self._session.snapshot.job.is_closed:
             return False
         behind = self._session.snapshot.plan.recorded_steps - self._uploaded_steps
         return self._upload.is_needed or behind >= 2 * self._interval

@@ -1,33 +1,33 @@
-"""Measure and publish the held-out loss.
+"""Measure and publish the held-out loss, in parts of about one step's work, so that no vote waits for it.
 
-`verifier.loop` calls `schedule` when a round record on the chain names a new checkpoint, and `evaluate_if_due` whenever
-it has no step to check. One result is enough, so the verifiers of a job take turns.
+`verifier.loop` calls `schedule` when a round record on the chain names a new checkpoint, and `evaluate_part` whenever
+it has nothing to check or to sign. Each verifier measures every loss itself, and reads no other verifier's.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Sequence
-from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
+import torch
 from torch import Tensor
 
 from sentinel_market.node.snapshot import JobSnapshot
-from sentinel_market.protocol.messages import (
-    HeldOutLossMessage,
-    to_micronats,
-)
+from sentinel_market.protocol.costs.workload import evaluation_part_size
+from sentinel_market.protocol.messages import HeldOutLossMessage, to_micronats
 from sentinel_market.train.config.spec import PPM
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.inputs import held_out_batch, training_config
-from sentinel_market.train.engine.step import evaluate
+from sentinel_market.train.engine.step import score_batch, summarize_scores
 from sentinel_market.train.engine.tensors import NonFiniteError
+from sentinel_market.utils.errors import ProcessFailedError
 from verifier.checkpoints import CheckpointManager
 from verifier.replica import JobContext
 
-# Each verifier waits this long for the one before it.
-_TURN_SECONDS: Final = 20.0
+_MAX_FAILURES: Final = 2
+"""After this many failures of the job's process in evaluations there are no more, because each reloads the model."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,109 +38,114 @@ class _PendingEvaluation:
         checkpoint: Its digest.
         steps: The steps that the job had done at this checkpoint.
         weights: The trained weights of each pipeline stage.
-        due_at: The start of this verifier's turn.
+        scores: The result of `score_batch` for each part so far.
     """
 
     checkpoint: str
     steps: int
     weights: Sequence[Tensor]
-    due_at: float
+    scores: list[Tensor] = field(default_factory=list)
 
 
 class HeldOutEvaluator:
-    """The evaluations of one verifier in one job. A newer checkpoint replaces one that is still waiting."""
+    """The evaluations of one verifier in one job, oldest first."""
 
     def __init__(self, context: JobContext, checkpoints: CheckpointManager) -> None:
         self._checkpoints = checkpoints
         self._context = context
-        self._clock = context.session.participant.clock
-        self._spec = context.session.spec
-        self._pending: _PendingEvaluation | None = None
-        self._newest: str | None = None
-        # The first known loss of each checkpoint with steps, and these steps negated, so that the later one wins a tie.
-        self._ranks: dict[str, tuple[int, int]] = {}
+        self._session = session = context.session
+        self._pending: deque[_PendingEvaluation] = deque()
+        self._failures = 0
+        self._has_uploaded_results = False
+        messages = session.feed.messages(HeldOutLossMessage)
+        self._measured = [signed.message for signed in messages if signed.signer == session.participant.key.address]
+        self._scheduled = {message.checkpoint for message in self._measured}
 
     @property
     def is_idle(self) -> bool:
         """Whether no evaluation is waiting."""
-        return self._pending is None
+        return not self._pending
 
-    def find_best(self, snapshot: JobSnapshot) -> str | None:
-        """Return the trained checkpoint with the lowest loss so far, or None."""
-        for signed in self._context.session.feed.messages(HeldOutLossMessage):
-            if snapshot.is_verifier(signed.signer):
-                self._rank(signed.message)
-        return min(self._ranks, key=self._ranks.__getitem__, default=None)
+    @property
+    def is_behind(self) -> bool:
+        """Whether a further evaluation has become due. One part for each step then keeps the queue from growing."""
+        return len(self._pending) > 1
 
-    def list_candidates(self, snapshot: JobSnapshot) -> list[str]:
-        """Return the checkpoints that may end as the best one: the best so far, and the one last scheduled."""
-        return [checkpoint for checkpoint in (self.find_best(snapshot), self._newest) if checkpoint is not None]
+    @property
+    def best(self) -> str | None:
+        """The trained checkpoint with the lowest loss so far, or None. The later one wins a tie."""
+        ranks = {message.checkpoint: (message.loss, -message.steps) for message in self._measured if message.steps}
+        return min(ranks, key=ranks.__getitem__, default=None)
 
-    def schedule(self, snapshot: JobSnapshot, states: Sequence[Checkpoint], *, turn: int) -> None:
-        """Schedule the newest record's checkpoint if it is the first, the last, or past a multiple of `eval_steps`.
+    def list_candidates(self) -> list[str | None]:
+        """Return the checkpoints that may end as the best one."""
+        return [self.best, *(pending.checkpoint for pending in self._pending)]
 
-        Args:
-            states: That checkpoint, by stage.
-            turn: The number of verifiers before this one.
+    def schedule(self, snapshot: JobSnapshot, states: Sequence[Checkpoint]) -> None:
+        """Queue the newest record's checkpoint, which has these stages, if its evaluation is paid.
+
+        The start fee pays for the one before the first step. The steps pay for one after each multiple of
+        `eval_steps`, and for one after all steps.
         """
-        if not self._spec.training.eval_sequences:
-            return
-        plan = snapshot.plan
+        training, plan = self._session.spec.training, snapshot.plan
         assert plan.checkpoint is not None
-        interval = self._spec.training.eval_steps
-        steps_before = plan.recorded_steps - plan.parent_steps
-        crossed_interval = plan.recorded_steps // interval > steps_before // interval
-        if snapshot.job.has_ended and self._is_published(plan.checkpoint, snapshot):  # The last record has no steps.
-            self._context.session.outbox.add("best checkpoint", blobs=self._read_best(snapshot, plan.checkpoint))
-        elif plan.recorded_steps == 0 or snapshot.job.has_ended or crossed_interval:
-            self._newest = plan.checkpoint
-            self._pending = _PendingEvaluation(
-                checkpoint=plan.checkpoint,
-                steps=plan.recorded_steps,
-                weights=[state.weights for state in states],
-                due_at=self._clock.now() + turn * _TURN_SECONDS,
-            )
+        steps, interval = plan.recorded_steps, training.eval_steps
+        is_paid = steps in (0, training.steps) or steps // interval > (steps - plan.parent_steps) // interval
+        is_possible = training.eval_sequences > 0 and self._failures < _MAX_FAILURES
+        if is_paid and is_possible and plan.checkpoint not in self._scheduled:
+            self._scheduled.add(plan.checkpoint)
+            weights = [state.weights for state in states]
+            self._pending.append(_PendingEvaluation(checkpoint=plan.checkpoint, steps=steps, weights=weights))
 
-    def evaluate_if_due(self, snapshot: JobSnapshot) -> None:
-        """Measure and publish the loss in this verifier's turn, unless another one has published it by then."""
-        pending = self._pending
-        if pending is None:
-            return
-        if self._is_published(pending.checkpoint, snapshot):
-            self._pending = None
-        elif self._clock.now() >= pending.due_at:
-            self._pending = None
-            with suppress(NonFiniteError):
-                self._publish_loss(pending, snapshot)
+    def evaluate_part(self, snapshot: JobSnapshot) -> None:
+        """Compute the next part of the oldest evaluation, and after the job's end upload its results.
 
-    def _is_published(self, checkpoint: str, snapshot: JobSnapshot) -> bool:
-        return any(
-            signed.message.checkpoint == checkpoint and snapshot.is_verifier(signed.signer)
-            for signed in self._context.session.feed.messages(HeldOutLossMessage)
-        )
+        A job that is closed early keeps only the evaluation of its newest steps, which waits for the job's end.
 
-    def _rank(self, message: HeldOutLossMessage) -> None:
-        if message.steps > 0:
-            self._ranks.setdefault(message.checkpoint, (message.loss, -message.steps))
+        Raises:
+            ProcessFailedError, JobUnavailableError, StoppedError: See `JobProcess.call`. The call can be repeated.
+        """
+        job, session = snapshot.job, self._session
+        if (job.is_closed or job.has_ended) and job.recorded_steps < job.terms.steps:
+            self._pending = deque(pending for pending in self._pending if pending.steps == job.recorded_steps > 0)
+            if not job.has_ended:
+                return
+        message = self._score_part(self._pending[0]) if self._pending else None
+        if self._pending:
+            session.wake()
+        elif job.has_ended and not self._has_uploaded_results:
+            # The submitter waits for the last loss, and then finds the best checkpoint at the coordinator.
+            for checkpoint in filter(None, {snapshot.plan.checkpoint, self.best} if job.recorded_steps else ()):
+                session.outbox.add("results", blobs=self._checkpoints.read_blobs(checkpoint))
+            self._has_uploaded_results = True
+        if message is not None:
+            session.publish(message, label="held-out losses")
 
-    def _publish_loss(self, evaluation: _PendingEvaluation, snapshot: JobSnapshot) -> None:
-        session = self._context.session
-        batch = held_out_batch(self._spec, self._context.corpus)
-        config = training_config(self._spec)
-        metrics = evaluate(self._context.stages, evaluation.weights, batch, config=config)
+    def _score_part(self, pending: _PendingEvaluation) -> HeldOutLossMessage | None:
+        """Score the next part, and return the loss if it was the last one."""
+        spec, corpus = self._session.spec, self._context.corpus
+        config, size = training_config(spec), evaluation_part_size(spec)
+        start = len(pending.scores) * size
+        batch = held_out_batch(spec, corpus, slice(start, start + size))
+        try:
+            pending.scores.append(score_batch(self._context.stages, pending.weights, batch, config=config))
+        except NonFiniteError:
+            self._pending.popleft()
+            return None
+        except ProcessFailedError:
+            self._failures += 1
+            if self._failures == _MAX_FAILURES:
+                self._pending.clear()
+            raise
+        if start + size < min(len(corpus.validation), spec.training.eval_sequences):
+            return None
+        metrics = summarize_scores(torch.cat(self._pending.popleft().scores), config)
         message = HeldOutLossMessage(
-            job=session.job_id,
-            checkpoint=evaluation.checkpoint,
-            steps=evaluation.steps,
+            job=self._session.job_id,
+            checkpoint=pending.checkpoint,
+            steps=pending.steps,
             loss=to_micronats(metrics.loss),
             accuracy_ppm=None if metrics.accuracy is None else round(metrics.accuracy * PPM),
         )
-        self._rank(message)
-        # The submitter waits for the last loss, and then finds the best checkpoint at the coordinator.
-        blobs = self._read_best(snapshot, evaluation.checkpoint) if snapshot.job.has_ended else []
-        session.publish(message, label="held-out losses", blobs=blobs)
-
-    def _read_best(self, snapshot: JobSnapshot, last: str) -> list[bytes]:
-        """Return the blobs of the best checkpoint, unless it is the last one, which was uploaded before its record."""
-        best = self.find_best(snapshot)
-        return [] if best is None or best == last else self._checkpoints.read_blobs(best)
+        self._measured.append(message)
+        return message

@@ -39,7 +39,7 @@ from verifier.peers import Peers
 from verifier.replica import JobContext, ReplicaTracker, StepStatus
 from verifier.reporter import Reporter
 from verifier.timeouts import LOST_CONTACT, Deadline, WorkerClocks, find_liable
-from verifier.votes import RecordSender, find_turn, publish_vote
+from verifier.votes import RecordSender, publish_vote
 
 log = logging.getLogger(__name__)
 
@@ -160,6 +160,8 @@ class JobVerifier:
             current = self._sync_round(snapshot)
             self._clocks.observe(snapshot.job, is_watching=self._is_watching(snapshot))
             self._publish_status(current, snapshot)
+            if self._evaluator.is_behind:
+                self._evaluator.evaluate_part(snapshot)
 
             # Screen and audit all steps that have arrived, and replay the optimizer on those that pass.
             is_running = not snapshot.job.has_ended
@@ -192,12 +194,12 @@ class JobVerifier:
             if is_running:
                 self._sender.send_if_due(snapshot)
 
-            self._evaluator.evaluate_if_due(snapshot)
+            self._evaluator.evaluate_part(snapshot)
             if snapshot.job.has_ended and self._evaluator.is_idle and not self._has_last_uploads():
                 return False
             self._wait_for_change(current, snapshot, due_records)
             is_idle = not due_records and self._is_idle(current, snapshot)
-            if is_idle and self._checkpoints.hand_over(snapshot, self._evaluator.find_best(snapshot)):
+            if is_idle and self._checkpoints.hand_over(snapshot, self._evaluator.best):
                 self._idle_record = snapshot.plan.parent
         except (RecoverableError, TransactionRejectedError, JobUnavailableError) as error:
             if self._round is None:
@@ -250,7 +252,7 @@ class JobVerifier:
         obsolete_labels = []
         if current is not None and current.snapshot.plan.parent != plan.parent:
             obsolete_labels.append(current.snapshot.plan.parent)
-            self._checkpoints.keep_only([plan.checkpoint, *self._evaluator.list_candidates(snapshot)])
+            self._checkpoints.keep_only([plan.checkpoint, *self._evaluator.list_candidates()])
         session.outbox.release(obsolete_labels)  # This also deletes the files that an earlier process has left.
         self._context.checker.begin_round()
         self._clocks.witnessed.clear()
@@ -271,7 +273,7 @@ class JobVerifier:
             text = f"Job {job.number}: {plan.recorded_steps}/{job.terms.steps} steps verified"
             if not show_progress(job.number, text, completed=plan.recorded_steps, total=job.terms.steps):
                 log.info("%s.", text)
-            self._evaluator.schedule(snapshot, start, turn=find_turn(job, session.participant.account))
+            self._evaluator.schedule(snapshot, start)
         return self._round
 
     def _check_next_steps(self, current: _Round, snapshot: JobSnapshot) -> bool:

@@ -71,7 +71,9 @@ def publish_vote(
     screen = summarize_round(tracker.screen_log for tracker in paid)
     vote = _sign_vote(session.participant, record, audited=audited, reasons=reasons, screen=screen)
     # The submitter needs the last checkpoint, and replicas need each other's work. Any other one can be rebuilt.
-    is_needed = end.last or (session.spec.parallelism.replicas > 1 and bool(paid))
+    # The pay of a closed job cannot wait for an upload, so its last checkpoint follows the record.
+    is_result = end.last and not session.snapshot.job.is_closed
+    is_needed = is_result or (session.spec.parallelism.replicas > 1 and bool(paid))
     session.publish(
         vote, label=plan.parent, blobs=checkpoints.read_blobs(digest_blob(manifest)) if is_needed else [manifest]
     )

@@ -36,6 +36,7 @@ from sentinel_market.protocol.messages import EMPTY_TOPIC, VERDICTS_TOPIC, Findi
 from sentinel_market.protocol.waits import verifier_silence
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.inputs import read_corpus, training_config
+from sentinel_market.train.planning.lengths import require_true_lengths
 from sentinel_market.utils.amounts import brief_amount, show_amount
 from sentinel_market.utils.errors import (
     ConfigError,
@@ -506,6 +507,7 @@ class Worker:
                     data = session.require_blob(spec.data.digest, "the data", max_bytes=spec.data.size)
                     # The verifiers have called `require_valid_reference` on these bytes before they accepted the job.
                     corpus = read_corpus(spec, data)
+                    require_true_lengths(spec, corpus)
                     del data
                     presence.set("working")
                 if (replica := snapshot.plan.find_replica(lease.id)) is not None:

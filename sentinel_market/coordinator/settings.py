@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from sentinel_market.protocol.limits import DEFAULT_MAX_BLOB_BYTES
+from sentinel_market.protocol.limits import DEFAULT_CAPS, StorageCaps
 
 GB: Final = 10**9
 MESSAGES_PER_GB: Final = 100_000
@@ -43,15 +43,20 @@ class CoordinatorSettings:
     blobs: str | None = None
     public_s3_url: str | None = None
     max_account_bytes: int = 2000 * GB
-    max_blob_bytes: int = DEFAULT_MAX_BLOB_BYTES
-    max_job_bytes: int = 1000 * GB
-    max_job_messages: int = 1000 * MESSAGES_PER_GB
-    max_unaccepted_job_bytes: int = 4 * GB
+    max_blob_bytes: int = DEFAULT_CAPS.max_blob_bytes
+    max_job_bytes: int = DEFAULT_CAPS.max_job_bytes
+    max_job_messages: int = DEFAULT_CAPS.max_job_messages
+    max_unaccepted_job_bytes: int = DEFAULT_CAPS.max_unaccepted_job_bytes
     max_unaccepted_account_bytes: int = 16 * GB
     max_unaccepted_bytes: int = 64 * GB
     min_free_bytes: int = GB // 4
     idle_seconds: float = 60
     max_requests: int = 64
+
+    @property
+    def caps(self) -> StorageCaps:
+        """The limits that a job's plan must fit."""
+        return StorageCaps(**{name: getattr(self, name) for name in StorageCaps.model_fields})
 
 
 @dataclass(frozen=True, kw_only=True)

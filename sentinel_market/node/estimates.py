@@ -13,22 +13,28 @@ from sentinel_market.protocol.costs.hardware import downlink
 from sentinel_market.protocol.costs.rates import planned_step_seconds
 from sentinel_market.protocol.costs.workload import (
     JobWorkload,
+    can_evaluate_in_time,
     checking_seconds,
+    evaluation_seconds,
     round_checking_seconds,
     working_seconds,
 )
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.limits import MAX_AUDIT_SECONDS
+from sentinel_market.protocol.limits import MAX_AUDIT_SECONDS, STALL_TIMEOUT_SECONDS
 from sentinel_market.protocol.listing import ListedRole, Machine
 from sentinel_market.protocol.rounds import max_stall_seconds
 from sentinel_market.train.config.spec import TrainSpec
 from sentinel_market.train.engine.placement import MemoryPlan, list_memory_plans
 from sentinel_market.train.planning.fitting import fit_workload
+from sentinel_market.utils.errors import Obstacle
+from sentinel_market.utils.text import format_duration
 
 VERIFIER_PRESENCE: Final = 0.25
 """Besides its computing time, a verifier is paid this share of the job's duration. It can serve other jobs too."""
 VERIFIER_TOLERANCE: Final = 2
 """A verifier may need this many times the planned time of an audit."""
+_MAX_CHECKPOINT_SECONDS: Final = STALL_TIMEOUT_SECONDS / 2
+"""Workers may wait while a checkpoint is uploaded, and they leave a job that stalls."""
 _MIN_STEP_SECONDS: Final = 0.1
 """However small the model is, each step has to be signed, sent and recorded."""
 
@@ -69,8 +75,9 @@ def worker_seconds(spec: JobSpec, machine: Machine) -> float:
 def verifier_seconds(spec: JobSpec, machine: Machine) -> float:
     """Return the time for which a verifier is paid in each step. It does not depend on the machine's link."""
     seconds_between_steps = planned_step_seconds(spec) / spec.parallelism.replicas
-    computing = checking_seconds(workload_on(spec, machine), spec) / spec.training.steps
-    return computing + VERIFIER_PRESENCE * seconds_between_steps
+    workload = workload_on(spec, machine)
+    computing = checking_seconds(workload, spec) - evaluation_seconds(workload, spec)  # The start fee covers the first.
+    return computing / spec.training.steps + VERIFIER_PRESENCE * seconds_between_steps
 
 
 def can_audit_in_time(spec: JobSpec, machine: Machine) -> bool:
@@ -79,6 +86,24 @@ def can_audit_in_time(spec: JobSpec, machine: Machine) -> bool:
     allowed = min(MAX_AUDIT_SECONDS, max(VERIFIER_TOLERANCE * rounds.audit_seconds, rounds.step_seconds))
     is_as_planned = workload.audit_seconds(spec.training.batch_size) <= allowed
     return is_as_planned and round_checking_seconds(workload, spec) <= max_stall_seconds(spec)
+
+
+def find_verifier_delay(spec: JobSpec, machine: Machine) -> Obstacle | None:
+    """Return an obstacle if a verifier's evaluations, audits or uploads would hold up the job's records."""
+    workload = workload_on(spec, machine)
+    if not can_evaluate_in_time(workload, spec):
+        reason = f"{format_duration(evaluation_seconds(workload, spec))} for a held-out loss"
+        way_out = "use fewer --eval-sequences, a larger --eval-steps, or --held-out 0"
+    elif not can_audit_in_time(spec, machine):
+        reason = f"{format_duration(workload.audit_seconds(spec.training.batch_size))} for an audit"
+        way_out = "use a smaller --batch-size or --seq-len, shorter rounds, fewer --eval-sequences, or a smaller model"
+    elif workload.checkpoint_seconds() > _MAX_CHECKPOINT_SECONDS:
+        upload = format_duration(workload.checkpoint_seconds())
+        reason = f"{upload} for the upload of a checkpoint at {machine.uplink / 1e6:.4g} Mbit/s"
+        way_out = "use a lower --lora-rank" if spec.model.method == "lora" else "use --method lora, or a smaller model"
+    else:
+        return None
+    return Obstacle(f"too slow, with {reason}", way_out)
 
 
 def is_fast_enough(spec: JobSpec, machine: Machine) -> bool:

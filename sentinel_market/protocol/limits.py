@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Final
 
-DEFAULT_MAX_BLOB_BYTES: Final = 8 * 10**9
-"""The largest file, such as a checkpoint, that a coordinator accepts, unless its operator sets another limit."""
+from sentinel_market.utils.blobs import JsonModel
+
 STALL_TIMEOUT_SECONDS: Final = 3600
 """A worker leaves a job in which it has neither finished a step nor been paid for this long, plus a few audits."""
 MAX_AUDIT_SECONDS: Final = 3600
@@ -19,3 +19,15 @@ STOP_SECONDS: Final = MAX_ROUND_SECONDS + 600
 """A worker that is stopped spends at most this long on finishing its round, after the network's minimum hold."""
 REPLAY_SHARE: Final = 1 / 8
 """The replay of a report's two steps, with its downloads, may take this share of the slashable period."""
+
+
+class StorageCaps(JsonModel):
+    """An operator's limits on one blob, on one job, and on the uploads before a job's acceptance."""
+
+    max_blob_bytes: int = 8 * 10**9
+    max_job_bytes: int = 10**12
+    max_job_messages: int = 10**8
+    max_unaccepted_job_bytes: int = 4 * 10**9
+
+
+DEFAULT_CAPS: Final = StorageCaps()

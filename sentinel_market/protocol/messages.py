@@ -13,6 +13,7 @@ millionths of a nat. `EvidenceIndex` is not a message, but a small JSON blob tha
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Annotated, Final, Generic, Literal, TypeVar
@@ -262,6 +263,16 @@ class HeldOutLossMessage(_JobMessage):
     steps: Uint32
     loss: Loss
     accuracy_ppm: Annotated[int, Field(ge=0, le=PPM)] | None = None
+
+
+def find_agreed_losses(reports: Iterable[tuple[str, HeldOutLossMessage]], threshold: int) -> list[HeldOutLossMessage]:
+    """Return the losses that at least `threshold` verifiers have reported alike, in the order of their steps.
+
+    Honest verifiers of one compute class measure the same bits. Each report has the account of its verifier.
+    """
+    votes = Counter(message for _, message in dict.fromkeys(reports))
+    agreed = {message.steps: message for message, count in votes.items() if count >= threshold}
+    return [agreed[steps] for steps in sorted(agreed)]
 
 
 class ReportMessage(_JobMessage):

@@ -504,10 +504,11 @@ class Client:
             account = self.identity.account
         with connect_coordinator(self.chain) as coordinator:
             online = OnlineListings.from_listings(coordinator.get_listings(), submitter=account)
+            caps = coordinator.get_caps()
         recent_jobs = submitter.list_newest_jobs(self.chain, _JOBS_FOR_LOAD)
         admitted = order_by_load(self.chain.registry.list_verifiers(), recent_jobs)
         rules = NetworkRules.from_network(network, self.chain.deployment)
-        return replace(rules, submitter=account, admitted=admitted, online=online)
+        return replace(rules, submitter=account, admitted=admitted, online=online, caps=caps)
 
     def _may_have_paid(self, quote: Quote) -> bool:
         """Return whether to skip the balance check, because the job may be paid already, or a refund may be due."""

@@ -11,7 +11,6 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
-from statistics import median
 from typing import Final, NamedTuple
 
 from sentinel_market.network.chain.client import ChainClient
@@ -29,6 +28,7 @@ from sentinel_market.protocol.messages import (
     Signed,
     UpdateMessage,
     VoteMessage,
+    find_agreed_losses,
 )
 from sentinel_market.protocol.rounds import ReplicaPlan, RoundPlan, max_unrecorded_steps, plan_round
 from sentinel_market.submitter.records import RecordedRound, StepId, UnauditedSteps, find_unaudited, losses_by_position
@@ -112,8 +112,7 @@ class JobHistory:
         self._runs: dict[str, _RecordedRun] = {}
         self._open_plan: RoundPlan | None = None
         self._step_losses: dict[tuple[str, int], float] = {}  # by (run, cursor)
-        # by (steps, checkpoint), and then by verifier
-        self._held_out: dict[tuple[int, str], dict[str, HeldOutLossMessage]] = defaultdict(dict)
+        self._held_out: dict[tuple[str, int], HeldOutLossMessage] = {}  # by (verifier, steps)
         self._findings: dict[tuple[str, LeaseId], FindingMessage] = {}  # by (verifier, accused)
         self._votes: dict[tuple[int, str], RecordedVote] = {}  # by (record number, verifier)
         self._waiting_votes: dict[str, deque[VoteMessage]] = defaultdict(lambda: deque(maxlen=_MAX_WAITING_VOTES))
@@ -165,8 +164,13 @@ class JobHistory:
 
     @property
     def held_out(self) -> list[HeldOutPoint]:
-        """The held-out losses of recorded checkpoints, oldest first."""
-        return [_median_held_out(list(self._held_out[key].values())) for key in sorted(self._held_out)]
+        """The held-out losses of recorded checkpoints on which a threshold of verifiers agree, oldest first."""
+        reports = [(verifier, message) for (verifier, _), message in self._held_out.items()]
+        points = []
+        for agreed in find_agreed_losses(reports, self.job.terms.threshold):
+            accuracy = None if agreed.accuracy_ppm is None else agreed.accuracy_ppm / PPM
+            points.append(HeldOutPoint(agreed.steps, agreed.checkpoint, agreed.loss / MICRONATS, accuracy=accuracy))
+        return points
 
     @property
     def findings(self) -> list[FindingMessage]:
@@ -399,7 +403,7 @@ class JobHistory:
         elif isinstance(message, FindingMessage) and message.accused in self.leases:
             self._findings.setdefault((verifier, message.accused), message)
         elif isinstance(message, HeldOutLossMessage) and (message.steps, message.checkpoint) in self._checkpoints:
-            self._held_out[message.steps, message.checkpoint].setdefault(verifier, message)
+            self._held_out.setdefault((verifier, message.steps), message)
         elif isinstance(message, ReportMessage):
             report = message.report
             is_valid = report.reporter == verifier and report.accused in self.leases
@@ -435,12 +439,3 @@ def _read_pages(coordinator: CoordinatorClient, job: Job, feed_id: str, *, posit
             return
         feed_id, position = page.feed_id, page.position
     raise CoordinatorUnavailableError(f"the feed of job {job.number} does not end; try again later")
-
-
-def _median_held_out(messages: list[HeldOutLossMessage]) -> HeldOutPoint:
-    """Return the median of several verifiers' measurements of one checkpoint."""
-    loss = median(message.loss / MICRONATS for message in messages)
-    accuracies = [message.accuracy_ppm / PPM for message in messages if message.accuracy_ppm is not None]
-    return HeldOutPoint(
-        messages[0].steps, messages[0].checkpoint, loss, accuracy=median(accuracies) if accuracies else None
-    )

@@ -148,10 +148,12 @@ def _write_best(history: JobHistory, folder: Path, last: RunRecord, *, base_fold
     """Write the checkpoint with the lowest held-out loss, and return its steps.
 
     Nothing is written if the best checkpoint is the first or the last, or if the coordinator no longer has it. Nor is
-    it written while the last checkpoint has no held-out loss to compare with.
+    it written while the last checkpoint has no held-out loss to compare with, unless the job has ended early.
     """
+    has_ended_early = history.job.has_ended and history.job.recorded_steps < history.job.terms.steps
+    is_comparable = has_ended_early or last.held_out_loss is not None
     best = min(reversed(last.held_out), key=lambda point: point.loss, default=None)
-    if best is None or best.steps == 0 or best.checkpoint == last.checkpoint or last.held_out_loss is None:
+    if best is None or best.steps == 0 or best.checkpoint == last.checkpoint or not is_comparable:
         return None
     number = [record.checkpoint for record in history.records].index(best.checkpoint) + 1
     receipt = _make_receipt(history, number)

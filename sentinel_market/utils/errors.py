@@ -25,6 +25,15 @@ SentinelError                       1
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
+
+class Obstacle(NamedTuple):
+    """The reason that keeps a run from a machine, and the user's way out."""
+
+    reason: str
+    way_out: str
+
 
 class SentinelError(Exception):
     """The base class of all expected errors, which are shown without a traceback."""

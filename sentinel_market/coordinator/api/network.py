@@ -20,6 +20,7 @@ from sentinel_market.coordinator.gateway.rpc_relay import RpcResponse
 from sentinel_market.coordinator.services.chain_cache import FRESH
 from sentinel_market.network.manifest import Manifest
 from sentinel_market.network.transport.api import FaucetRequest, Health
+from sentinel_market.protocol.limits import StorageCaps
 from sentinel_market.utils.errors import ChainUnavailableError
 
 router = APIRouter(tags=["Network"])
@@ -49,6 +50,12 @@ async def post_rpc(*, gateway: GatewayDep, context: ContextDep, body: BodyDep) -
 async def get_manifest(gateway: GatewayDep) -> Response:
     """Return the network's manifest. A new member checks it against the digest in the URL with which it joins."""
     return Response(gateway.manifest, media_type="application/json")
+
+
+@router.get("/caps")
+async def get_caps(coordinator: CoordinatorDep) -> StorageCaps:
+    """Return the operator's limits on what a job stores, so that a quote can check them before anything is paid."""
+    return coordinator.settings.caps
 
 
 @router.post("/faucet", status_code=204, responses=errors(404, *BODY_ERRORS), openapi_extra=json_body(FaucetRequest))

@@ -7,15 +7,14 @@ from __future__ import annotations
 
 import statistics
 from collections import defaultdict
-from dataclasses import dataclass
 from itertools import accumulate
 from typing import Final
 
-from sqlalchemy import func, select
+from sqlalchemy import ColumnElement, func, select
 
 from sentinel_market.coordinator.database.engine import DatabaseEngine
 from sentinel_market.coordinator.database.tables import JOBS, MESSAGES
-from sentinel_market.protocol.market import Report
+from sentinel_market.protocol.market import Job, Report
 from sentinel_market.protocol.messages import (
     Envelope,
     FindingMessage,
@@ -24,21 +23,13 @@ from sentinel_market.protocol.messages import (
     ReportMessage,
     Signed,
     VoteMessage,
+    find_agreed_losses,
     open_envelope,
 )
 
 _MAX_ROWS_PER_POINT: Final = 64
 _MAX_VOTES: Final = 300
 _MAX_VOTE_BYTES: Final = 2 << 20
-
-
-@dataclass(frozen=True, kw_only=True)
-class HeldOutLoss:
-    """The median of the losses that the verifiers have measured for a checkpoint, in millionths of a nat."""
-
-    steps: int
-    checkpoint: str
-    loss: float
 
 
 class ProgressRepository:
@@ -82,17 +73,14 @@ class ProgressRepository:
             points.append((steps, statistics.fmean(loss_by_replica.values())))
         return points
 
-    def list_held_out_losses(self, job_id: str, limit: int | None = None) -> list[HeldOutLoss]:
-        """Return the held-out loss of each checkpoint in the order of their steps, from at most `limit` messages."""
-        losses_by_checkpoint: defaultdict[tuple[int, str], dict[str, int]] = defaultdict(dict)
-        for verifier, text in self._list_messages(job_id, "held_out_loss", limit):
-            message = HeldOutLossMessage.model_validate_json(text)
-            # Only the first loss of each verifier counts, so that one verifier cannot outweigh the others.
-            losses_by_checkpoint[message.steps, message.checkpoint].setdefault(verifier, message.loss)
-        return [
-            HeldOutLoss(steps=steps, checkpoint=checkpoint, loss=statistics.median(loss_by_verifier.values()))
-            for (steps, checkpoint), loss_by_verifier in sorted(losses_by_checkpoint.items())
+    def list_held_out_losses(self, job: Job, limit: int | None = None) -> list[HeldOutLossMessage]:
+        """Return the held-out losses on which a threshold of verifiers agree, from at most `limit` messages of each."""
+        reports = [
+            (verifier, HeldOutLossMessage.model_validate_json(text))
+            for account in job.terms.verifiers
+            for verifier, text in self._list_messages(job.id, "held_out_loss", limit, MESSAGES.c.party == account)
         ]
+        return find_agreed_losses(reports, job.terms.threshold)
 
     def list_newest_votes(self, job_id: str, *, recorded_steps: int, limit: int = _MAX_VOTES) -> list[VoteMessage]:
         """Return the newest votes that go no further than the recorded steps, ordered by their verifier."""
@@ -146,10 +134,12 @@ class ProgressRepository:
         with self._engine.begin() as connection:
             return {(key, replica): cursor for key, replica, cursor in connection.execute(query)}
 
-    def _list_messages(self, job_id: str, kind: str, limit: int | None) -> list[tuple[str, str]]:
+    def _list_messages(
+        self, job_id: str, kind: str, limit: int | None, *conditions: ColumnElement[bool]
+    ) -> list[tuple[str, str]]:
         query = (
             select(MESSAGES.c.party, MESSAGES.c.text)
-            .where(MESSAGES.c.job == job_id, MESSAGES.c.kind == kind)
+            .where(MESSAGES.c.job == job_id, MESSAGES.c.kind == kind, *conditions)
             # `+ 0` keeps SQLite from using the primary key for the order, which would scan the whole feed.
             .order_by(MESSAGES.c.position + 0)
             .limit(limit)

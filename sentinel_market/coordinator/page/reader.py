@@ -91,7 +91,7 @@ class ViewReader:
         spec = self._history.get_spec(job.id)
         record = None if indexed else self._chain.market.newest_record(job)
         recorded_cursor = min(record.cursors, default=0) if record is not None else 0
-        held_out = self._database.progress.list_held_out_losses(job.id, 10 * _MAX_POINTS)
+        held_out = self._database.progress.list_held_out_losses(job, 10 * _MAX_POINTS)
         stride = len(held_out) // _MAX_POINTS + 1
         # Keep evenly spaced points, and always the last one.
         thinned = held_out[:-1][::stride] + held_out[-1:]

@@ -24,14 +24,19 @@ from sentinel_market.coordinator.settings import CoordinatorSettings
 from sentinel_market.coordinator.storage.limits import (
     Party,
     Role,
+    StorageLimitError,
     StorageLimits,
     compute_storage_limits,
-    require_room_for_workers,
 )
 from sentinel_market.network.transport.api import AccessToken
 from sentinel_market.network.transport.client import parse_job_file
 from sentinel_market.protocol.costs.fees import storage_fee
-from sentinel_market.protocol.costs.storage import KEEP_RESULT_SECONDS, KEEP_STEPS_SECONDS, plan_storage
+from sentinel_market.protocol.costs.storage import (
+    KEEP_RESULT_SECONDS,
+    KEEP_STEPS_SECONDS,
+    find_storage_excess,
+    plan_storage,
+)
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, RoundRecord, Terms
 from sentinel_market.utils.amounts import show_amount
@@ -189,7 +194,8 @@ class JobService:
         if spec is not None:
             self._require_storage_fee(job, spec)
             if not job.is_accepted:
-                require_room_for_workers(job.terms, spec, self._settings)
+                if excess := find_storage_excess(spec, len(job.terms.verifiers), self._settings.caps):
+                    raise StorageLimitError("; ".join(excess))
                 # The first blobs come before the file. They must not stay after the acceptance if the fee ignores them.
                 max_bytes = plan_storage(spec).submitter.size
         await asyncio.to_thread(self._database.jobs.put_file, job.id, data, max_submitter_bytes=max_bytes)

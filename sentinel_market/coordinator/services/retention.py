@@ -41,6 +41,8 @@ from sentinel_market.utils.errors import MalformedError
 log = logging.getLogger(__name__)
 
 _JOB_READS_PER_SECOND: Final = 10
+_MAX_HELD_OUT_LOSSES: Final = 10_000
+"""This many losses of each verifier are read, so a flood of them costs little."""
 _SWEEP_SECONDS: Final = 3600
 """Ended jobs are checked this often. A blob younger than this stays, because a message that needs it may still come."""
 _MAX_HEADER_BYTES: Final = 1 << 19
@@ -151,7 +153,7 @@ def _delete_before(coordinator: Coordinator, job: Job, record: RoundRecord) -> N
     updates = messages.release_updates(job.id, record.cursors[: job.terms.replicas])
     _delete_blobs(coordinator, job.id, _select_blobs(coordinator, job.id, updates, is_update))
 
-    needed = {record.checkpoint, *_list_best_checkpoints(coordinator, job.id)}
+    needed = {record.checkpoint, *_list_best_checkpoints(coordinator, job)}
     released = messages.release_checkpoints(job.id, sum(record.cursors), kept=needed)
     kept = list_inputs(coordinator, job) | expand_indexes(coordinator, job.id, needed | messages.list_indexes(job.id))
     obsolete = expand_indexes(coordinator, job.id, released) - kept
@@ -205,7 +207,7 @@ async def _sweep_ended_jobs(coordinator: Coordinator) -> None:
 def _keep_only_results(coordinator: Coordinator, job: Job, last_checkpoint: str) -> None:
     """Delete all blobs of a job but its last checkpoint, its best ones, and recent inputs."""
     digests = set(coordinator.database.blobs.list_digests(job.id, stored_before=job.time - _SWEEP_SECONDS))
-    kept = expand_indexes(coordinator, job.id, {last_checkpoint, *_list_best_checkpoints(coordinator, job.id)})
+    kept = expand_indexes(coordinator, job.id, {last_checkpoint, *_list_best_checkpoints(coordinator, job)})
     if job.recorded_steps and not _has_checkpoint(coordinator, job.id, last_checkpoint):
         # The job has ended without its verifiers, so its result has to be rebuilt.
         kept.update(_select_blobs(coordinator, job.id, digests, lambda p: is_update(p) or is_part_of_checkpoint(p)))
@@ -214,9 +216,9 @@ def _keep_only_results(coordinator: Coordinator, job: Job, last_checkpoint: str)
     _delete_blobs(coordinator, job.id, list(digests - kept))
 
 
-def _list_best_checkpoints(coordinator: Coordinator, job_id: str) -> set[str]:
+def _list_best_checkpoints(coordinator: Coordinator, job: Job) -> set[str]:
     """Return the checkpoint with the lowest held-out loss. If that is the untrained one, add the best trained one."""
-    losses = coordinator.database.progress.list_held_out_losses(job_id)
+    losses = coordinator.database.progress.list_held_out_losses(job, _MAX_HELD_OUT_LOSSES)
     ranked = sorted(losses, key=lambda held_out: (held_out.loss, -held_out.steps))
     trained = [held_out for held_out in ranked if held_out.steps > 0]
     return {held_out.checkpoint for held_out in ranked[:1] + trained[:1]}

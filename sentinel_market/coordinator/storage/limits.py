@@ -16,7 +16,8 @@ from sentinel_market.protocol.costs.storage import (
     MESSAGE_BYTES,
     StoragePlan,
     Usage,
-    max_worker_blob_bytes,
+    count_worker_shares,
+    max_vote_bytes,
     plan_storage,
 )
 from sentinel_market.protocol.job import JobSpec
@@ -108,7 +109,7 @@ def compute_storage_limits(
     role_limit = half
     unaccepted = None
     if role is Role.WORKER:
-        num_shares = _count_worker_shares(terms)
+        num_shares = count_worker_shares(terms.stages * terms.replicas)
         share = _cap(plan.worker, half, num_shares)
         limit = share * num_slots
         # Messages cannot be deleted to make room, so the plan does not bound those of all workers together.
@@ -131,38 +132,13 @@ def compute_storage_limits(
     )
 
 
-def require_room_for_workers(terms: Terms, spec: JobSpec, settings: CoordinatorSettings) -> None:
-    """Raise StorageLimitError if the operator's caps could refuse an honest worker, which would then be dropped."""
-    needed = plan_storage(spec).worker
-    limit = compute_storage_limits(Role.WORKER, terms, spec, settings=settings, is_accepted=True).party
-    if not needed.fits(limit):
-        raise StorageLimitError(
-            f"a worker of this job may need {needed.size:,} bytes and {needed.messages:,} messages, and the operator "
-            f"allows {limit.size:,} and {limit.messages:,}; use fewer steps or replicas, or ask the operator for more"
-        )
-    if (size := max_worker_blob_bytes(spec)) > settings.max_blob_bytes:
-        raise StorageLimitError(
-            f"a worker of this job uploads files of up to {size:,} bytes, and the operator allows "
-            f"{settings.max_blob_bytes:,}; train fewer parameters, lower microbatch_size, or ask for more"
-        )
-
-
 def max_message_bytes(kind: str, terms: Terms) -> int:
     """Return the size limit of a message's text, in bytes. A vote is the largest kind."""
     if kind == "vote":
-        # A vote has entries for each slot, the audited steps, and up to 8 kB of the EMA check's metrics.
-        return min(MAX_MESSAGE_BYTES, 16_384 + 2400 * terms.stages * terms.replicas + 16 * terms.steps)
+        return min(MAX_MESSAGE_BYTES, max_vote_bytes(terms.stages * terms.replicas, terms.steps))
     return {"finding": 8192, "pass": MESSAGE_BYTES + 11 * terms.replicas, "ruling": _RULING_BYTES}.get(
         kind, MESSAGE_BYTES
     )
-
-
-def _count_worker_shares(terms: Terms) -> int:
-    """Count a share for each slot's holder, one for its predecessor in the same round, and one for former workers.
-
-    The blobs of former workers can be evicted. So whatever other workers upload, each present one keeps its share.
-    """
-    return 2 * terms.stages * terms.replicas + 1
 
 
 def _cap(planned: Usage, cap: Usage, num_shares: int) -> Usage:

@@ -38,6 +38,7 @@ from sentinel_market.network.transport.signed_urls import SignedUrlClient
 from sentinel_market.network.transport.tls import client_context
 from sentinel_market.protocol.history import AccountDrops, Drop, VerifierHistories
 from sentinel_market.protocol.job import MAX_JOB_FILE_BYTES, JobSpec
+from sentinel_market.protocol.limits import StorageCaps
 from sentinel_market.protocol.listing import (
     MAX_LISTING_BYTES,
     MAX_LISTINGS,
@@ -362,6 +363,10 @@ class CoordinatorClient:
         """Return the workers and verifiers that are online. The list is public."""
         response = self._request("GET", "/listings", max_bytes=MAX_LISTINGS * MAX_LISTING_BYTES)
         return self._parse_response(response, Listings, "a list of machines").listings
+
+    def get_caps(self) -> StorageCaps:
+        """Return the operator's limits on what a job stores."""
+        return self._parse_response(self._request("GET", "/caps", max_bytes=1024), StorageCaps, "a list of limits")
 
     def get_open_jobs(self, *, after: str = "", wait: float = 0) -> OpenJobs:
         """Return the jobs that need workers.

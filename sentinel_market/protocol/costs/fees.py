@@ -46,9 +46,12 @@ def setup_seconds(spec: JobSpec) -> float:
     return _SETUP_SECONDS + num_bytes / _SETUP_BYTES_PER_SECOND
 
 
-def min_start_fee(spec: JobSpec, num_verifiers: int, gas_price: int, *, hourly_price: int) -> int:
-    """Return the lowest start fee for a verifier: the gas of the records that pay no steps, and its set-up."""
-    return _UNPAID_RECORDS * record_cost(spec, num_verifiers, gas_price) + step_price(hourly_price, setup_seconds(spec))
+def min_start_fee(
+    spec: JobSpec, num_verifiers: int, gas_price: int, *, hourly_price: int, evaluation_seconds: float = 0.0
+) -> int:
+    """Return a verifier's lowest start fee: the gas of unpaid records, its set-up, and the first held-out loss."""
+    seconds = setup_seconds(spec) + evaluation_seconds
+    return _UNPAID_RECORDS * record_cost(spec, num_verifiers, gas_price) + step_price(hourly_price, seconds)
 
 
 def min_verifier_price(

@@ -13,10 +13,13 @@ from typing import Final
 
 from sentinel_market.protocol.costs.workload import CHECKPOINT_BYTES_PER_PARAMETER
 from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.limits import StorageCaps
+from sentinel_market.protocol.messages import MAX_MESSAGE_BYTES
 from sentinel_market.protocol.rounds import max_unrecorded_steps
 from sentinel_market.train.config.boundaries import boundary_bytes
 from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.train.config.spec import layers_per_stage, max_text_bytes
+from sentinel_market.utils.errors import Obstacle
 
 MIN_BLOB_BYTES: Final = 4096
 """A smaller blob counts as this much, which bounds the number of files."""
@@ -108,7 +111,7 @@ def plan_storage(spec: JobSpec) -> StoragePlan:
     messages = _MESSAGES_PER_ROUND * rounds
     verifier_bytes = (
         checkpoints * checkpoint_bytes(spec)
-        + (PLANNED_DROPS + num_replicas - 1) * _evidence_bytes(spec)
+        + (PLANNED_DROPS + num_replicas - 1) * 2 * _step_evidence_bytes(spec)
         + messages * _VERIFIER_MESSAGE_BYTES  # This also covers the manifests.
     )
     return StoragePlan(
@@ -148,14 +151,57 @@ def round_bytes(spec: JobSpec) -> int:
 
 def checkpoint_bytes(spec: JobSpec) -> int:
     """Return an upper bound on the size of a checkpoint, with all its stages and its manifest."""
-    stage_bytes = CHECKPOINT_BYTES_PER_PARAMETER * _max_stage_parameters(spec) + MIN_BLOB_BYTES
-    return spec.parallelism.stages * stage_bytes + MIN_BLOB_BYTES
+    return spec.parallelism.stages * _stage_checkpoint_bytes(spec) + MIN_BLOB_BYTES
 
 
-def max_worker_blob_bytes(spec: JobSpec) -> int:
-    """Return an upper bound on the largest blob of a worker's steps: an update, or the activation of a microbatch."""
-    sequences = 0 if spec.parallelism.stages == 1 else min(spec.training.microbatch_size, spec.training.batch_size)
-    return max(_update_bytes(spec), sequences * _sequence_bytes(spec))
+def max_vote_bytes(num_slots: int, steps: int) -> int:
+    """Return an upper bound on a vote: entries for each slot and audited step, and 8 kB of the EMA check's metrics."""
+    return 16_384 + 2400 * num_slots + 16 * steps
+
+
+def count_worker_shares(num_slots: int) -> int:
+    """Count a share for each slot's holder, one for its predecessor in the same round, and one for former workers.
+
+    The blobs of former workers can be evicted. So whatever other workers upload, each present one keeps its share.
+    """
+    return 2 * num_slots + 1
+
+
+def find_storage_excess(spec: JobSpec, num_verifiers: int, caps: StorageCaps) -> Obstacle | None:
+    """Return an obstacle if the coordinator could refuse an upload of an honest party, so that no record would come.
+
+    Half of a job's cap is for its workers, and half for the submitter and the verifiers.
+    """
+    plan, num_replicas = plan_storage(spec), spec.parallelism.replicas
+    num_slots = spec.parallelism.stages * num_replicas
+    inputs = spec.data.size + (checkpoint_bytes(spec) if spec.start.checkpoint else 0)
+    vote = max_vote_bytes(num_slots, num_replicas * min(spec.rounds.steps, max_unrecorded_steps(spec)))
+    smaller = "a lower --lora-rank" if spec.model.method == "lora" else "--method lora, or a smaller model"
+    needs = [
+        ("bytes of data", spec.data.size, caps.max_blob_bytes, "less data"),
+        ("bytes before its acceptance", inputs, caps.max_unaccepted_job_bytes, "less data"),
+        ("bytes for a stage's checkpoint", _stage_checkpoint_bytes(spec), caps.max_blob_bytes, smaller),
+        # This holds the step's gradient, losses, completions and activations, so it bounds each blob of a worker.
+        ("bytes for a step's evidence", _step_evidence_bytes(spec), caps.max_blob_bytes, "a smaller --batch-size"),
+        ("bytes for a vote", vote, MAX_MESSAGE_BYTES, "fewer --round-steps"),
+    ]
+    for role, usage, num_shares in (
+        ("worker", plan.worker, 2 * count_worker_shares(num_slots)),
+        ("verifier", plan.verifier, 2 * (1 + num_verifiers)),
+    ):
+        fewer = f"fewer --steps or {role}s"
+        needs.append((f"bytes for a {role}", usage.size, caps.max_job_bytes // num_shares, f"{fewer}, {smaller}"))
+        needs.append((f"messages of a {role}", usage.messages, caps.max_job_messages // num_shares, fewer))
+    for name, needed, limit, way_out in needs:
+        if needed > limit:
+            return Obstacle(
+                f"the job may need {needed:,} {name}, and the coordinator allows {limit:,}", f"use {way_out}"
+            )
+    return None
+
+
+def _stage_checkpoint_bytes(spec: JobSpec) -> int:
+    return CHECKPOINT_BYTES_PER_PARAMETER * _max_stage_parameters(spec) + MIN_BLOB_BYTES
 
 
 def _step_usage(spec: JobSpec, steps: int, *, updates: int, live_steps: int) -> Usage:
@@ -167,12 +213,16 @@ def _step_usage(spec: JobSpec, steps: int, *, updates: int, live_steps: int) -> 
     return Usage(updates * _update_bytes(spec) + tensor_bytes + messages * MESSAGE_BYTES, messages)
 
 
-def _evidence_bytes(spec: JobSpec) -> int:
-    """Return an upper bound on the evidence of one report, which holds the qualifying step and the false one."""
-    # A step has the weights and the gradient in fp32, and the input, output and both gradients of each sequence.
+def _step_evidence_bytes(spec: JobSpec) -> int:
+    """Return an upper bound on the evidence of one step. A report has two: the qualifying step and the false one."""
+    # A step has the weights and the gradient in fp32, and each sequence's tokens, targets and losses.
     num_vectors = 2 + OBJECTIVES[spec.training.objective].uses_reference_model  # The reference may have an adapter.
-    step_bytes = 4 * num_vectors * _max_stage_parameters(spec) + 4 * spec.training.batch_size * _sequence_bytes(spec)
-    return 2 * (step_bytes + max_text_bytes(spec.model, spec.training)) + 4 * MIN_BLOB_BYTES
+    vector_bytes = 4 * num_vectors * _max_stage_parameters(spec)
+    # Each of a stage's boundaries adds an activation and a gradient.
+    num_tensors = 2 * min(2, spec.parallelism.stages - 1)
+    sequence_bytes = 20 * spec.model.seq_len + MIN_BLOB_BYTES + num_tensors * _sequence_bytes(spec)
+    text_bytes = max_text_bytes(spec.model, spec.training)
+    return vector_bytes + spec.training.batch_size * sequence_bytes + text_bytes + 2 * MIN_BLOB_BYTES
 
 
 def _max_stage_parameters(spec: JobSpec) -> int:

@@ -6,15 +6,17 @@ All functions are pure, and need no torch. The figures for GPUs are calculated, 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from sentinel_market.protocol.costs.hardware import downlink
+from sentinel_market.protocol.costs.rates import planned_step_seconds
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Machine
 from sentinel_market.protocol.rounds import audit_rate, audited_share, max_unrecorded_steps
 from sentinel_market.train.config.boundaries import ActivationBits, boundary_bytes
 from sentinel_market.train.config.spec import (
+    MAX_BATCH_SIZE,
     ModelSection,
     TrainingSection,
 )
@@ -24,6 +26,7 @@ CHECKPOINT_BYTES_PER_PARAMETER: Final = 12
 """A checkpoint holds each trained weight and its two moments in fp32."""
 _FLAGGED_SHARE: Final = 0.03
 """The share of honest steps that the screen flags for an audit."""
+_BRIEF_SECONDS: Final = 30
 _ROUND_TRIPS_PER_HOP: Final = 3
 """A tensor is uploaded, announced and downloaded."""
 
@@ -126,13 +129,15 @@ def download_bytes(model: ModelSection, stages: int = 1) -> int:
 
 def count_audits(spec: JobSpec) -> float:
     """Return the expected number of steps that a verifier audits in each stage, at random or after a flag."""
-    random_share = audited_share(spec)
+    # Each round has an audit, also one that ends by its time.
+    round_steps = min(spec.rounds.steps, math.ceil(spec.rounds.seconds / planned_step_seconds(spec)))
+    random_share = audited_share(replace(spec, rounds=replace(spec.rounds, steps=round_steps)))
     return spec.training.steps * (random_share + (1 - random_share) * _FLAGGED_SHARE)
 
 
 def checking_seconds(workload: JobWorkload, spec: JobSpec) -> float:
     """Return how long a verifier computes in the whole job: audits, the optimizer's replay, and held-out losses."""
-    evaluations = count_evaluations(spec.training) * _evaluation_seconds(workload, spec)
+    evaluations = count_evaluations(spec.training) * evaluation_seconds(workload, spec)
     return _step_checking_seconds(workload, spec) * spec.training.steps + evaluations
 
 
@@ -142,7 +147,7 @@ def round_checking_seconds(workload: JobWorkload, spec: JobSpec) -> float:
     steps = min(spec.training.steps, num_replicas * min(spec.rounds.steps, max_unrecorded_steps(spec)))
     num_first_audits = spec.parallelism.stages * num_replicas * (1 - audited_share(spec))
     first_steps = num_first_audits * workload.audit_seconds(spec.training.batch_size)
-    return first_steps + steps * _step_checking_seconds(workload, spec) + _evaluation_seconds(workload, spec)
+    return first_steps + steps * _step_checking_seconds(workload, spec) + evaluation_seconds(workload, spec)
 
 
 def _step_checking_seconds(workload: JobWorkload, spec: JobSpec) -> float:
@@ -150,9 +155,31 @@ def _step_checking_seconds(workload: JobWorkload, spec: JobSpec) -> float:
     return spec.parallelism.stages * (audits + workload.optimizer_seconds())
 
 
-def _evaluation_seconds(workload: JobWorkload, spec: JobSpec) -> float:
-    audit_seconds = workload.audit_seconds(spec.training.batch_size)
-    return workload.evaluation_seconds(spec.training, workload.verifier, stage_seconds=audit_seconds)
+def evaluation_seconds(workload: JobWorkload, spec: JobSpec, max_sequences: int = MAX_BATCH_SIZE) -> float:
+    """Return how long a verifier needs for one held-out loss, or for a part of it."""
+    training = replace(spec.training, eval_sequences=min(max_sequences, spec.training.eval_sequences))
+    audit_seconds = workload.audit_seconds(training.batch_size)
+    return workload.evaluation_seconds(training, workload.verifier, stage_seconds=audit_seconds)
+
+
+def evaluation_part_size(spec: JobSpec) -> int:
+    """Return how many held-out sequences a verifier evaluates at a time.
+
+    That is about a batch, or more if one part for each step would not finish before the next evaluation. A part has
+    whole passes, so it changes no bit.
+    """
+    training = spec.training
+    pass_size = training.batch_size if training.sampling else training.microbatch_size
+    num_parts = max(1, min(training.eval_steps, training.steps) // spec.parallelism.replicas)
+    return pass_size * max(
+        1, training.batch_size // pass_size, math.ceil(training.eval_sequences / num_parts / pass_size)
+    )
+
+
+def can_evaluate_in_time(workload: JobWorkload, spec: JobSpec) -> bool:
+    """Return whether a part of an evaluation is brief, or takes at most as long as the audits of two steps."""
+    allowed = 2 * spec.parallelism.stages * workload.audit_seconds(spec.training.batch_size)
+    return evaluation_seconds(workload, spec, evaluation_part_size(spec)) <= max(_BRIEF_SECONDS, allowed)
 
 
 def stepping_seconds(workload: JobWorkload, spec: JobSpec) -> float:
@@ -179,7 +206,7 @@ def training_seconds(workload: JobWorkload, spec: JobSpec) -> float:
     receiving = training.steps * step_bits / downlink(workload.verifier)
     # The last round's audit, the last checkpoint and its held-out loss come after the last step.
     ending = stages * workload.audit_seconds(training.batch_size) + workload.checkpoint_seconds()
-    return max(working_seconds(workload, spec), receiving) + ending + _evaluation_seconds(workload, spec)
+    return max(working_seconds(workload, spec), receiving) + ending + evaluation_seconds(workload, spec)
 
 
 def computing_share(workload: JobWorkload, spec: JobSpec) -> float:

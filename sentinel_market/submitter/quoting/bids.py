@@ -13,14 +13,16 @@ from typing import Final, NamedTuple
 
 from sentinel_market.node import estimates
 from sentinel_market.protocol.costs import fees, rates
+from sentinel_market.protocol.costs.workload import evaluation_seconds
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import ListedRole, Listing, Machine
 from sentinel_market.submitter.options import Options
 from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.train.engine.placement import choose_memory_plan
-from sentinel_market.train.planning.fitting import Obstacle, find_memory_shortage
+from sentinel_market.train.planning.fitting import find_memory_shortage
 from sentinel_market.train.planning.workload import stored_base_bytes
-from sentinel_market.utils.text import format_duration, format_gigabytes
+from sentinel_market.utils.errors import Obstacle
+from sentinel_market.utils.text import format_gigabytes
 
 _MAX_CANDIDATES: Final = 3
 
@@ -166,6 +168,14 @@ def verifier_price(spec: JobSpec, listing: Listing, num_verifiers: int, *, gas_p
     )
 
 
+def start_fee(spec: JobSpec, listing: Listing, num_verifiers: int, *, gas_price: int) -> int:
+    """Return the lowest start fee for which a verifier accepts a job."""
+    seconds = evaluation_seconds(estimates.workload_on(spec, listing.machine), spec)
+    return fees.min_start_fee(
+        spec, num_verifiers, gas_price, hourly_price=listing.hourly_price, evaluation_seconds=seconds
+    )
+
+
 def _find_exclusion(
     listing: Listing, compute_class: ComputeClass, options: Options, online: OnlineListings
 ) -> Obstacle | None:
@@ -198,10 +208,4 @@ def _find_misfit(spec: JobSpec, listing: Listing) -> Obstacle | None:
         return Obstacle(f"less than {format_gigabytes(disk_bytes)} of disk", f"use {nf4}a smaller model")
     if is_worker and not estimates.is_fast_enough(spec, machine):
         return Obstacle("too slow", "use a longer --step-seconds")
-    if not is_worker and not estimates.can_audit_in_time(spec, machine):
-        audit_seconds = estimates.workload_on(spec, machine).audit_seconds(spec.training.batch_size)
-        return Obstacle(
-            f"too slow, with {format_duration(audit_seconds)} for an audit",
-            "use a smaller --batch-size or --seq-len, shorter rounds, fewer workers, or a smaller model",
-        )
-    return None
+    return None if is_worker else estimates.find_verifier_delay(spec, machine)

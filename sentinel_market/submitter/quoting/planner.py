@@ -13,9 +13,9 @@ from typing import Final, NamedTuple
 
 from sentinel_market.node.estimates import job_workload
 from sentinel_market.protocol.costs.hardware import slowest_machine
+from sentinel_market.protocol.costs.storage import find_storage_excess
 from sentinel_market.protocol.costs.workload import JobWorkload
 from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
-from sentinel_market.protocol.limits import DEFAULT_MAX_BLOB_BYTES, STALL_TIMEOUT_SECONDS
 from sentinel_market.protocol.listing import Listing, Machine
 from sentinel_market.submitter.quoting import bids, pricing
 from sentinel_market.submitter.quoting.links import plan_job_training
@@ -26,16 +26,13 @@ from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.train.config.options import given_or
 from sentinel_market.train.config.spec import ComputeClass, ParallelismSection, TrainSpec
 from sentinel_market.train.engine.checks import find_unportable_feature, require_trainable
-from sentinel_market.train.planning.fitting import Obstacle, draft_specs
-from sentinel_market.utils.errors import ConfigError
-from sentinel_market.utils.text import format_duration, format_gigabytes
+from sentinel_market.train.planning.fitting import draft_specs
+from sentinel_market.utils.errors import ConfigError, Obstacle
 
 _ACCEPTABLE_SECONDS: Final = 3600
 """Any machines that finish a job within this time are fast enough."""
 _ACCEPTABLE_SLOWDOWN: Final = 3
 """A longer job may be this many times slower on the chosen machines than on the fastest."""
-_MAX_CHECKPOINT_SECONDS: Final = STALL_TIMEOUT_SECONDS / 2
-"""Workers may wait while a checkpoint is uploaded, and they leave a job that stalls."""
 _NUM_AUDITS: Final = 20
 _STAGE_CHOICES: Final = (2, 4, 8)
 _WORTHWHILE_PERCENT: Final = 80
@@ -228,28 +225,9 @@ def _staff(request: JobRequest, spec: JobSpec, listed_verifiers: Sequence[Listin
         worker=slowest_machine([bid.listing.machine for bid in workers.expected], spec),
         verifier=slowest_machine([bid.listing.machine for bid in verifiers.expected], spec),
     )
-    return _check_checkpoint(workload) or JobPlan(
-        workload=workload, spec=spec, workers=workers, verifiers=verifiers, stake=stake
-    )
-
-
-def _check_checkpoint(workload: JobWorkload) -> _Refusal | None:
-    """Refuse a checkpoint that is too large for the coordinator, or for the verifier's uplink."""
-    way_out = "use a lower --lora-rank" if workload.model.method == "lora" else "use --method lora, or a smaller model"
-    if workload.checkpoint_bytes > DEFAULT_MAX_BLOB_BYTES:
-        reason = (
-            f"the checkpoint of a stage has {format_gigabytes(workload.checkpoint_bytes)}, "
-            f"and a coordinator takes at most {format_gigabytes(DEFAULT_MAX_BLOB_BYTES)} in one piece"
-        )
-    elif workload.checkpoint_seconds() > _MAX_CHECKPOINT_SECONDS:
-        reason = (
-            f"at the verifier's {workload.verifier.uplink / 1e6:.4g} Mbit/s a checkpoint takes "
-            f"{format_duration(workload.checkpoint_seconds())}, and the limit is "
-            f"{format_duration(_MAX_CHECKPOINT_SECONDS)}"
-        )
-    else:
-        return None
-    return _Refusal(3, Obstacle(reason, way_out))
+    if excess := find_storage_excess(spec, verifiers.needed, rules.caps):
+        return _Refusal(3, excess)
+    return JobPlan(workload=workload, spec=spec, workers=workers, verifiers=verifiers, stake=stake)
 
 
 def _draft_jobs(

@@ -20,12 +20,11 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Terms, coordinator_fee
 from sentinel_market.protocol.signing import parse_address
 from sentinel_market.submitter.options import MAX_VERIFIERS, Options
-from sentinel_market.submitter.quoting.bids import Bids, verifier_price, worker_price
+from sentinel_market.submitter.quoting.bids import Bids, start_fee, verifier_price, worker_price
 from sentinel_market.submitter.quoting.request import JobPlan, NetworkRules
 from sentinel_market.train.config.options import given_or
-from sentinel_market.train.planning.fitting import Obstacle
 from sentinel_market.utils.amounts import format_amount, parse_amount, show_amount
-from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.errors import ConfigError, Obstacle
 
 _PLAUSIBLE_FACTOR: Final = 10
 _BPS: Final = 10_000
@@ -54,7 +53,7 @@ def plan_terms(plan: JobPlan, options: Options, rules: NetworkRules) -> Terms:
     """
     spec = plan.spec
     verifiers = plan.verifier_accounts
-    price, asked_verifier_price, start_fee = _asked_prices(plan, options, rules)
+    price, asked_verifier_price, asked_start_fee = _asked_prices(plan, options, rules)
     plausible = plausible_prices(spec, plan.verifiers)
     prices = [bid.price for bid in plan.workers.bids if bid.price in plausible]
     ceiling = max(2 * price, statistics.median_high(prices or [0]))
@@ -74,7 +73,7 @@ def plan_terms(plan: JobPlan, options: Options, rules: NetworkRules) -> Terms:
         verifier_price=given_or(_parse_amount_option(options, "verifier_price"), asked_verifier_price),
         opening_price=opening_price,
         highest_price=highest_price,
-        start_fee=start_fee,
+        start_fee=asked_start_fee,
         storage_fee=fees.storage_fee(spec, len(verifiers), duration + _POSTING_SECONDS, rules.storage_price),
         stake=plan.stake,
         deposit=rules.min_deposit,
@@ -113,11 +112,10 @@ def _asked_prices(plan: JobPlan, options: Options, rules: NetworkRules) -> _Aske
     spec, num_verifiers = plan.spec, count_verifiers(options)
     workers = [bid.listing for bid in plan.workers.expected]
     verifiers = [bid.listing for bid in plan.verifiers.expected]
-    hourly_price = max(listing.hourly_price for listing in verifiers)
     return _AskedPrices(
         worker=max(worker_price(spec, listing) for listing in workers),
         verifier=max(verifier_price(spec, listing, num_verifiers, gas_price=rules.gas_price) for listing in verifiers),
-        start_fee=fees.min_start_fee(spec, num_verifiers, rules.gas_price, hourly_price=hourly_price),
+        start_fee=max(start_fee(spec, listing, num_verifiers, gas_price=rules.gas_price) for listing in verifiers),
     )
 
 

@@ -8,6 +8,7 @@ from sentinel_market.network.chain.deployment import Bounds, Deployment
 from sentinel_market.network.manifest import Network
 from sentinel_market.protocol.costs.workload import JobWorkload, training_seconds
 from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.limits import DEFAULT_CAPS, StorageCaps
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.bids import Bids, OnlineListings
 from sentinel_market.train.planning.plan import TrainRequest
@@ -25,6 +26,7 @@ class NetworkRules:
         submitter: The account that would pay, or "" if there is no key yet.
         admitted: The admitted verifiers, the least loaded first.
         online: The workers and verifiers that are online.
+        caps: The coordinator's limits on what a job stores.
     """
 
     min_stake: int
@@ -39,6 +41,7 @@ class NetworkRules:
     submitter: str = ""
     admitted: tuple[str, ...] = ()
     online: OnlineListings = field(default_factory=OnlineListings)
+    caps: StorageCaps = DEFAULT_CAPS
     slashing_classes: tuple[str, ...] = ()
     test_token: bool = True
 

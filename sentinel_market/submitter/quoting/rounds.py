@@ -10,6 +10,7 @@ from sentinel_market.protocol.costs.hardware import downlink
 from sentinel_market.protocol.costs.rates import STEP_TIMEOUT_FACTOR
 from sentinel_market.protocol.costs.workload import (
     JobWorkload,
+    can_evaluate_in_time,
     checking_seconds,
     round_checking_seconds,
     stepping_seconds,
@@ -40,7 +41,7 @@ _NEGLIGIBLE_CHECKING_SECONDS: Final = 600
 
 
 def fit_to_verifier(workload: JobWorkload, spec: JobSpec, options: Options) -> JobSpec:
-    """Return the job file with rounds and audits that its verifier can handle. Given options are kept.
+    """Return the job file with rounds, audits and evaluations that its verifier can handle. Given options are kept.
 
     While a slow verifier holds up the workers, fewer steps are drawn, and then the rounds get longer. Each round keeps
     its one random audit, which makes skipping steps unprofitable.
@@ -50,6 +51,10 @@ def fit_to_verifier(workload: JobWorkload, spec: JobSpec, options: Options) -> J
         rounds = plan_rounds(workload, spec.training, replace(options, round_steps=steps), data_bytes=spec.data.size)
         return replace(current, rounds=rounds)
 
+    while (
+        options.eval_sequences is None and spec.training.eval_sequences > 1 and not can_evaluate_in_time(workload, spec)
+    ):
+        spec = replace(spec, training=replace(spec.training, eval_sequences=spec.training.eval_sequences // 2))
     spec = with_round_steps(spec, options.round_steps)
     while options.num_audits is None and spec.verification.num_audits > 0 and _is_held_up(workload, spec):
         spec = replace(spec, verification=replace(spec.verification, num_audits=spec.verification.num_audits - 1))

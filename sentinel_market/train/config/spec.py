@@ -7,6 +7,7 @@ every bit of the result. It holds no examples and no local paths, so it can be p
 from __future__ import annotations
 
 import json
+import operator
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache, lru_cache
@@ -186,12 +187,15 @@ class DataSection:
     Attributes:
         digest: The BLAKE3 digest of the file.
         size: The size of the file in bytes.
-        mean_length: The mean tokens of a training sequence without its padding. With 0, every sequence counts as full.
+        mean_length: The mean tokens of the sequences that the steps read, as `planning.lengths` measures them. With 0,
+            every sequence counts as full.
+        held_out_length: The same for the evaluations.
     """
 
     digest: Digest
     size: Annotated[int, Field(ge=1, le=2**36)]
     mean_length: Annotated[int, Field(ge=0, le=131_072)] = 0
+    held_out_length: Annotated[int, Field(ge=0, le=131_072, exclude_if=operator.not_)] = 0
 
 
 @with_config(STRICT)

@@ -51,6 +51,11 @@ class Sequences:
         """Return the tokens and the targets of these rows: int64, shape [B, T] each."""
         return self.tokens[rows].long(), self.targets[rows].long()
 
+    def lengths(self) -> Tensor:
+        """Return each row's tokens without the padding after its last target: int64, shape [n]."""
+        # In each reversed row, the index of the first target is the number of padding positions.
+        return self.targets.shape[1] - (self.targets != IGNORED).flip(1).byte().argmax(dim=1)
+
     def prompt(self, row: int) -> list[int]:
         """Return the token ids of a row that is a prompt."""
         length = int((self.targets[row] != IGNORED).nonzero()[-1]) + 1
@@ -80,12 +85,6 @@ class Corpus:
     def digest(self) -> str:
         """The BLAKE3 digest of the file, as 64 hex digits. The spec names the data by it."""
         return str(blake3.blake3(self.to_bytes()).hexdigest())
-
-    def mean_length(self) -> int:
-        """Return the mean length of the training sequences in tokens, without the padding after the last target."""
-        # In each reversed row, the index of the first target is the number of padding positions.
-        padding = (self.train.targets != IGNORED).flip(1).byte().argmax(dim=1)
-        return self.seq_len - int(padding.sum()) // len(self.train)
 
     def to_bytes(self) -> bytes:
         """Return the corpus as a safetensors file."""

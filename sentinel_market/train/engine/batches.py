@@ -76,7 +76,7 @@ def batch_rows(num_rows: int, index: int, config: TrainingConfig) -> list[int]:
     rows = []
     for position in range(index * config.rows_per_step, (index + 1) * config.rows_per_step):
         epoch, offset = divmod(position, num_rows)
-        rows.append(int(_shuffled_rows(config.seed, epoch, num_rows)[offset]))
+        rows.append(int(shuffled_rows(config.seed, epoch, num_rows)[offset]))
     return rows
 
 
@@ -103,7 +103,7 @@ def count_targets(targets: Tensor, objective: ObjectiveName) -> int:
 
 
 @lru_cache(maxsize=4)
-def _shuffled_rows(seed: int, epoch: int, num_rows: int) -> NDArray[np.intp]:
+def shuffled_rows(seed: int, epoch: int, num_rows: int) -> NDArray[np.intp]:
     """Return a permutation from a BLAKE3 stream. A library's random numbers may change with its version."""
     stream = blake3.blake3(f"sentinel-market/order/v1/{seed}/{epoch}".encode()).digest(length=8 * num_rows)
     return np.argsort(np.frombuffer(stream, dtype="<u8"), kind="stable")

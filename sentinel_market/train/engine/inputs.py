@@ -39,8 +39,6 @@ def read_corpus(spec: TrainSpec, data: bytes) -> Corpus:
         raise ConfigError(f"the run's data {problem}; prepare it again")
     if spec.training.eval_sequences and not len(corpus.validation):
         raise ConfigError("it asks for a held-out loss, and its data has no held-out part")
-    if 0 < spec.data.mean_length < corpus.mean_length():  # The time of a step was estimated from that length.
-        raise ConfigError(f"its sequences have {corpus.mean_length()} tokens, and it states {spec.data.mean_length}")
     return corpus
 
 
@@ -65,8 +63,8 @@ def train_batch(spec: TrainSpec, corpus: Corpus, replica: int, cursor: int) -> B
     return TRAINING_OBJECTIVES[config.objective].make_batch(corpus, corpus.train, rows, index=index, config=config)
 
 
-def held_out_batch(spec: TrainSpec, corpus: Corpus) -> Batch:
-    """Return the sequences on which the held-out loss is measured."""
-    rows = list(range(min(len(corpus.validation), spec.training.eval_sequences)))
+def held_out_batch(spec: TrainSpec, corpus: Corpus, part: slice = slice(None)) -> Batch:
+    """Return the sequences on which the held-out loss is measured, or a part of them."""
+    rows = list(range(min(len(corpus.validation), spec.training.eval_sequences))[part])
     config = training_config(spec)
     return TRAINING_OBJECTIVES[config.objective].make_batch(corpus, corpus.validation, rows, index=0, config=config)

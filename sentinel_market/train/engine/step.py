@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
+from sentinel_market.train.config.graders import MAX_REWARD
 from sentinel_market.train.engine.batches import Batch
 from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.train.engine.codecs.gradients import QuantizedGradient, quantize_gradient
@@ -21,7 +22,7 @@ from sentinel_market.train.engine.completions import Completions
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.objectives import TRAINING_OBJECTIVES
-from sentinel_market.train.engine.objectives.grpo import evaluate_reward
+from sentinel_market.train.engine.objectives.grpo import compute_greedy_rewards
 from sentinel_market.train.engine.pipeline import (
     PipelineLink,
     decode_inputs,
@@ -223,15 +224,27 @@ def evaluate(stages: Sequence[Stage], weights: Sequence[Tensor], batch: Batch, *
     Raises:
         NonFiniteError: An output contains NaN or Inf.
     """
+    return summarize_scores(score_batch(stages, weights, batch, config=config), config)
+
+
+def score_batch(stages: Sequence[Stage], weights: Sequence[Tensor], batch: Batch, *, config: TrainingConfig) -> Tensor:
+    """Run the passes of `evaluate`, and return the loss of each target, or the reward of each prompt: shape [n]."""
     for model, stage_weights in zip(stages, weights, strict=True):
         _load(model, stage_weights, batch)
     if batch.prompts is not None:
-        reward = evaluate_reward(stages[0], batch.prompts, config)
-        return Metrics(1 - reward, reward)
+        return compute_greedy_rewards(stages[0], batch.prompts, config)
     outputs = [MicrobatchOutput()] * len(batch.microbatches)
     for model in stages:
         for group in group_microbatches(model, batch):
             inputs = [replace(batch.microbatches[index], activation=outputs[index].activation) for index in group]
             outputs[group.start : group.stop] = model.compute_outputs(inputs, config, None)
-    losses = torch.cat([output.losses for output in outputs if output.losses is not None])
-    return Metrics(mean_loss(outputs), TRAINING_OBJECTIVES[config.objective].compute_accuracy(losses))
+    return torch.cat([output.losses for output in outputs if output.losses is not None])
+
+
+def summarize_scores(scores: Tensor, config: TrainingConfig) -> Metrics:
+    """Return the metrics of the results of `score_batch`. The sums are exact."""
+    if config.sampling is not None:
+        reward = int(scores.sum()) / (MAX_REWARD * len(scores))
+        return Metrics(1 - reward, reward)
+    accuracy = TRAINING_OBJECTIVES[config.objective].compute_accuracy(scores)
+    return Metrics(math.fsum(scores.tolist()) / len(scores), accuracy)

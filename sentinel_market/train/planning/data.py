@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -130,7 +131,7 @@ def measure_shape(corpus: Corpus, objective: ObjectiveName) -> DataShape:
     return DataShape(
         sequences=len(train),
         examples=len(train) + packed_examples,
-        mean_length=corpus.mean_length(),
+        mean_length=math.ceil(int(train.lengths().sum()) / len(train)),
         held_out_sequences=len(corpus.validation),
     )
 

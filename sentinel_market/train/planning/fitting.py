@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
 from sentinel_market.train.config.hardware import Hardware
 from sentinel_market.train.config.options import TrainOptions
@@ -13,16 +13,10 @@ from sentinel_market.train.engine.memory import needs_activation_checkpointing, 
 from sentinel_market.train.engine.placement import MemoryPlan, list_memory_plans
 from sentinel_market.train.planning.hyperparameters import choose_microbatch_size
 from sentinel_market.train.planning.workload import Streaming, Workload, stored_base_bytes
+from sentinel_market.utils.errors import Obstacle
 from sentinel_market.utils.text import format_gigabytes
 
 W = TypeVar("W", bound=Workload)
-
-
-class Obstacle(NamedTuple):
-    """The reason that keeps a run from a machine, and the user's way out."""
-
-    reason: str
-    way_out: str
 
 
 def draft_specs(
@@ -52,6 +46,7 @@ def fit_workload(spec: TrainSpec, hardware: Hardware, *, all_stages: bool) -> Wo
         model=spec.model,
         parallelism=spec.parallelism,
         mean_length=spec.data.mean_length or spec.model.seq_len,
+        held_out_length=spec.data.held_out_length or spec.model.seq_len,
         hardware=hardware,
         precision=spec.training.precision,
         objective=spec.training.objective,

@@ -102,7 +102,7 @@ def choose_evaluation(
     affordable_sequences = trained_sequences // 5  # This is for all evaluations together.
     fewest = _MIN_EVAL_PROMPTS if workload.sampling else 4
     default_sequences = min(data.held_out_sequences, _MAX_EVAL_SEQUENCES, max(fewest, affordable_sequences // 4))
-    eval_sequences = options.eval_sequences or default_sequences
+    eval_sequences = min(data.held_out_sequences, options.eval_sequences or default_sequences)
     # One is subtracted for the evaluation before the first step, which is not counted in the result.
     num_evaluations = min(_MAX_EVALUATIONS, max(2, affordable_sequences // eval_sequences - 1))
     return num_evaluations, eval_sequences

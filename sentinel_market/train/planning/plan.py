@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
+
+from torch import Tensor
 
 from sentinel_market.train.config.options import TrainOptions, given_or
 from sentinel_market.train.config.spec import (
@@ -22,6 +24,7 @@ from sentinel_market.train.data.prepare import Sample
 from sentinel_market.train.data.report import DataReport
 from sentinel_market.train.output.adapter import Adapter
 from sentinel_market.train.output.record import RunSources
+from sentinel_market.train.planning.lengths import measure_lengths
 
 PENDING_DIGEST: Final = "0" * 64
 """The placeholder for the digest of a model in a local folder, until its weights have been read."""
@@ -59,6 +62,7 @@ class TrainRequest:
 
     Attributes:
         start: The checkpoint of the run that this one continues. It is empty for a new run.
+        lengths: `Sequences.lengths` of the training and the validation part. Without them, `data` is kept as it is.
     """
 
     model: ModelSection
@@ -67,13 +71,14 @@ class TrainRequest:
     options: TrainOptions
     start: StartSection = field(default_factory=StartSection)
     sampling: SamplingSection | None = None
+    lengths: tuple[Tensor, Tensor] | None = field(default=None, repr=False, compare=False)
 
     def to_spec(
         self, training: TrainingSection, parallelism: ParallelismSection, compute_class: ComputeClass
     ) -> TrainSpec:
         """Return the spec with the planner's choices. Raises SpecError if they contradict each other."""
         model_name = re.sub(r"[^A-Za-z0-9.]+", "-", Path(self.model.name).name).strip(".-") or "model"
-        return TrainSpec(
+        spec = TrainSpec(
             name=given_or(self.options.name, model_name[: _MAX_NAME_LENGTH - len(_NAME_SUFFIX)] + _NAME_SUFFIX),
             seed=self.options.seed,
             model=self.model,
@@ -83,6 +88,7 @@ class TrainRequest:
             parallelism=parallelism,
             start=self.start,
         ).checked()
+        return spec if self.lengths is None else replace(spec, data=measure_lengths(spec, *self.lengths))
 
 
 @dataclass(frozen=True, kw_only=True)

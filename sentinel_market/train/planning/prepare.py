@@ -112,8 +112,9 @@ def make_request(
 ) -> TrainRequest:
     """Return the planner's input for a corpus, whose bytes are `data_file`."""
     shape = measure_shape(corpus, options.objective)
-    data = DataSection(digest=digest_blob(data_file), size=len(data_file), mean_length=shape.mean_length)
-    return TrainRequest(model=model, data=data, shape=shape, options=options, sampling=sampling)
+    data = DataSection(digest=digest_blob(data_file), size=len(data_file))
+    lengths = corpus.train.lengths(), corpus.validation.lengths()
+    return TrainRequest(model=model, data=data, shape=shape, options=options, sampling=sampling, lengths=lengths)
 
 
 def get_inheritable(options: TrainOptions) -> dict[str, Any]:

@@ -57,7 +57,8 @@ class Workload:
     """The model, its data and the machine, which decide the cost of a step of any size.
 
     Attributes:
-        mean_length: The mean number of tokens in a sequence, without its padding. With `sampling` it is a prompt.
+        mean_length: The mean number of tokens in a sequence. With `sampling` it is a prompt.
+        held_out_length: The same for a held-out sequence.
         hardware: The machine that trains a stage.
         sampling: The settings of an objective that samples. Every completion counts with its greatest length.
         microbatch_size: The number of sequences in one forward pass.
@@ -69,6 +70,7 @@ class Workload:
     model: ModelSection
     parallelism: ParallelismSection
     mean_length: int
+    held_out_length: int = 0
     hardware: Hardware
     precision: Precision
     objective: ObjectiveName
@@ -171,7 +173,9 @@ class Workload:
             size = min(training.eval_sequences, training.batch_size)
             return num_batches * self.sampling_seconds(size, size, machine)
         # A forward pass takes the same share of a step, whether that waits for the device or for the disk.
-        sequence_seconds = stage_seconds / training.batch_size / self.num_passes
+        num_passes = 2 if OBJECTIVES[self.objective].uses_reference_model else 1
+        length_factor = max(1, forward_flops(self.model, self.held_out_length) / self.forward_flops)
+        sequence_seconds = stage_seconds / training.batch_size / self.num_passes * num_passes * length_factor
         return self.parallelism.stages * training.eval_sequences * sequence_seconds
 
 

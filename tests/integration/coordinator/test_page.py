@@ -83,8 +83,9 @@ def play_job(parties: Parties, server: Server) -> SlashedJob:
     update = server.client(cheat).put_blob(job.id, b"update")
     for cursor, loss in ((0, 3_000_000), (1, 9_000_000), (1, 2_500_000)):
         server.post(cheat, job.update(roster[1], update, cursor, loss=loss))
-    for reporter, loss in zip(parties.verifiers, (2_000_000, 3_000_000), strict=True):
-        server.post(reporter, job.held_out(steps=2, loss=loss))
+    for reporter, disputed in zip(parties.verifiers, (0, 3_000_000), strict=True):
+        server.post(reporter, job.held_out(steps=1, loss=disputed))
+        server.post(reporter, job.held_out(steps=2, loss=2_500_000))
     # Only the first vote is for the record that reaches the chain.
     manifest, _ = server.put_checkpoint(verifier, job)
     for cursor, audited in ((2, 1), (1, 0)):

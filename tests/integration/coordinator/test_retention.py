@@ -69,7 +69,9 @@ def test_a_later_checkpoint_replaces_the_history_once_it_has_arrived(
         server.post(worker, job.update(lease, blob, cursor))
     for checkpoint, cursor in ((best[0], 2), (old[0], 4), (hostile, 4), (late, 6), (newest[0], 8)):
         server.post(verifier, job.vote(job.build_record(checkpoint=checkpoint, cursor=cursor)))
-    server.post(verifier, job.held_out(best[0], 2))
+    server.post(verifier, job.held_out(old[0], 4, 0))  # No other verifier agrees.
+    for party in parties.verifiers:
+        server.post(party, job.held_out(best[0], 2))
 
     def close_round(checkpoint: str, cursor: int) -> None:
         """Return when the retention task has seen the record, and has begun its next pass."""
@@ -119,7 +121,8 @@ def test_the_life_of_a_job_after_its_end(parties: Parties, server: Server) -> No
     wait_until(lambda: get_status(server.client(worker).has_blob, job.id, data) == 403)
 
     for checkpoint, steps, loss in ((first, 5, 300), (best, 10, 100), (last, 20, 200)):
-        server.post(verifier, job.held_out(checkpoint[0], steps, loss))
+        for party in parties.verifiers:
+            server.post(party, job.held_out(checkpoint[0], steps, loss))
     server.post(verifier, job.finding(lease))
     report = job.report(lease, evidence=server.client(verifier).put_blob(job.id, b"evidence"))
     server.post(verifier, report)
@@ -143,7 +146,7 @@ def test_the_life_of_a_job_after_its_end(parties: Parties, server: Server) -> No
     restart_after(2)
     wait_until(lambda: not client.has_blob(job.id, data))
     assert all(client.has_blob(job.id, blob) for blob in (*best, *last))
-    assert len(client.read_feed(job.id).messages) == 7
+    assert len(client.read_feed(job.id).messages) == 10
 
     restart_after(23)
     wait_until(lambda: client.get_job_file(job.read()) is None)

@@ -91,6 +91,7 @@ ROUTES = {
     ("GET", "/listings"): RouteSpec(Audience.ANYBODY),
     ("GET", "/open-jobs"): RouteSpec(Audience.ANYBODY),
     ("GET", "/history/verifiers"): RouteSpec(Audience.ANYBODY),
+    ("GET", "/caps"): RouteSpec(Audience.ANYBODY),
     ("GET", "/manifest"): RouteSpec(Audience.ANYBODY),
     ("GET", "/wheel/{filename}"): RouteSpec(Audience.ANYBODY),
     ("POST", "/rpc"): RouteSpec(Audience.ANYBODY),

@@ -19,7 +19,7 @@ import pytest
 from sentinel_market.coordinator.database.blobs import BlobRepository
 from sentinel_market.network.chain.market import Market
 from sentinel_market.network.transport.client import RequestRefusedError
-from sentinel_market.protocol.costs.storage import plan_storage
+from sentinel_market.protocol.costs.storage import checkpoint_bytes, plan_storage
 from sentinel_market.protocol.messages import Envelope, VoteMessage, sign_message
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ChainUnavailableError, ConfigError, CoordinatorUnavailableError, MalformedError
@@ -128,6 +128,14 @@ def test_a_job_whose_workers_would_exceed_a_cap_cannot_be_accepted(
     job, client = parties.post_job(accept=False), start_server(**cap).client(parties.submitter)
     assert get_status(client.put_job_file, job.id, job.spec.to_bytes()) == 413
     assert client.get_job_file(job.read()) is None
+
+
+def test_a_job_whose_checkpoint_would_exceed_a_cap_cannot_be_accepted(
+    parties: Parties, start_server: StartServer
+) -> None:
+    job = parties.post_job(accept=False)
+    client = start_server(max_blob_bytes=checkpoint_bytes(job.spec) // 4).client(parties.submitter)
+    assert get_status(client.put_job_file, job.id, job.spec.to_bytes()) == 413
 
 
 def test_uploads_at_the_same_time_share_one_limit(parties: Parties, start_server: StartServer) -> None:

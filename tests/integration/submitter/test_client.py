@@ -262,11 +262,14 @@ def test_a_follower_leaves_the_upload_of_a_continuation_to_the_next_try(
 
 
 def test_a_job_whose_data_is_refused_is_closed_and_refunded(sam: Submitter) -> None:
+    quote = sam.quote()
     sam.coordinator.stop()
     sam.coordinator.settings = replace(sam.coordinator.settings, max_blob_bytes=1000)
     sam.coordinator.start()
+    with pytest.raises(ConfigError, match="allows 1,000"):
+        sam.quote()
     with pytest.raises(ConfigError, match="Job 1 is closed and refunded"):
-        sam.post()
+        sam.post(quote)
     assert sam.wallet() == FUNDS
 
 

@@ -97,6 +97,10 @@ class ScriptedJob:
             party, HeldOutLossMessage(job=self.job_id, checkpoint=checkpoint, steps=steps, loss=loss * MICRONATS)
         )
 
+    def agree_on_loss(self, record: int, steps: int, loss: int) -> None:
+        for party in self.verifiers[:2]:
+            self.held_out(party, record, steps, loss)
+
     def vote(self, party: Party, record: RoundRecord, *, audited: tuple[int, ...] = (), reason: str = "") -> None:
         message = VoteMessage(
             job=self.job_id,
@@ -130,7 +134,7 @@ def test_only_the_first_message_of_the_right_signer_counts(
     script.update(0, 6)
     script.update(1, 7, run="ee" * 32)
     script.update(9, 7)
-    for verifier, loss in ((first, 900), (first, 800), (second, 3), (third, 4)):
+    for verifier, loss in ((first, 900), (first, 800), (second, 4), (third, 4)):
         script.held_out(verifier, 2, 0, loss)
     script.held_out(first, 2, 7, 1)
 
@@ -198,7 +202,7 @@ def test_a_history_goes_on_when_the_coordinator_is_away_or_loses_its_storage(
     history, market, source = script.history, script.market, RunSources(model=base.name)
     script.update(0, 5)
     script.update(1, 4)
-    script.held_out(script.verifiers[0], 2, 0, 1)
+    script.agree_on_loss(2, 0, 1)
     history.refresh()
     script.record(2)
     market.coordinator.stop()
@@ -238,7 +242,8 @@ def test_the_best_checkpoint_is_a_result_of_its_own(script: ScriptedJob, base: M
     script.record(2)
     script.record(2)
     for number, steps, loss in ((2, 0, 5), (3, 2, 3), (4, 4, 4)):
-        script.held_out(script.verifiers[0], number, steps, loss)
+        script.agree_on_loss(number, steps, loss)
+    script.held_out(script.verifiers[2], 4, 4, 0)
     script.history.refresh()
     folder = tmp_path / "result"
     record = pull_result(script.history, folder, source=RunSources(model=base.name))
@@ -272,7 +277,20 @@ def test_no_best_checkpoint_is_claimed_without_reason(
     script.record(2)
     script.record(2)
     for index, loss in enumerate(losses):
-        script.held_out(script.verifiers[0], index + 2, 2 * index, loss)
+        script.agree_on_loss(index + 2, 2 * index, loss)
     script.history.refresh()
 
     assert pull_result(script.history, tmp_path / "result", source=RunSources(model=base.name)).best_steps is None
+
+
+def test_a_job_that_ends_early_gets_the_best_checkpoint_on_which_its_verifiers_agree(
+    script: ScriptedJob, base: ModelSection, tmp_path: Path
+) -> None:
+    script.record(2)
+    script.record(1, last=True)
+    script.agree_on_loss(3, 2, 3)
+    script.held_out(script.verifiers[2], 4, 3, 0)
+    script.history.refresh()
+
+    record = pull_result(script.history, tmp_path / "result", source=RunSources(model=base.name))
+    assert (record.best_steps, record.held_out_loss) == (2, None)

@@ -11,9 +11,8 @@ from sentinel_market.coordinator.storage.limits import (
     Role,
     compute_storage_limits,
     max_message_bytes,
-    require_room_for_workers,
 )
-from sentinel_market.protocol.costs.storage import Usage, checkpoint_bytes, plan_storage
+from sentinel_market.protocol.costs.storage import Usage, checkpoint_bytes, find_storage_excess, plan_storage
 from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.market import Report, RoundRecord, Work
 from sentinel_market.protocol.messages import (
@@ -106,7 +105,7 @@ def make_70b_spec(*, steps: int, stages: int = 1, bits: int = 8, keep_history: b
 def test_a_70b_job_fits_in_the_default_caps(steps: int, stages: int, bits: int) -> None:
     spec = make_70b_spec(steps=steps, stages=stages, bits=bits)
     terms, plan = make_terms(spec, verifiers=("0x",) * 3), plan_storage(spec)
-    require_room_for_workers(terms, spec, SETTINGS)
+    assert find_storage_excess(spec, 3, SETTINGS.caps) is None
     assert (
         compute_storage_limits(Role.VERIFIER, terms, spec, settings=SETTINGS, is_accepted=True).party == plan.verifier
     )

@@ -56,7 +56,7 @@ def test_a_cpu_computes_in_fp32() -> None:
     ("size", "machine", "options", "problem"),
     [
         ("8B", {"gpu_bytes": 10**9}, {}, "GB of free GPU memory"),
-        ("8B", {"gpu_bytes": 10**12, "host_bytes": 10**13}, {"method": "full"}, "8.0 GB.*--method lora"),
+        ("8B", {"gpu_bytes": 10**12, "host_bytes": 10**13}, {"method": "full"}, "checkpoint.*--method lora"),
         ("small", {"uplink": 10**6}, {"method": "full"}, "1 Mbit/s.*--method lora"),
     ],
 )

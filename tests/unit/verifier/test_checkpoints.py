@@ -5,13 +5,11 @@ from __future__ import annotations
 import shutil
 import time
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
 from sentinel_market.node.catch_up import BlobMissingError, CheckpointSource
-from sentinel_market.protocol.messages import HeldOutLossMessage, UpdateMessage
-from sentinel_market.train.engine.step import Metrics
+from sentinel_market.protocol.messages import UpdateMessage
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError
 from tests.support.in_memory import CONTACT_SECONDS, JOB
@@ -109,20 +107,3 @@ def test_a_verifier_uploads_the_newest_checkpoint_and_leaves_a_job_without_worke
 
     job.wait(2)
     assert (job.verifiers[0].is_active, job.uploaded_steps) == (False, {2})
-
-
-def test_one_verifier_evaluates_each_interval_and_the_best_checkpoint_is_uploaded(
-    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    losses = iter([0.5, 2.0, 3.0])
-
-    def evaluate(*_: Any, **__: Any) -> Metrics:
-        return Metrics(loss=next(losses), accuracy=None)
-
-    monkeypatch.setattr("verifier.evaluation.evaluate", evaluate)
-    job = start_job(num_verifiers=2, steps=5, eval_sequences=2, eval_steps=3)
-    for _ in range(5):
-        job.train()
-
-    found = [(message.steps, message.loss) for message in job.messages(HeldOutLossMessage)]
-    assert (found, job.uploaded_steps) == ([(0, 500_000), (3, 2_000_000), (5, 3_000_000)], {3, 5})

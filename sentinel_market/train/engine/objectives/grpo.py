@@ -144,13 +144,13 @@ def make_policy_batch(prompts: Prompts, completions: Completions, config: Traini
     return Batch(tuple(microbatches), int(completions.lengths().sum()))
 
 
-def evaluate_reward(model: Stage, prompts: Prompts, config: TrainingConfig) -> float:
-    """Return the mean reward of greedy decoding, from 0 to 1, with the weights that the model has loaded."""
+def compute_greedy_rewards(model: Stage, prompts: Prompts, config: TrainingConfig) -> Tensor:
+    """Return each prompt's reward for greedy decoding, with the weights that the model has loaded: int32, shape [n]."""
     num_prompts = len(prompts.tokens)
-    total = 0
+    rewards = []
     for start in range(0, num_prompts, config.batch_size):
         rows = range(start, min(start + config.batch_size, num_prompts))
         references = Texts.from_list(prompts.references.take(rows))
         part = replace(prompts, tokens=prompts.tokens[rows.start : rows.stop], references=references)
-        total += int(model.compute_completions(part, config, greedy=True).rewards.sum())
-    return total / (MAX_REWARD * num_prompts)
+        rewards.append(model.compute_completions(part, config, greedy=True).rewards)
+    return torch.cat(rewards)

@@ -1,0 +1,61 @@
+"""Measures the lengths of the sequences that a run really computes, from which its times and prices follow."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor
+
+from sentinel_market.train.config.spec import DataSection, TrainSpec
+from sentinel_market.train.data.corpus import Corpus
+from sentinel_market.train.engine.batches import shuffled_rows
+from sentinel_market.train.planning.workload import forward_flops
+from sentinel_market.utils.errors import ConfigError
+
+_WINDOW_STEPS: Final = 16
+"""A job can be closed at any time, so its most expensive run of this many steps sets the length."""
+_MAX_EPOCHS: Final = 3
+"""Later epochs only shuffle the same rows again."""
+
+
+def measure_lengths(spec: TrainSpec, train: Tensor, validation: Tensor) -> DataSection:
+    """Return the spec's data section with the lengths that its steps and its evaluations read.
+
+    Args:
+        train, validation: `Sequences.lengths` of each part of the corpus.
+    """
+    training, num_replicas, size = spec.training, spec.parallelism.replicas, spec.training.rows_per_step
+    num_batches = min(training.steps * num_replicas, math.ceil(_MAX_EPOCHS * len(train) / size))
+    first_epoch, start = divmod(spec.start.sequences // training.batch_size * size, len(train))
+    stop = start + num_batches * size
+    epochs = range(first_epoch, first_epoch + math.ceil(stop / len(train)))
+    rows = np.concatenate([shuffled_rows(spec.seed, epoch, len(train)) for epoch in epochs])[start:stop]
+    flops = np.array([float(forward_flops(spec.model, length)) for length in range(spec.model.seq_len + 1)])
+
+    def measure(batches: NDArray[np.int64], microbatch_size: int, window: int) -> int:
+        """Pad the microbatches of these lengths [n, B], and return the length with the highest mean FLOPs."""
+        columns = np.arange(batches.shape[1])
+        padded = np.maximum.reduceat(batches, columns[::microbatch_size], axis=1)[:, columns // microbatch_size]
+        totals, window = np.cumsum(np.append(0.0, flops[padded])), min(window, padded.size)
+        highest = (totals[window:] - totals[:-window]).max() / window
+        return int(np.searchsorted(flops, highest * (1 - 1e-6)))  # The margin is for rounding errors.
+
+    batches = train.numpy()[rows].reshape(num_batches, size)
+    together = size if training.sampling else training.microbatch_size  # Any prompts of a step can share a pass.
+    replicas = range(min(num_replicas, num_batches))
+    mean_length = max(measure(batches[replica::num_replicas], together, _WINDOW_STEPS * size) for replica in replicas)
+    held_out = validation.numpy()[None, : training.eval_sequences]
+    held_out_length = measure(held_out, training.microbatch_size, training.batch_size) if held_out.size else 0
+    return replace(spec.data, mean_length=mean_length, held_out_length=held_out_length)
+
+
+def require_true_lengths(spec: TrainSpec, corpus: Corpus) -> None:
+    """Raise ConfigError if the run reads longer sequences than its spec states."""
+    measured = measure_lengths(spec, corpus.train.lengths(), corpus.validation.lengths())
+    for name in ("mean_length", "held_out_length"):
+        if 0 < (stated := getattr(spec.data, name)) < (length := getattr(measured, name)):
+            raise ConfigError(f"the {name} of the sequences that it reads is {length}, and it states {stated}")

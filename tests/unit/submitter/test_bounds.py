@@ -1,0 +1,48 @@
+"""The quote prices all work, and refuses what a verifier or the coordinator would refuse."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from lab.bench.slow_verifier import make_mixed_request
+from sentinel_market.protocol.costs.workload import checking_seconds, count_audits
+from sentinel_market.protocol.job import RoundsSection
+from sentinel_market.submitter.quoting.planner import plan_job
+from sentinel_market.submitter.quoting.pricing import plan_terms
+from sentinel_market.utils.errors import ConfigError
+from tests.unit.coordinator.support import make_spec
+from tests.unit.submitter.support import quote
+
+
+def test_the_start_fee_pays_for_the_first_evaluation() -> None:
+    requests = [make_mixed_request(batch_size=8, eval_sequences=count) for count in (1, 8)]
+    few, many = (plan_terms(plan_job(request), request.options, request.rules).start_fee for request in requests)
+    assert few < many
+
+
+def test_a_dpo_evaluation_counts_its_reference_model() -> None:
+    plan = plan_job(make_mixed_request(batch_size=8))
+    without = replace(plan.spec, training=replace(plan.spec.training, eval_sequences=0))
+    sft, dpo = (
+        checking_seconds(workload, plan.spec) - checking_seconds(workload, without)
+        for workload in (plan.workload, replace(plan.workload, objective="dpo"))
+    )
+    assert dpo == pytest.approx(2 * sft)
+
+
+def test_rounds_that_end_by_their_time_are_priced_with_their_audits() -> None:
+    spec = make_spec(steps=1000, rounds=RoundsSection(steps=100, seconds=1))
+    assert count_audits(spec) == pytest.approx(1000, rel=0.03)
+
+
+def test_evaluations_that_do_not_fit_between_the_steps_shrink_or_are_refused() -> None:
+    assert plan_job(make_mixed_request(batch_size=1, eval_steps=1)).spec.training.eval_sequences <= 6
+    with pytest.raises(ConfigError, match="--eval-steps"):
+        plan_job(make_mixed_request(batch_size=1, eval_steps=1, eval_sequences=16))
+
+
+def test_a_job_beyond_the_coordinators_caps_gets_no_quote() -> None:
+    with pytest.raises(ConfigError, match=r"coordinator.*--steps"):
+        quote(steps=100_000, stages=2, batch_size=512, stake="10")

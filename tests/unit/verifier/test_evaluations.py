@@ -1,0 +1,127 @@
+"""Each verifier measures the held-out losses that were paid for, beside its votes, and believes no other."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from sentinel_market.protocol.messages import HeldOutLossMessage, VoteMessage, to_micronats
+from sentinel_market.train.config.manifest import CheckpointManifest
+from sentinel_market.train.data.corpus import Corpus
+from sentinel_market.train.engine.inputs import held_out_batch, training_config
+from sentinel_market.train.engine.step import Metrics, evaluate
+from sentinel_market.utils.errors import ProcessFailedError
+from tests.support.in_memory import CONTACT_SECONDS, JOB
+from tests.support.models import chats
+from tests.support.scripted_job import ROUNDS, ScriptedJob, StartJob
+
+
+@pytest.fixture(scope="module")
+def corpus() -> Corpus:
+    """It holds out hundreds of rows."""
+    return Corpus(chats().validation, chats().train)
+
+
+def list_evaluated_steps(job: ScriptedJob) -> list[int]:
+    return [message.steps for message in job.messages(HeldOutLossMessage)]
+
+
+def test_a_long_evaluation_delays_no_vote_and_gives_the_loss_of_a_local_run(
+    start_job: StartJob, corpus: Corpus
+) -> None:
+    job = start_job(corpus=corpus, eval_sequences=63, eval_steps=100)
+    weights = [state.weights for state in job.rebuild()]
+    job.train(4)
+    assert (job.paid_steps(), list_evaluated_steps(job)) == (4, [])
+
+    job.wait(32)
+    local = evaluate(job.build_stages(), weights, held_out_batch(job.spec, corpus), config=training_config(job.spec))
+    assert [message.loss for message in job.messages(HeldOutLossMessage)] == [to_micronats(local.loss)]
+
+
+def test_a_verifier_that_always_has_steps_to_check_keeps_up_with_its_evaluations(
+    start_job: StartJob, corpus: Corpus
+) -> None:
+    job = start_job(corpus=corpus, steps=40, eval_sequences=16, eval_steps=8, rounds=replace(ROUNDS, steps=8))
+    job.train(40)
+    job.wait(16)
+
+    kinds = [type(signed.message) for signed in job.storage.feed]
+    assert kinds[::-1].index(VoteMessage) <= 2
+    assert list_evaluated_steps(job) == [0, 8, 16, 24, 32, 40]
+
+
+@pytest.mark.parametrize(("eval_steps", "expected"), [(100, []), (2, [0, 2])])
+def test_a_closed_job_gets_only_a_last_evaluation_that_its_steps_have_paid_for(
+    start_job: StartJob, corpus: Corpus, eval_steps: int, expected: list[int]
+) -> None:
+    job = start_job(corpus=corpus, eval_sequences=63, eval_steps=eval_steps)
+    job.train(2)
+    job.chain.close_job(JOB)
+    job.leave()
+    job.wait(3)
+
+    assert (job.paid_steps(), list_evaluated_steps(job), job.verifiers[0].is_active) == (2, expected, False)
+    assert job.uploaded_steps == {2}
+
+
+def test_the_pay_of_a_closed_job_waits_for_no_checkpoint_upload(start_job: StartJob) -> None:
+    job = start_job()
+    job.train(2)
+    job.storage.max_blob_bytes = max(map(len, job.storage.blobs.values()))  # Only updates fit.
+    job.chain.close_job(JOB)
+    job.leave()
+    job.wait(3)
+
+    assert job.paid_steps() == 2
+
+
+def test_all_verifiers_measure_the_same_bits_and_ignore_a_liar(start_job: StartJob) -> None:
+    job = start_job(num_verifiers=3, steps=5, eval_sequences=4, eval_steps=2)
+    job.train(2)
+    job.verifiers[2].is_active = False
+    stage_blob = CheckpointManifest.from_bytes(job.storage.blobs[job.records[-1].checkpoint]).stages[0]
+    job.post(job.parties[2], HeldOutLossMessage(job=JOB, checkpoint=stage_blob, steps=1, loss=0))
+    job.restart_verifier(1)
+    job.train(3, settle=False)
+    job.wait(2 * CONTACT_SECONDS)
+
+    first, second = (
+        [signed.message for signed in job.storage.feed if signed.signer == party.key.address]
+        for party in job.parties[:2]
+    )
+    losses = [[message for message in own if isinstance(message, HeldOutLossMessage)] for own in (first, second)]
+    assert losses[0] == losses[1]
+    assert ([message.steps for message in losses[0]], job.paid_steps()) == ([0, 2, 4, 5], 5)
+
+
+def test_a_restarted_verifier_uploads_the_best_checkpoint_that_it_has_measured(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    losses = iter([0.5, 2.0, 3.0])
+    monkeypatch.setattr("verifier.evaluation.summarize_scores", lambda *_: Metrics(loss=next(losses), accuracy=None))
+    job = start_job(steps=5, eval_sequences=2, eval_steps=3)
+    job.train(3)
+    job.restart_verifier()
+    job.train(2)
+
+    found = [(message.steps, message.loss) for message in job.messages(HeldOutLossMessage)]
+    assert (found, job.uploaded_steps) == ([(0, 500_000), (3, 2_000_000), (5, 3_000_000)], {3, 5})
+
+
+def test_held_out_data_that_keeps_crashing_the_process_is_given_up(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    crashes = []
+
+    def crash(*_: Any, **__: Any) -> None:
+        crashes.append(ProcessFailedError("it has crashed"))
+        raise crashes[-1]
+
+    monkeypatch.setattr("verifier.evaluation.score_batch", crash)
+    job = start_job(steps=5, eval_sequences=2, eval_steps=1)
+    job.train(5)
+
+    assert (job.paid_steps(), len(crashes)) == (5, 2)

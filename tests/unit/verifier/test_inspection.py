@@ -1,0 +1,90 @@
+"""A verifier checks a job file's figures against the data, and accepts only bounded work."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+import torch
+
+from lab.harness.machines import MACHINES
+from sentinel_market.node.policy import ModelPolicy
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.train.compute.device import Devices
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.data.corpus import IGNORED, Corpus, Sequences
+from sentinel_market.train.engine.batches import batch_index, batch_rows
+from sentinel_market.train.engine.inputs import training_config
+from sentinel_market.utils.errors import ConfigError
+from tests.support.models import make_job_spec, with_corpus
+from verifier.acceptance import Inspection, _inspect
+
+NUM_ROWS, SHORT, LONG = 1024, 2, 16
+
+
+def make_rows(long_rows: Any) -> Sequences:
+    tokens = torch.ones((NUM_ROWS, LONG), dtype=torch.int32)
+    targets = torch.full_like(tokens, IGNORED)
+    targets[:, SHORT - 1] = targets[list(long_rows), LONG - 1] = 1
+    return Sequences(tokens, targets)
+
+
+def inspect(spec: JobSpec, corpus: Corpus, stated: dict[str, int], **figures: int) -> Inspection:
+    spec = with_corpus(spec, corpus)
+    machine = MACHINES["cpu"].model_copy(update={"classes": ()} | figures)
+    spec = replace(spec, data=replace(spec.data, **stated))
+    return _inspect(spec, corpus.to_bytes(), Devices(), machine, ModelPolicy(public_only=False, max_disk_bytes=0))
+
+
+@pytest.mark.parametrize(
+    ("settings", "long_batches", "long_rows_in_batch"),
+    [
+        ({"steps": 8}, range(8), 4),
+        ({"steps": 256}, range(256), 1),
+        ({"steps": 256}, range(100, 116), 4),
+        ({"steps": 256, "replicas": 8}, [batch_index(cursor, 3, 8) for cursor in range(32)], 4),
+    ],
+    ids=["unread filler rows", "padding", "long steps and then a close", "one replica"],
+)
+def test_the_stated_length_covers_the_rows_that_the_steps_read(
+    lora: ModelSection, settings: dict[str, int], long_batches: Any, long_rows_in_batch: int
+) -> None:
+    spec = make_job_spec(lora, batch_size=4, microbatch_size=4, eval_sequences=0, **settings)
+    batches = [batch_rows(NUM_ROWS, index, training_config(spec)) for index in long_batches]
+    corpus = Corpus(make_rows(row for rows in batches for row in rows[:long_rows_in_batch]), make_rows([]))
+
+    with pytest.raises(ConfigError, match=f"states {LONG - 1}"):
+        inspect(spec, corpus, {"mean_length": LONG - 1})
+    inspect(spec, corpus, {"mean_length": LONG})
+
+
+def test_long_rows_that_nothing_reads_cost_nothing(lora: ModelSection) -> None:
+    spec = make_job_spec(lora, steps=1, batch_size=4, eval_sequences=4)
+    unread = set(range(NUM_ROWS)) - set(batch_rows(NUM_ROWS, 0, training_config(spec)))
+    corpus = Corpus(make_rows(unread), make_rows(range(4, NUM_ROWS)))
+    inspect(spec, corpus, {"mean_length": SHORT, "held_out_length": SHORT})
+
+
+def test_long_held_out_rows_are_priced_and_checked(lora: ModelSection) -> None:
+    spec, corpus = make_job_spec(lora, eval_steps=1), Corpus(make_rows([]), make_rows(range(NUM_ROWS)))
+    short_steps, long_steps = (inspect(spec, corpus, {"mean_length": length}) for length in (SHORT, LONG))
+
+    assert short_steps.compute_seconds > long_steps.compute_seconds / 2
+    with pytest.raises(ConfigError, match=f"states {SHORT}"):
+        inspect(spec, corpus, {"held_out_length": SHORT})
+
+
+def test_evaluations_must_fit_between_the_steps(lora: ModelSection) -> None:
+    corpus = Corpus(make_rows([]), make_rows([]))
+    rare, frequent = (make_job_spec(lora, eval_sequences=NUM_ROWS, eval_steps=steps) for steps in (200, 1))
+    rare, frequent = (replace(spec, rounds=replace(spec.rounds, steps=1)) for spec in (rare, frequent))
+
+    inspect(rare, corpus, {}, fp32_flops=10**7)
+    with pytest.raises(ConfigError, match="held-out"):
+        inspect(frequent, corpus, {}, fp32_flops=10**7)
+
+
+def test_a_checkpoint_must_be_uploaded_before_the_workers_give_up(lora: ModelSection) -> None:
+    with pytest.raises(ConfigError, match="checkpoint"):
+        inspect(make_job_spec(lora), Corpus(make_rows([]), make_rows([])), {}, uplink=10)
