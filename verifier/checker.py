@@ -65,19 +65,6 @@ class StageFault:
     screen: ScreenHistory | None = None
 
 
-@dataclass(frozen=True, kw_only=True)
-class CheckResult:
-    """The result for a complete step.
-
-    Attributes:
-        audited: The stages that were audited.
-        fault: The fault, if the step is refused.
-    """
-
-    audited: frozenset[int] = frozenset()
-    fault: StageFault | None = None
-
-
 class StepChecker:
     """The state of one verifier's checks in one job: the screen's baselines, and its secret for the draws."""
 
@@ -101,8 +88,8 @@ class StepChecker:
         self._screened.clear()
         self._results.clear()
 
-    def check_step(self, step: SignedStep, *, suspects: Collection[LeaseId]) -> CheckResult:
-        """Screen a step, and audit the stages for which there is a cause. Every step of the `suspects` has one."""
+    def check_step(self, step: SignedStep, *, suspects: Collection[LeaseId]) -> StageFault | None:
+        """Screen a step, audit each stage that has a cause or is held by a suspect, and return the fault or None."""
         published = [update.claim.update for update in step.updates]
         shapes = [
             boundary_shape(self._stages[0], microbatch) for microbatch in step.updates[0].claim.batch.microbatches
@@ -120,12 +107,9 @@ class StepChecker:
             if cause := self._find_cause(update, screening, suspects):
                 causes[update.stage] = cause
         if fault := self._audit_stages(step, causes, screen_log, flags=screening.flags):
-            return CheckResult(fault=fault)
+            return fault
 
-        # If the round is checked again, the audits of the first time count too.
-        results = [self._results.get(update.signed.digest) for update in step.updates]
-        audited = [update for update, result in zip(step.updates, results, strict=True) if result and result.passed]
-        for update in audited:
+        for update in filter(self.has_passed, step.updates):
             self._qualifications.add(update)
         # The baselines learn from each accepted step once, even if its round is checked again.
         if step.updates[0].signed.digest not in self._screened:
@@ -136,7 +120,11 @@ class StepChecker:
                 log.info(
                     "Step %d: flagged by the EMA check, but passed its audit (%s).", step.cursor + 1, screening.flags[0]
                 )
-        return CheckResult(audited=frozenset(update.stage for update in audited))
+        return None
+
+    def has_passed(self, claim: SignedStepClaim) -> bool:
+        """Return whether a claim has passed an audit in this round, even before the round was checked again."""
+        return (result := self._results.get(claim.signed.digest)) is not None and result.passed
 
     def audit_step(self, step: SignedStep) -> StageFault | None:
         """Audit all stages of a step that `check_step` has accepted, and return the fault if one fails."""

@@ -38,9 +38,8 @@ class Peers:
         self._presence = context.presence
         self._own: PassMessage | None = None
         self._waited: defaultdict[str, float] = defaultdict(float)
-        # Neither kind is awaited again. The findings of a late verifier are still replayed.
-        self._late: set[str] = set()
-        self._refuted: set[str] = set()
+        self._written_off: set[str] = set()  # They are not awaited again.
+        self._refuted: set[str] = set()  # The findings of these are ignored too.
 
     def find_disputed(self, snapshot: JobSnapshot, tracker: ReplicaTracker) -> set[tuple[LeaseId, int]]:
         """Return the worker and the cursor of each finding about a replica's round, unless its sender is refuted."""
@@ -53,7 +52,7 @@ class Peers:
         for account, (worker, cursor) in findings:
             if cursor < tracker.cursor and (worker, cursor) not in tracker.unaudited and account not in self._refuted:
                 self._refuted.add(account)
-                self._warn(account, f"has refused step {cursor + 1}, which passes its audit here")
+                self._write_off(account, f"has refused step {cursor + 1}, which passes its audit here")
         return {step for account, step in findings if account not in self._refuted}
 
     def exchange_passes(self, snapshot: JobSnapshot, results: Sequence[ReplicaResult]) -> None:
@@ -71,7 +70,7 @@ class Peers:
             self._own = own
 
         passed = {account for account, other in self._read(PassMessage, snapshot) if _covers(other, own)}
-        done = passed | self._late | self._refuted | {session.participant.account}
+        done = passed | self._written_off | {session.participant.account}
         limit = min(max_pass_wait_seconds(session.spec), job.ends_at - job.time)
         contact_seconds = session.participant.chain.network.contact_seconds
         for account, seen in verifier_statuses(job, self._presence.statuses).items():
@@ -80,8 +79,7 @@ class Peers:
             if self._waited[account] < limit:
                 self.awaited.add(account)
             else:
-                self._late.add(account)
-                self._warn(account, f"has not finished its audits within {limit} s")
+                self._write_off(account, f"has not finished its audits within {limit} s")
 
     def add_wait(self, seconds: float) -> None:
         """Count seconds against each awaited verifier, so that none can use up the time of another."""
@@ -100,7 +98,8 @@ class Peers:
                 if signed.signer in keys:
                     yield account, signed.message
 
-    def _warn(self, account: str, fault: str) -> None:
+    def _write_off(self, account: str, fault: str) -> None:
+        self._written_off.add(account)
         number = self._session.snapshot.job.number
         log.warning("Job %d: verifier %s %s, so it is no longer awaited.", number, short_address(account), fault)
 

@@ -164,9 +164,8 @@ class ReplicaTracker:
         # Screen the step, and audit it if there is a cause.
         signed_step = step.complete_step()
         updates = signed_step.updates
-        result = self._context.checker.check_step(signed_step, suspects=suspects)
-        if result.fault is not None:
-            return self._refuse(result.fault)
+        if fault := self._context.checker.check_step(signed_step, suspects=suspects):
+            return self._refuse(fault)
 
         # Replay the optimizer with the published gradients.
         states = []
@@ -180,7 +179,8 @@ class ReplicaTracker:
                 return self._refuse(StageFault(stage=model.stage, cursor=self.cursor, reason=str(error)))
 
         # Accept the step.
-        if len(result.audited) == len(updates):
+        has_passed = [self._context.checker.has_passed(update) for update in updates]
+        if all(has_passed):
             self.audited.append(self.cursor)
         else:
             self._num_candidates += 1
@@ -188,7 +188,7 @@ class ReplicaTracker:
                 self._candidate = signed_step
         for stage, member in enumerate(self.replica_plan.members):
             self.compute_ms[member] = step.compute_ms[stage]
-            if stage not in result.audited:
+            if not has_passed[stage]:
                 self.unaudited.add((member, self.cursor))
         self.states = states
         self.steps += 1

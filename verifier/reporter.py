@@ -87,9 +87,8 @@ class Reporter:
         )
         case_id = participant.chain.domain.report_digest(report)
         signature = participant.key.sign(bytes.fromhex(case_id)).hex()
-        session.publish(
-            ReportMessage(job=session.job_id, report=report, signature=signature), label=_LABEL, blobs=blobs
-        )
+        message = ReportMessage(job=session.job_id, report=report, signature=signature)
+        session.publish(message, label=_LABEL, blobs=blobs)
         self._reported.add(lease.id)
         accused = short_address(lease.worker)
         log.info("Job %d: reported %s in case %s.", session.snapshot.job.number, accused, case_id[:8])

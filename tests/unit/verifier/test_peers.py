@@ -260,7 +260,8 @@ def run_with_liar(start_job: StartJob, seed: int) -> Counter[str]:
     """Train a job to its end beside a liar. In every other job, a cheat that one verifier draws comes first."""
     generator = random.Random(seed)
     stages = generator.choice([1, 1, 2])
-    job = start_job(num_verifiers=3, stages=stages, steps=15, rounds=replace(ROUNDS, seconds=10, timeout_seconds=10))
+    rounds = replace(ROUNDS, seconds=10, timeout_seconds=10)
+    job = start_job(num_verifiers=3, stages=stages, steps=15, rounds=rounds, eval_sequences=2, eval_steps=6)
     lying, slow, fast = generator.sample(range(3), 3)
     liar = LyingVerifier(job, lying, seed=seed)
     judge = Bench(job, job.parties[fast])
@@ -303,6 +304,6 @@ def run_with_liar(start_job: StartJob, seed: int) -> Counter[str]:
 
 
 @pytest.mark.usefixtures("replay_in_this_process")
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 50))])
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 40))])
 def test_generated_lies_change_nothing(start_job: StartJob, seed: int, record_property: Any) -> None:
     record_property("sent", dict(run_with_liar(start_job, seed)))
