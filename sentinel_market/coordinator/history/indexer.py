@@ -6,7 +6,7 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Final
@@ -16,6 +16,7 @@ from sentinel_market.coordinator.history.events import JOB_LOGS, interpret_logs
 from sentinel_market.coordinator.history.store import IndexStore
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.logs import ChainEvent
+from sentinel_market.network.chain.rpc import POOL_LAG
 from sentinel_market.network.stalls import BlockClock
 from sentinel_market.protocol.history import IndexHead
 from sentinel_market.protocol.market import Job
@@ -111,8 +112,9 @@ class Indexer:
         # Unconfirmed blocks are read again, because a node that lags answers with no logs for the blocks that it lacks.
         first = max(network.deployed_block, head.block + 1 - min(network.confirmations, self._blocks_per_request // 2))
         last = min(newest, first + self._blocks_per_request - 1)
-        last_hash = chain.block_hash(last)
-        if head.block_hash and chain.block_hash(head.block) != head.block_hash:
+        last_hash = self._find_hash(last, newest)
+        head_hash = head.block_hash and self._find_hash(head.block, newest)
+        if head_hash not in ("", head.block_hash):
             self._store.roll_back(head)
             return
         if last <= head.block:  # The chain has changed since the step began.
@@ -136,26 +138,35 @@ class Indexer:
             last_hash = chain.block_hash(last)
             self._blocks_per_request = last - first + 1
         logs = [entry for entry in logs if head.block < entry.block <= last]
-        self._append(head, logs, last=last, last_hash=last_hash, is_complete=last == newest)
+        last_time = chain.reader.block_time(last) if last_hash else head.time
+        new_head = IndexHead(block=last, block_hash=last_hash, time=last_time, is_complete=last == newest)
+
+        hashes = {(head.block, head_hash), (last, last_hash), *((entry.block, entry.block_hash) for entry in logs)}
+        block_times = {entry.block: chain.reader.block_time(entry.block) for entry in logs}
+        # A difference means that the chain was reorganized while it was read.
+        if all(chain.block_hash(block) == block_hash for block, block_hash in hashes if block_hash):
+            self._append(head, new_head, logs, block_times=block_times)
+
+    def _find_hash(self, block: int, newest: int) -> str:
+        """Return a block's hash, or "" for an old one that the node lacks. The test chain deletes empty blocks."""
+        try:
+            return self._chain.block_hash(block)
+        except ChainUnavailableError:
+            if block >= newest - POOL_LAG:
+                raise
+            return ""
 
     def _append(
-        self, head: IndexHead, logs: Sequence[ChainEvent], *, last: int, last_hash: str, is_complete: bool
+        self, head: IndexHead, new_head: IndexHead, logs: Sequence[ChainEvent], *, block_times: Mapping[int, int]
     ) -> None:
-        chain = self._chain
-        hashes = {(entry.block, entry.block_hash) for entry in logs} | {(last, last_hash)}
-        block_times = {block: chain.reader.block_time(block) for block, _ in hashes}
-        if head.block_hash:
-            hashes.add((head.block, head.block_hash))
-        if any(chain.block_hash(block) != block_hash for block, block_hash in hashes):
-            return  # The chain was reorganized while it was read.
         job_logs = [entry for entry in logs if "job" in entry.args]
         pasts, first_id = self._store.read_pasts({entry.args["job"].hex() for entry in job_logs})
         entries = interpret_logs(
-            job_logs, pasts, block_times=block_times, coordinator=chain.deployment.coordinator, first_id=first_id
+            job_logs, pasts, block_times=block_times, coordinator=self._chain.deployment.coordinator, first_id=first_id
         )
         self._store.append(
             head,
-            IndexHead(block=last, block_hash=last_hash, time=block_times[last], is_complete=is_complete),
+            new_head,
             entries,
             new_jobs={entry.args["job"].hex(): entry.args["number"] for entry in logs if entry.name == "JobPosted"},
             # A ban ends the worker's slots in all jobs, and a removal may end the verifier's jobs.

@@ -15,6 +15,9 @@ import psutil
 import pytest
 
 from lab.harness.local_chain import LocalChain
+from sentinel_market.coordinator.database.database import Database
+from sentinel_market.coordinator.history import indexer as indexer_module
+from sentinel_market.coordinator.history.queries import History
 from sentinel_market.network.testnet import anvil as anvil_module
 from sentinel_market.network.testnet.anvil import Anvil
 from sentinel_market.utils.errors import ChainUnavailableError, ConfigError
@@ -77,6 +80,26 @@ def test_old_empty_blocks_go_and_records_and_the_clock_stay(anvil: Anvil, monkey
         net.chain.rpc("eth_getBlockByNumber", hex(empty_block), False)
     assert net.reader.head_time() >= earlier
     assert net.reader.market.list_records(net.reader.market.get_job(job_id))[1:] == [record]
+
+
+def test_an_index_catches_up_across_the_blocks_that_are_gone(
+    anvil: Anvil, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(anvil_module, "COMPACTION_BLOCKS", 100)
+    monkeypatch.setattr(indexer_module, "MAX_BLOCKS", 30)
+    net = deploy(anvil)
+    submitter, verifier = net.party(), net.party()
+    net.reader.reader.provider.retry_seconds = 0
+    with closing(Database(tmp_path / "database")) as database:
+        indexer = indexer_module.Indexer(net.reader, database.engine)
+        net.chain.rpc("anvil_mine", hex(1), "0x0")
+        assert any(indexer.step() for _ in range(10))
+        post_job(net, submitter, [verifier])
+        net.chain.rpc("anvil_mine", hex(100), "0x0")
+        anvil.tick()
+
+        assert any(indexer.step() for _ in range(10))
+        assert History(database, net.reader.domain, net.reader.label).count_jobs() == 1
 
 
 def test_the_chains_time_goes_on_when_the_machines_clock_is_set_back(
