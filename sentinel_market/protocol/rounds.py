@@ -193,7 +193,7 @@ def _require_fits(spec: JobSpec, record: RoundRecord) -> None:
         or len(set(members)) != len(members)
         or has_member_in_wrong_stage
     ):
-        raise MalformedError("the roster or the cursors of the newest record do not fit the job")
+        raise MalformedError("the verifiers' newest record does not fit the job; `sentinel job close` ends it")
 
 
 @dataclass(frozen=True, kw_only=True)

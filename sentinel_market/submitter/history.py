@@ -34,7 +34,7 @@ from sentinel_market.protocol.rounds import ReplicaPlan, RoundPlan, max_unrecord
 from sentinel_market.submitter.records import RecordedRound, StepId, UnauditedSteps, find_unaudited, losses_by_position
 from sentinel_market.train.config.spec import PPM
 from sentinel_market.train.output.record import HeldOutPoint
-from sentinel_market.utils.errors import ChainUnavailableError, CoordinatorUnavailableError, MalformedError
+from sentinel_market.utils.errors import ChainUnavailableError, CoordinatorUnavailableError
 from sentinel_market.verification.cases import Case, collect_cases
 
 _MAX_READING_SECONDS: Final = 600
@@ -303,11 +303,7 @@ class JobHistory:
                 self._handle_reorg()
             for worker in record.dropped:  # A record can also name a lease that has left.
                 self._read_lease(worker)
-            try:
-                self._open_plan = plan_round(self.job.id, self.spec, record, self.chain.domain.record_digest(record))
-            except MalformedError as error:
-                advice = f"its verifiers are faulty, and `sentinel job close {self.job.number}` refunds the rest"
-                raise MalformedError(f"{error}; {advice}") from None
+            self._open_plan = plan_round(self.job.id, self.spec, record, self.chain.domain.record_digest(record))
             self._add_round(RecordedRound(len(self.rounds) + 1, plan, record))
         self._step_losses = {key: loss for key, loss in self._step_losses.items() if self._find_loss_reporter(*key)}
 

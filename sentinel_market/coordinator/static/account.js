@@ -62,7 +62,7 @@ export function renderAccount([account]) {
         ["Total earnings", account.earned, "Pay, rewards and fees"],
         ["Withdrawable", account.balance, "Earnings and refunds"],
         ["Stake", account.stake, `${account.reserved_stake} reserved for slots`],
-        ["Burnt deposits", account.burnt_deposits, "From being dropped"],
+        ["Burnt deposits", account.burnt_deposits, "For a faulty step, or a drop before any pay"],
       ),
       element(
         "div",

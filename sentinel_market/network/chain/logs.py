@@ -36,22 +36,14 @@ class LogReader:
         self._names = {address.lower(): name for name, address in addresses.items() if name != "Token"}
 
     def fetch(
-        self,
-        events: Sequence[ContractEvent],
-        *,
-        first_block: int,
-        last_block: int,
-        job_id: str | None = None,
-        digest: str | None = None,
+        self, events: Sequence[ContractEvent], *, first_block: int, last_block: int, indexed: Sequence[str] = ()
     ) -> list[ChainEvent]:
         """Return the events of these kinds in a range of blocks, oldest first. A dishonest node can leave some out.
 
         Args:
-            job_id: If given, filter by this job, which is the events' first indexed argument.
-            digest: If given with `job_id`, also filter by the second one.
+            indexed: The values that the events' first indexed arguments must have, such as a job's id, in hex.
         """
-        topics: list[Any] = [[event.topic for event in events]]
-        topics += ["0x" + value for value in (job_id, digest) if value is not None]
+        topics: list[Any] = [[event.topic for event in events], *("0x" + value for value in indexed)]
         log_filter: FilterParams = {
             "address": sorted({event.address for event in events}),
             "fromBlock": first_block,

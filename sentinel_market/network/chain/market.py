@@ -149,9 +149,7 @@ class Market(ContractClient):
     def _fetch_record_once(self, job: Job, digest: str, block: int) -> tuple[RoundRecord, int]:
         round_closed = self._reader.get_contract(self.NAME).events.RoundClosed
         # All of a block's records together could exceed the size limit of an answer.
-        events = self._reader.logs.fetch(
-            [round_closed], first_block=block, last_block=block, job_id=job.id, digest=digest
-        )
+        events = self._reader.logs.fetch([round_closed], first_block=block, last_block=block, indexed=[job.id, digest])
         for event in events:
             record = decode_record(event.args["record"])
             if event.args["digest"].hex() == digest == self._domain.record_digest(record):

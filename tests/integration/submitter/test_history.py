@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from lab.demo.report import write_report
+from sentinel_market.network.chain.submitter import close_and_refund
 from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.protocol.messages import (
     DIVERGED_REASON,
@@ -34,7 +35,7 @@ from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.output.record import BEST_FOLDER, RunSources, read_record
 from sentinel_market.train.output.store import RunStore
-from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError
+from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, MalformedError
 from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.text import short_address
 from tests.support.jobs_on_chain import accept_job, close_round, make_record
@@ -229,6 +230,13 @@ def test_a_history_goes_on_when_the_coordinator_is_away_or_loses_its_storage(
     with pytest.raises(ConfigError, match="has lost updates"):
         pull_result(late, tmp_path / "updates", source=source, with_updates=True)
     assert not list((tmp_path / "updates").iterdir())
+
+
+def test_an_unfit_record_is_named_and_the_job_can_be_closed(script: ScriptedJob) -> None:
+    script.record(1, roster=())
+    with pytest.raises(MalformedError, match="sentinel job close"):
+        script.history.refresh()
+    assert close_and_refund(script.market.submitter.chain, script.market.job(script.job_id)).is_closed
 
 
 def test_a_job_that_fails_at_its_verifiers_has_not_diverged(script: ScriptedJob) -> None:

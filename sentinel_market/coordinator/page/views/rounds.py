@@ -25,7 +25,7 @@ _ACCOUNT_EVENT_TEXTS: Final = {
     "posted": "submitted the job with {amount} in escrow.",
     "claimed": "claimed slot {slot} at {amount} per step.",
     "left": "left slot {slot}.",
-    "dropped": "was dropped from slot {slot}, which burnt {amount}.",
+    "dropped": "was dropped from slot {slot}.",
     "slashed": "was slashed by {amount}, and banned.",
 }
 """The page puts the event's account before these."""
@@ -143,6 +143,8 @@ def describe_events(events: Sequence[Event], rounds: Sequence[VotedRound]) -> li
             continue
         text = _EVENT_TEXTS[event.kind].format(amount=show_amount(event.amount), slot=event.slot, steps=event.steps)
         worker = LeaseId(event.slot or 0, event.lease or 0)
+        if event.kind == "dropped" and event.amount:
+            text += f" Its deposit of {show_amount(event.amount)} is burnt."
         if event.kind == "dropped" and worker in reasons:
             text += f" Reason: {reasons[worker]}."
         account = event.account if event.kind in _ACCOUNT_EVENT_TEXTS else None
