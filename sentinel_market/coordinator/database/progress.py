@@ -73,7 +73,7 @@ class ProgressRepository:
             points.append((steps, statistics.fmean(loss_by_replica.values())))
         return points
 
-    def list_held_out_losses(self, job: Job, limit: int | None = None) -> list[HeldOutLossMessage]:
+    def list_held_out_losses(self, job: Job, limit: int) -> list[HeldOutLossMessage]:
         """Return the held-out losses on which a threshold of verifiers agree, from at most `limit` messages of each."""
         reports = [
             (verifier, HeldOutLossMessage.model_validate_json(text))
@@ -135,7 +135,7 @@ class ProgressRepository:
             return {(key, replica): cursor for key, replica, cursor in connection.execute(query)}
 
     def _list_messages(
-        self, job_id: str, kind: str, limit: int | None, *conditions: ColumnElement[bool]
+        self, job_id: str, kind: str, limit: int, *conditions: ColumnElement[bool]
     ) -> list[tuple[str, str]]:
         query = (
             select(MESSAGES.c.party, MESSAGES.c.text)

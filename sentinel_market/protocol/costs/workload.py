@@ -27,6 +27,7 @@ CHECKPOINT_BYTES_PER_PARAMETER: Final = 12
 _FLAGGED_SHARE: Final = 0.03
 """The share of honest steps that the screen flags for an audit."""
 _BRIEF_SECONDS: Final = 30
+"""A vote may wait this long for a part of an evaluation, however short the steps are."""
 _ROUND_TRIPS_PER_HOP: Final = 3
 """A tensor is uploaded, announced and downloaded."""
 
@@ -171,9 +172,8 @@ def evaluation_part_size(spec: JobSpec) -> int:
     training = spec.training
     pass_size = training.batch_size if training.sampling else training.microbatch_size
     num_parts = max(1, min(training.eval_steps, training.steps) // spec.parallelism.replicas)
-    return pass_size * max(
-        1, training.batch_size // pass_size, math.ceil(training.eval_sequences / num_parts / pass_size)
-    )
+    min_passes = math.ceil(training.eval_sequences / (num_parts * pass_size))
+    return pass_size * max(1, min_passes, training.batch_size // pass_size)
 
 
 def can_evaluate_in_time(workload: JobWorkload, spec: JobSpec) -> bool:

@@ -51,9 +51,8 @@ def fit_to_verifier(workload: JobWorkload, spec: JobSpec, options: Options) -> J
         rounds = plan_rounds(workload, spec.training, replace(options, round_steps=steps), data_bytes=spec.data.size)
         return replace(current, rounds=rounds)
 
-    while (
-        options.eval_sequences is None and spec.training.eval_sequences > 1 and not can_evaluate_in_time(workload, spec)
-    ):
+    may_shrink = options.eval_sequences is None
+    while may_shrink and spec.training.eval_sequences > 1 and not can_evaluate_in_time(workload, spec):
         spec = replace(spec, training=replace(spec.training, eval_sequences=spec.training.eval_sequences // 2))
     spec = with_round_steps(spec, options.round_steps)
     while options.num_audits is None and spec.verification.num_audits > 0 and _is_held_up(workload, spec):
