@@ -125,7 +125,10 @@ def _download_inputs(coordinator: CoordinatorClient, job: Job, spec: JobSpec) ->
 def _inspect(
     spec: JobSpec, data: bytes | None, devices: Devices, machine: Machine | None, policy: ModelPolicy
 ) -> Inspection:
-    """Run the checks that read the untrusted model and data. Call it in a child process."""
+    """Run the checks that read the untrusted model and data. Call it in a child process.
+
+    `data` is None for an accepted job, which is no longer refused for its data, for the disk or for its speed.
+    """
     if machine is not None and machine.classes:  # Otherwise `enter_class` has set the limit that the device allows.
         limit_memory()
     require_valid_architecture(spec.model)
@@ -137,7 +140,7 @@ def _inspect(
         require_valid_reference(spec, corpus)
         require_true_lengths(spec, corpus)
         del corpus
-        _require_disk(spec, policy)  # An accepted job waits for room instead.
+        _require_disk(spec, policy)
 
     num_ranks = len(choose_rank_devices(spec, devices))
     capacity = measure_capacity(machine)

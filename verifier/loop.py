@@ -4,7 +4,8 @@
 round record itself and publishes its signature as a vote. When enough votes agree, one verifier submits the record.
 
 A `RoundEnd` is a record that still lacks its checkpoint. `plan.parent` is the digest of the previous record, and so
-identifies the round.
+identifies the round. The verifier signs a record once `verifier.decision` finds it due, its own audits have passed, and
+`verifier.peers` awaits no other verifier.
 """
 
 from __future__ import annotations
@@ -130,7 +131,7 @@ class JobVerifier:
         self._warnings = WarningLog(log)
         self._idle_record: str | None = None
         self._busy_at = self._clock.now()
-        # The error that kept the job's process from restarting in the last pass.
+        # The error that kept the job's process from restarting in the last iteration.
         self._obstacle: str | None = None
 
     def run(self) -> str | None:
@@ -152,7 +153,7 @@ class JobVerifier:
         return self._idle_record
 
     def advance(self) -> bool:
-        """Run one pass of the loop, and return whether the job needs another. Raises the errors of `run`."""
+        """Run one iteration of the loop, and return whether the job needs another. Raises the errors of `run`."""
         session = self._session
         snapshot = session.snapshot
         try:
@@ -160,7 +161,7 @@ class JobVerifier:
             current = self._sync_round(snapshot)
             self._clocks.observe(snapshot.job, is_watching=self._is_watching(snapshot))
             self._publish_status(current, snapshot)
-            if self._evaluator.is_behind:
+            if self._evaluator.is_behind:  # Otherwise evaluations wait until there is no step to check.
                 self._evaluator.evaluate_part(snapshot)
 
             # Screen and audit all steps that have arrived, and replay the optimizer on those that pass.
@@ -168,29 +169,13 @@ class JobVerifier:
             if is_running and self._check_next_steps(current, snapshot):
                 return True
 
-            # Vote for each record that is due, unless one more poll brings a further step, the round's last audit
-            # fails, or another verifier is still auditing.
+            # Vote for each record that is due.
             may_vote = is_running and not self._checkpoints.is_awaited
             due_records = self._find_due_round_ends(current, snapshot) if may_vote else []
-            new_records = [record for record in due_records if record not in current.voted_for]
-            if new_records:
-                session.feed.poll()
-                if self._check_next_steps(current, snapshot) or not self._audit_before_record(current, snapshot):
-                    return True
-            self._peers.exchange_passes(snapshot, new_records[0].results if new_records else ())
-            current.held_back = due_records if self._peers.awaited else []
-            for record in [] if current.held_back else new_records:
-                publish_vote(
-                    session,
-                    snapshot.plan,
-                    record,
-                    start=current.start,
-                    trackers=current.trackers,
-                    checkpoints=self._checkpoints,
-                )
-                current.voted_for.append(record)
+            if not self._vote(current, snapshot, due_records):
+                return True
 
-            # Send a record that has enough votes. The contract pays its steps, and drops its faulty workers.
+            # Send a record that has enough votes. The contract pays its steps, and applies its drops.
             if is_running:
                 self._sender.send_if_due(snapshot)
 
@@ -278,7 +263,7 @@ class JobVerifier:
 
     def _check_next_steps(self, current: _Round, snapshot: JobSnapshot) -> bool:
         """Check the next step of each replica, where it has arrived. Return whether anything has changed."""
-        if not current.can_compute or self._is_paused(current, snapshot):
+        if not current.can_compute or self._may_defer_steps(current, snapshot):
             return False
         self._check_storage(current, snapshot)
         has_progressed = False
@@ -293,7 +278,7 @@ class JobVerifier:
                 has_progressed |= self._check_next_step(current, tracker, snapshot)
         return has_progressed
 
-    def _is_paused(self, current: _Round, snapshot: JobSnapshot) -> bool:
+    def _may_defer_steps(self, current: _Round, snapshot: JobSnapshot) -> bool:
         """Return whether further steps can wait with the vote. Each would need another last audit, and another pass."""
         return (
             bool(current.held_back)
@@ -303,7 +288,10 @@ class JobVerifier:
         )
 
     def _lacks_audits(self, current: _Round, tracker: ReplicaTracker, snapshot: JobSnapshot) -> bool:
-        """Return whether a step was accepted without an audit, although it is disputed or its worker is a suspect."""
+        """Return whether a step was accepted without an audit, although it is disputed or its worker is a suspect.
+
+        Once the replica has a fault, this first makes a suspect of every accused worker.
+        """
         disputed = self._peers.find_disputed(snapshot, tracker)
         if tracker.fault is not None:
             # Steps after the fault cannot be replayed. Auditing all accused leads every verifier to the same fault.
@@ -343,6 +331,31 @@ class JobVerifier:
         elif status is StepStatus.FAILED:
             current.suspects.update(members)  # A false step may have led there.
         return status is not StepStatus.INCOMPLETE
+
+    def _vote(self, current: _Round, snapshot: JobSnapshot, due_records: list[RoundEnd]) -> bool:
+        """Sign the due records that have no vote yet, or hold them back while another verifier is still auditing.
+
+        Returns:
+            False if these records are out of date: one more poll has brought a step, or a last audit has failed.
+        """
+        new_records = [record for record in due_records if record not in current.voted_for]
+        if new_records:
+            self._session.feed.poll()
+            if self._check_next_steps(current, snapshot) or not self._audit_before_record(current, snapshot):
+                return False
+        self._peers.exchange_passes(snapshot, new_records[0].results if new_records else ())
+        current.held_back = due_records if self._peers.awaited else []
+        for record in [] if current.held_back else new_records:
+            publish_vote(
+                self._session,
+                snapshot.plan,
+                record,
+                start=current.start,
+                trackers=current.trackers,
+                checkpoints=self._checkpoints,
+            )
+            current.voted_for.append(record)
+        return True
 
     def _audit_before_record(self, current: _Round, snapshot: JobSnapshot) -> bool:
         """Run each replica's last audit. Return whether they have passed, and no finding has come meanwhile."""

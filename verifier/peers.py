@@ -36,13 +36,16 @@ class Peers:
         self.awaited: set[str] = set()
         self._session = context.session
         self._presence = context.presence
-        self._own: PassMessage | None = None
-        self._waited: defaultdict[str, float] = defaultdict(float)
+        self._own: PassMessage | None = None  # This verifier's newest pass.
+        self._waited: defaultdict[str, float] = defaultdict(float)  # The seconds in that pass's round, by account.
         self._written_off: set[str] = set()  # They are not awaited again.
         self._refuted: set[str] = set()  # The findings of these are ignored too.
 
     def find_disputed(self, snapshot: JobSnapshot, tracker: ReplicaTracker) -> set[tuple[LeaseId, int]]:
-        """Return the worker and the cursor of each finding about a replica's round, unless its sender is refuted."""
+        """Return the worker and the cursor of each finding about a replica's round, unless its sender is refuted.
+
+        This also refutes the sender of each finding whose step has passed its audit here.
+        """
         plan = tracker.replica_plan
         findings = [
             (account, (finding.accused, finding.cursor))
@@ -56,7 +59,10 @@ class Peers:
         return {step for account, step in findings if account not in self._refuted}
 
     def exchange_passes(self, snapshot: JobSnapshot, results: Sequence[ReplicaResult]) -> None:
-        """Publish that the audits of these steps have passed, and update `awaited`."""
+        """Publish that the audits of these steps have passed, and update `awaited`.
+
+        No pass is needed for a record that pays nothing, or that all verifiers must sign.
+        """
         session, job, plan = self._session, snapshot.job, snapshot.plan
         steps = {result.plan.replica: result.steps for result in results}
         self.awaited = set()
@@ -71,6 +77,7 @@ class Peers:
 
         passed = {account for account, other in self._read(PassMessage, snapshot) if _covers(other, own)}
         done = passed | self._written_off | {session.participant.account}
+        # The time left shrinks as the wait grows, so half of it remains for the record.
         limit = min(max_pass_wait_seconds(session.spec), job.ends_at - job.time)
         contact_seconds = session.participant.chain.network.contact_seconds
         for account, seen in verifier_statuses(job, self._presence.statuses).items():

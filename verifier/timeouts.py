@@ -1,8 +1,9 @@
 """Deadlines for silent, slow and departed workers, and their liability.
 
-A drop burns the deposit of a worker that has no pay yet. So time counts only while the verifier is *watching*: it is
-connected, and enough verifiers are working to sign a record. A worker that leaves must still finish the round, but only
-if the verifier has seen it in its slot during that round, and no other member of its replica has left before it.
+A timeout costs a worker its slot, and its deposit if it has no pay yet. So time counts only while the verifier is
+*watching*: it is connected, and enough verifiers are working to sign a record. A worker that leaves must still finish
+the round, but only if the verifier has seen it in its slot during that round, and no other member of its replica has
+left before it.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 Start at `loop.TrainingRun.train`, which is the training loop. `service.serve` is the program around it.
 
 - `job_selection` chooses the job and the slot, and `pay_tracker` limits the unpaid work.
-- `lease` holds a slot, and leaves it without losing the deposit.
+- `lease` holds a slot, and leaves it without a drop.
 - `trainer` is the stage that the loop trains. It computes in the job's child process, on one device or several.
 - `device_check` is `sentinel doctor --device`.
 """

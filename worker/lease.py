@@ -1,4 +1,4 @@
-"""Hold a lease, and end it without losing the deposit.
+"""Hold a lease, and end it without a drop.
 
 Verifiers drop a worker that goes silent, or that leaves before it has done its part of a round. So a worker that wants
 to leave stays in contact, waits for the minimum hold, leaves on the chain, and then delivers the steps of the current
@@ -76,7 +76,7 @@ class LeaseKeeper:
         self._next_search = 0.0
         blocks = BlockClock(participant.chain.network, participant.clock.now, participant.clock.wall_time)
         self._watch = StallWatch(job, blocks, recorded_at=job.time)
-        self._wait = Wait()
+        self._wait = Wait()  # The one that was logged last.
 
     @property
     def last_cursor(self) -> int | None:
@@ -183,7 +183,7 @@ class LeaseKeeper:
     def _stop(self) -> None:
         if self.reason is None:
             self.leave(StoppedError("its owner has stopped the worker"))
-            log.info("Finishing the round to keep the deposit. Press Ctrl-C again to stop at once.")
+            log.info("Finishing the round to avoid a drop. Press Ctrl-C again to stop at once.")
 
     def _watch_verifiers(self, *, are_missing: bool) -> None:
         """Leave when the verifiers stay away. Only a time in which this worker reaches the coordinator counts."""

@@ -32,7 +32,14 @@ from sentinel_market.protocol.costs.storage import round_bytes
 from sentinel_market.protocol.job import JobSpec, require_current_version
 from sentinel_market.protocol.limits import STOP_SECONDS
 from sentinel_market.protocol.market import Job, Lease
-from sentinel_market.protocol.messages import EMPTY_TOPIC, VERDICTS_TOPIC, FindingMessage, VoteMessage, stage_topic
+from sentinel_market.protocol.messages import (
+    EMPTY_TOPIC,
+    VERDICTS_TOPIC,
+    FindingMessage,
+    VoteMessage,
+    collect_drop_reasons,
+    stage_topic,
+)
 from sentinel_market.protocol.waits import verifier_silence
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.inputs import read_corpus, training_config
@@ -86,7 +93,7 @@ class WorkerOptions:
         job: The number of the only job to take, or None for any.
         slot: The only slot to take, or None for any.
         policy: The owner's minimum pay, and limits on stake and models.
-        stop_seconds: The time limit of a graceful shutdown, after which the worker gives up its deposit.
+        stop_seconds: The time limit of a graceful shutdown, after which the worker gives up its round.
             None allows for the network's minimum hold and the longest round.
     """
 
@@ -191,7 +198,7 @@ class Worker:
     """The state of a worker between jobs: the jobs that it skips, and the trainer that it has built.
 
     Args:
-        abandoning: Ends the work in a slot at once when set, even at the cost of the deposit.
+        abandoning: Ends the work in a slot at once when set, even at the cost of a drop.
     """
 
     def __init__(
@@ -612,8 +619,5 @@ def _read_drop(participant: Participant, job: Job, lease: Lease) -> tuple[str, F
     keys = {key for keys in read_signing_keys(participant.chain, job.terms.verifiers) for key in keys}
     findings = [signed.message for signed in feed.messages(FindingMessage) if signed.signer in keys]
     finding = next((finding for finding in findings if finding.accused == lease.id), None)
-    for signed in reversed(feed.messages(VoteMessage)):
-        reasons = dict(zip(signed.message.record.dropped, signed.message.reasons, strict=False))
-        if signed.signer in keys and lease.id in reasons:
-            return reasons[lease.id], finding
-    return "no verifier has published a reason" if finding is None else finding.reason, finding
+    reasons = collect_drop_reasons(signed.message for signed in feed.messages(VoteMessage) if signed.signer in keys)
+    return reasons.get(lease.id, "no verifier has published a reason" if finding is None else finding.reason), finding

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from lab.harness.tables import print_table
 from lab.harness.workloads import sampling_spec
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.rounds import audit_rate, max_unrecorded_steps
+from sentinel_market.protocol.rounds import audit_rate, max_round_steps
 from sentinel_market.verification.draw import is_drawn
 
 STEP_COST = 0.8
@@ -81,7 +81,7 @@ def _run_slot(spec: JobSpec, strategy: Strategy, generator: random.Random, earni
     secret = generator.randbytes(16)
     rate = audit_rate(spec)
     slot_steps = spec.training.steps // spec.parallelism.replicas
-    round_steps = min(spec.rounds.steps, max_unrecorded_steps(spec))
+    round_steps = max_round_steps(spec)
 
     def drawn(step: int) -> bool:
         return is_drawn(secret, "cheat", str(step), rate=rate)

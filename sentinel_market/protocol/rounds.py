@@ -36,6 +36,11 @@ def max_unrecorded_steps(spec: JobSpec) -> int:
     return max(1, min(few_rounds, spec.training.steps // 5))
 
 
+def max_round_steps(spec: JobSpec) -> int:
+    """Return the most steps that one record pays to a replica."""
+    return min(spec.rounds.steps, max_unrecorded_steps(spec))
+
+
 def max_unrecorded_seconds(spec: JobSpec) -> int:
     """Return how long a worker computes unpaid steps before it waits."""
     return max(MAX_UNRECORDED_SECONDS, _UNRECORDED_ROUNDS * spec.rounds.seconds)
@@ -161,7 +166,7 @@ def plan_round(job_id: str, spec: JobSpec, record: RoundRecord | None, record_di
                 members=members,
                 previous=previous,
                 cursor=record.cursors[replica],
-                steps=min(share, spec.rounds.steps, max_unrecorded_steps(spec)),
+                steps=min(share, max_round_steps(spec)),
             )
         )
     return RoundPlan(
@@ -276,5 +281,5 @@ def audited_share(spec: JobSpec) -> float:
     First steps and flagged steps come on top, and so do the audits of rounds that end early.
     """
     rate = audit_rate(spec)
-    round_steps = min(spec.rounds.steps, max_unrecorded_steps(spec))
+    round_steps = max_round_steps(spec)
     return rate + (1.0 - rate**round_steps) / round_steps

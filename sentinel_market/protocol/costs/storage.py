@@ -15,7 +15,7 @@ from sentinel_market.protocol.costs.workload import CHECKPOINT_BYTES_PER_PARAMET
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import StorageCaps
 from sentinel_market.protocol.messages import MAX_MESSAGE_BYTES
-from sentinel_market.protocol.rounds import max_unrecorded_steps
+from sentinel_market.protocol.rounds import max_round_steps, max_unrecorded_steps
 from sentinel_market.train.config.boundaries import boundary_bytes
 from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.train.config.spec import layers_per_stage, max_text_bytes
@@ -140,12 +140,12 @@ def count_records(spec: JobSpec, *, step_seconds: float, num_replicas: int) -> i
 
 def _steps_per_record(spec: JobSpec, step_seconds: float) -> int:
     steps_in_time = max(1, int(spec.rounds.seconds / step_seconds))
-    return min(spec.rounds.steps, max_unrecorded_steps(spec), steps_in_time)
+    return min(max_round_steps(spec), steps_in_time)
 
 
 def round_bytes(spec: JobSpec) -> int:
     """Return the bytes that a worker must keep until the record of one round."""
-    steps = min(spec.rounds.steps, max_unrecorded_steps(spec), spec.training.steps)
+    steps = min(max_round_steps(spec), spec.training.steps)
     return _step_usage(spec, steps, updates=steps, live_steps=steps).size
 
 
@@ -175,7 +175,7 @@ def find_storage_excess(spec: JobSpec, num_verifiers: int, caps: StorageCaps) ->
     plan, num_replicas = plan_storage(spec), spec.parallelism.replicas
     num_slots = spec.parallelism.stages * num_replicas
     inputs = spec.data.size + (checkpoint_bytes(spec) if spec.start.checkpoint else 0)
-    vote = max_vote_bytes(num_slots, num_replicas * min(spec.rounds.steps, max_unrecorded_steps(spec)))
+    vote = max_vote_bytes(num_slots, num_replicas * max_round_steps(spec))
     smaller = "a lower --lora-rank" if spec.model.method == "lora" else "--method lora, or a smaller model"
     needs = [
         ("bytes of data", spec.data.size, caps.max_blob_bytes, "less data"),

@@ -13,7 +13,7 @@ from sentinel_market.protocol.costs.hardware import downlink
 from sentinel_market.protocol.costs.rates import planned_step_seconds
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Machine
-from sentinel_market.protocol.rounds import audit_rate, audited_share, max_unrecorded_steps
+from sentinel_market.protocol.rounds import audit_rate, audited_share, max_round_steps
 from sentinel_market.train.config.boundaries import ActivationBits, boundary_bytes
 from sentinel_market.train.config.spec import (
     MAX_BATCH_SIZE,
@@ -27,6 +27,7 @@ CHECKPOINT_BYTES_PER_PARAMETER: Final = 12
 _FLAGGED_SHARE: Final = 0.03
 """The share of honest steps that the screen flags for an audit."""
 _BRIEF_SECONDS: Final = 30
+"""A part of an evaluation may always take this long."""
 """A vote may wait this long for a part of an evaluation, however short the steps are."""
 _ROUND_TRIPS_PER_HOP: Final = 3
 """A tensor is uploaded, announced and downloaded."""
@@ -145,7 +146,7 @@ def checking_seconds(workload: JobWorkload, spec: JobSpec) -> float:
 def round_checking_seconds(workload: JobWorkload, spec: JobSpec) -> float:
     """Return how long a verifier needs for a round with the first steps of all workers, and an evaluation."""
     num_replicas = spec.parallelism.replicas
-    steps = min(spec.training.steps, num_replicas * min(spec.rounds.steps, max_unrecorded_steps(spec)))
+    steps = min(spec.training.steps, num_replicas * max_round_steps(spec))
     num_first_audits = spec.parallelism.stages * num_replicas * (1 - audited_share(spec))
     first_steps = num_first_audits * workload.audit_seconds(spec.training.batch_size)
     return first_steps + steps * _step_checking_seconds(workload, spec) + evaluation_seconds(workload, spec)
@@ -157,7 +158,7 @@ def _step_checking_seconds(workload: JobWorkload, spec: JobSpec) -> float:
 
 
 def evaluation_seconds(workload: JobWorkload, spec: JobSpec, max_sequences: int = MAX_BATCH_SIZE) -> float:
-    """Return how long a verifier needs for one held-out loss, or for a part of it."""
+    """Return how long a verifier needs for one held-out loss, or for a part with at most `max_sequences`."""
     training = replace(spec.training, eval_sequences=min(max_sequences, spec.training.eval_sequences))
     audit_seconds = workload.audit_seconds(training.batch_size)
     return workload.evaluation_seconds(training, workload.verifier, stage_seconds=audit_seconds)
