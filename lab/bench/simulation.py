@@ -36,7 +36,7 @@ from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.hosting.certificate import leaf_certificate, make_certificate
 from sentinel_market.network.manifest import Network
 from sentinel_market.network.testnet.process import HOST, ServerProcess, find_free_port, wait_until_ready
-from sentinel_market.network.transport.health import coordinator_answers
+from sentinel_market.network.transport.health import find_coordinator_problem
 from sentinel_market.network.transport.tls import client_context
 from sentinel_market.node.discovery import ListingHeartbeat, OpenJobsPoller
 from sentinel_market.node.maintenance import collect_money
@@ -141,7 +141,9 @@ class Simulation:
         process = ServerProcess(command, log_file=self._folder / f"{port}.log", env=environment)
         self._stack.enter_context(
             wait_until_ready(
-                process, lambda: coordinator_answers(network.require_coordinator(), network.certificate), "coordinator"
+                process,
+                lambda: not find_coordinator_problem(network.require_coordinator(), network.certificate),
+                "coordinator",
             )
         )
         return network

@@ -80,7 +80,7 @@ def job_options(seed: int, verifiers: tuple[str, ...]) -> Options:
         lora_rank=8,
         learning_rate=0.003,  # This is three times the default, because the job is so short.
         round_steps=4,
-        num_audits=0,  # This leaves the one random audit that each slot gets in each round.
+        num_audits=0,  # This leaves the last audit of each round.
         eval_steps=steps,
         eval_sequences=12,
         # The quote would choose these three from measured speeds, so that runs with one seed could differ.

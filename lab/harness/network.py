@@ -26,7 +26,7 @@ from sentinel_market.network.keys.keystore import Identity, Keystore
 from sentinel_market.network.manifest import load_network
 from sentinel_market.network.testnet.process import HOST, find_free_port
 from sentinel_market.network.transport.client import CoordinatorClient
-from sentinel_market.network.transport.health import coordinator_answers
+from sentinel_market.network.transport.health import find_coordinator_problem
 from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.utils.amounts import TEST_CURRENCY
 from sentinel_market.utils.errors import FatalError
@@ -164,7 +164,7 @@ class LabNetwork:
     def restart(self, name: str) -> None:
         """Run the command of a killed party again. Wait for the coordinator, without which no other can start."""
         self._find_supervisor(name).restart(name)
-        while name == COORDINATOR and not coordinator_answers(self.url):
+        while name == COORDINATOR and find_coordinator_problem(self.url):
             self._hosted.require_alive()
             time.sleep(0.2)
 

@@ -23,9 +23,10 @@ from sentinel_market.network.chain.submitter import (
     require_submitter,
 )
 from sentinel_market.network.identity import choose_submitter
-from sentinel_market.network.stalls import BlockClock, StallWatch
+from sentinel_market.network.stalls import BlockClock
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
+from sentinel_market.protocol.waits import is_stalled
 from sentinel_market.submitter.books import acceptance_fees, describe_refund
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import SentinelError
@@ -180,8 +181,9 @@ def _read_state(context: CommandContext, job: Job) -> str:
     if job.is_closed or not job.claimed:
         return get_job_state(job)
     recorded_at = context.reader.reader.block_time(job.newest_record_block)
-    watch = StallWatch(job, BlockClock(context.network), recorded_at=recorded_at)
-    return "stalled" if watch.explain(job, _read_spec(context, job), ()).is_stalled else get_job_state(job)
+    spec, halt = _read_spec(context, job), BlockClock(context.network).measure_halt(job.time)
+    stalled = is_stalled(job, spec, recorded_at=recorded_at, halt=halt, contact_seconds=context.network.contact_seconds)
+    return "stalled" if stalled else get_job_state(job)
 
 
 def _read_spec(context: CommandContext, job: Job) -> JobSpec | None:

@@ -78,7 +78,7 @@ def rotate(context: CommandContext, name: str) -> None:
 @click.option("--name", help="The name of the identity. The default is the one in the file.")
 @_password_option
 def import_keys(context: CommandContext, *, file: Path, name: str | None, password_file: Path | None) -> None:
-    """Restore an identity from a file of a backup, with this machine's password. No key is overwritten."""
+    """Restore an identity from a file of a backup. Its keys get this machine's password, and overwrite none."""
     from sentinel_market.network.keys.transfer import decrypt_export, read_export
 
     exported = read_export(file)

@@ -250,7 +250,7 @@ def status(context: CommandContext) -> None:
 def _describe_deployment(deployment: Deployment) -> dict[str, str]:
     return {
         "minimum stake": brief_amount(deployment.min_stake),
-        "minimum deposit": brief_amount(deployment.min_deposit),
+        "deposit": brief_amount(deployment.min_deposit),
         "coordinator's fee": f"{deployment.coordinator_fee_bps / 100:g} %",
         "acceptance period": f"{deployment.acceptance_period / 60:g} min",
         "least time in a slot": f"{deployment.min_hold_period} s",

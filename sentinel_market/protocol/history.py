@@ -73,8 +73,6 @@ class AccountHistory:
 
     earned: int = 0
     burnt_deposits: int = 0
-    jobs_worked: int = 0
-    steps_worked: int = 0
     jobs_verified: int = 0
     steps_verified: int = 0
     slashes_reported: int = 0

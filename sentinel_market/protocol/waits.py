@@ -44,7 +44,7 @@ def is_stalled(job: Job, spec: JobSpec | None, *, recorded_at: int, halt: int, c
         recorded_at: The block time of the newest record.
         halt: The seconds for which the chain has stood still since `job.time`, or 0.
     """
-    has_begun = job.rounds > 1
+    has_begun = job.rounds > 1  # The first record is the acceptance, and the second has the first roster.
     if job.is_closed or not (has_begun or min(workers_by_stage(job)) > 0):
         return False
     since = recorded_at if has_begun else max(holder.claimed_at for holder in job.holders.values())
@@ -64,6 +64,7 @@ def explain_wait(
     """Return whether a job `is_stalled`, and the best known reason for any wait.
 
     Args:
+        spec, recorded_at, halt: See `is_stalled`.
         statuses: The job's statuses, or a sentence with the reason that they cannot be read.
     """
     stalled = is_stalled(job, spec, recorded_at=recorded_at, halt=halt, contact_seconds=contact_seconds)

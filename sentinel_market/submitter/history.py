@@ -184,7 +184,7 @@ class JobHistory:
 
     @property
     def burnt_deposits(self) -> dict[LeaseId, int]:
-        """The deposit that each dropped lease has forfeited, in base units."""
+        """The deposit of each lease whose drop has burnt it, in base units."""
         return {lease.id: self.job.terms.deposit for lease in self.leases.values() if lease.burnt}
 
     @property

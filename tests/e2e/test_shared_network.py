@@ -16,7 +16,7 @@ from sentinel_market.network.hosting.certificate import leaf_certificate, make_c
 from sentinel_market.network.join import join_network
 from sentinel_market.network.testnet.anvil import BLOCKED_PORTS
 from sentinel_market.network.testnet.process import find_free_port
-from sentinel_market.network.transport.health import coordinator_answers
+from sentinel_market.network.transport.health import find_coordinator_problem
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.settings import is_loopback, load_settings
 from tests.support.command_line import CommandLine
@@ -69,7 +69,7 @@ def test_a_network_has_one_public_port_and_survives_a_crash_a_restart_and_a_powe
 
         find_program(shared, "coordinator").kill()
         wait_until(lambda: "coordinator has ended" in shared.log.read_text())
-        wait_until(lambda: coordinator_answers(shared.url, shared.network.certificate))
+        wait_until(lambda: not find_coordinator_problem(shared.url, shared.network.certificate))
 
         net = TestNetwork(shared.chain, shared.network, new_key())
         submitter, worker, verifier = net.party(), net.party(5 * UNIT), net.party()
@@ -120,7 +120,7 @@ def test_a_certificate_can_be_renewed_or_left_to_a_proxy(tmp_path: Path) -> None
         line = sentinel.json("network", "up", "--share", "market.example", "--detach", *options)["join_line"]
         try:
             scheme = "http" if "--behind-proxy" in options else "https"
-            assert coordinator_answers(f"{scheme}://127.0.0.1:{port}", leaf_certificate(file.read_bytes()))
+            assert not find_coordinator_problem(f"{scheme}://127.0.0.1:{port}", leaf_certificate(file.read_bytes()))
             assert sentinel.json("network", "status")["join_line"] == line
         finally:
             sentinel("network", "down")

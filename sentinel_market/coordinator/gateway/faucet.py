@@ -29,9 +29,9 @@ from sentinel_market.utils.errors import TransactionRejectedError
 DAILY_AMOUNT: Final = 100
 """An account gets this much of the currency once a day."""
 _GIFTS_PER_CAP: Final = 1000
-"""Where gas is cheap, a key gets this fraction of the cap. It gets at least twice its reserve."""
+"""Where gas is cheap, a key gets the cap divided by this. It gets at least twice `gas_reserve`."""
 _RESERVE_PER_FEES: Final = 20
-"""The fees of a payout's own transactions are less than this fraction of the reserve."""
+"""`gas_reserve` is at least this many times the fees of a payout's own transactions."""
 
 
 @dataclass(frozen=True)
@@ -93,7 +93,7 @@ class Faucet:
         is_verifier = self._is_verifier(account, hot_key)
         if not is_verifier:
             self._check_daily_limits(client, now)
-        refill = FaucetKey.load(self._key_file)
+        refill = FaucetKey.load(self._key_file)  # `network up` notes each refill there.
         spare = self._chain.gas_balance(self._sender.address) - (0 if is_verifier else refill.cap // 2)
         if spare < _compute_cost(refill.cap, reserve, num_keys=len(keys_low_on_gas)):
             since = self._chain.head_time() - refill.refilled_at

@@ -96,7 +96,7 @@ class Indexer:
             head = self._store.open_head()
             if head.block_hash != newest_hash:
                 return False
-        self.blocks.measure_halt(head.time)
+        self.blocks.measure_halt(head.time)  # This notes when the block has arrived, for `StallService`.
         # Only the state at the newest block is read, because most nodes forget older ones.
         stale = self._store.list_stale_jobs(head, _MAX_READS)
         if stale:

@@ -88,14 +88,15 @@ class History:
     def list_running(self) -> list[tuple[Job, JobSpec | None, int]]:
         """Return each job that was claimed and has not ended, with its spec and the time of its newest record."""
         events = select(INDEX_EVENTS.c.time).where(INDEX_EVENTS.c.job == INDEX_JOBS.c.job)
-        newest = [
+        recorded_at, claimed_at = (
             events.where(INDEX_EVENTS.c.kind == kind).order_by(INDEX_EVENTS.c.id.desc()).limit(1).scalar_subquery()
             for kind in ("round", "claimed")
-        ]
+        )
+        is_running = INDEX_JOBS.c.stale_at >= 0  # It is NULL once the job has ended.
         query = (
-            select(INDEX_JOBS.c.state, JOBS.c.file, newest[0])
+            select(INDEX_JOBS.c.state, JOBS.c.file, recorded_at)
             .outerjoin_from(INDEX_JOBS, JOBS, JOBS.c.job == INDEX_JOBS.c.job)
-            .where(INDEX_JOBS.c.stale_at >= 0, INDEX_JOBS.c.state.is_not(None), newest[1].is_not(None))
+            .where(is_running, INDEX_JOBS.c.state.is_not(None), claimed_at.is_not(None))
         )
         if (head := self.get_head()) is None:
             return []
@@ -130,10 +131,7 @@ class History:
         """Return an account's totals over all jobs."""
         of_account = (INDEX_TOTALS.c.account == account, _OVER_ALL_DAYS)
         totals = {row.kind: row for row in self._fetch(select(INDEX_TOTALS).where(*of_account).filter_by(job=ALL_JOBS))}
-        paid_jobs = select(INDEX_TOTALS.c.kind, func.count()).where(
-            *of_account, INDEX_TOTALS.c.job != ALL_JOBS, INDEX_TOTALS.c.steps > 0
-        )
-        jobs = {row[0]: row[1] for row in self._fetch(paid_jobs.group_by(INDEX_TOTALS.c.kind))}
+        is_verified_job = (INDEX_TOTALS.c.kind == "verifier", INDEX_TOTALS.c.job != ALL_JOBS, INDEX_TOTALS.c.steps > 0)
 
         def get_total(kind: str, column: str) -> int:
             return int(getattr(totals[kind], column)) if kind in totals else 0
@@ -141,9 +139,7 @@ class History:
         return AccountHistory(
             earned=sum(get_total(role, "amount") for role in _PAID_ROLES),
             burnt_deposits=get_total("dropped", "amount"),
-            jobs_worked=jobs.get("worker", 0),
-            steps_worked=get_total("worker", "steps"),
-            jobs_verified=jobs.get("verifier", 0),
+            jobs_verified=self._fetch(select(func.count()).where(*of_account, *is_verified_job))[0][0],
             steps_verified=get_total("verifier", "steps"),
             slashes_reported=get_total("reporter", "events"),
             slashes_countersigned=get_total("countersigner", "events"),

@@ -136,9 +136,9 @@ def max_message_bytes(kind: str, terms: Terms) -> int:
     """Return the size limit of a message's text, in bytes. A vote is the largest kind."""
     if kind == "vote":
         return min(MAX_MESSAGE_BYTES, max_vote_bytes(terms.stages * terms.replicas, terms.steps))
-    return {"finding": 8192, "pass": MESSAGE_BYTES + 11 * terms.replicas, "ruling": _RULING_BYTES}.get(
-        kind, MESSAGE_BYTES
-    )
+    if kind == "pass":
+        return MESSAGE_BYTES + 11 * terms.replicas  # A cursor has up to ten digits, and a comma.
+    return {"finding": 8192, "ruling": _RULING_BYTES}.get(kind, MESSAGE_BYTES)
 
 
 def _cap(planned: Usage, cap: Usage, num_shares: int) -> Usage:

@@ -36,7 +36,7 @@ class Deployment:
 
     Attributes:
         min_stake: The least stake that a job may ask for a slot.
-        min_deposit: The least deposit that a job may ask for a claim.
+        min_deposit: The deposit of a claim. The contract allows a job to ask for more, but workers refuse that.
         countersignatures: How many admitted verifiers must sign a report besides the reporter.
         acceptance_period: A job ends if its verifiers do not accept it within this time.
         min_hold_period: A worker cannot leave an open job for this long after its claim.

@@ -1,4 +1,4 @@
-"""The first transactions of a network: deploying the contracts, and admitting its verifiers, and sending gas.
+"""The operator's transactions: deploying the contracts, admitting the verifiers, and refilling gas.
 
 The *operator* runs `sentinel network up`, and with it two verifiers, unless the options name other accounts.
 `launch.py` calls this at every start.

@@ -268,7 +268,7 @@ def _refilling_gas(bootstrapper: Bootstrapper, network: Network) -> Iterator[Non
         try:
             bootstrapper.refill_gas(network)
         except (SentinelError, OSError) as error:
-            warnings.warn(ConfigError(f"the gas of the faucet or of your verifiers cannot be refilled: {error}"))
+            warnings.warn(f"the gas of the faucet or of your verifiers cannot be refilled: {error}")
 
     def repeat() -> None:
         while not done.wait(_REFILL_SECONDS):

@@ -54,7 +54,7 @@ from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.protocol.status import JobStatuses, SeenStatus, Status
 from sentinel_market.utils.blobs import JsonModel, digest_blob
 from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError, SpecError
-from sentinel_market.utils.text import escape_controls, format_duration
+from sentinel_market.utils.text import format_duration
 from sentinel_market.utils.throttle import Throttle
 
 log = logging.getLogger(__name__)
@@ -76,8 +76,7 @@ class RequestRefusedError(CoordinatorUnavailableError):
         status: 401 without a valid access token; 402 if the job's storage fee is too low; 403 if the sender or the
             signer lacks the role; 404 for an unknown job; 409 if a message names an absent blob, or two machines
             share a key; 410 if the job is no longer kept; 413 beyond a limit of size or storage; 422 for a wrong body;
-            429 for too many requests at once;
-            507 if the storage is full or has failed.
+            429 for too many requests at once; 507 if the storage is full or has failed.
     """
 
     def __init__(self, status: int, message: str) -> None:
@@ -170,7 +169,7 @@ class CoordinatorClient:
         self._account = account
         self._token = (0.0, "")  # The signing time and the token are one tuple, so that threads see a matching pair.
         self._clock_error = 0.0  # This machine's clock is ahead of the coordinator's by this many seconds.
-        self._instance = secrets.token_hex(8)
+        self._instance = secrets.token_hex(8)  # The coordinator finds two copies of a key by this id.
 
     def limit_bandwidth(self, bits_per_second: int | None) -> None:
         """Throttle the blob transfers, in each direction. Messages and statuses are exempt."""
@@ -435,9 +434,8 @@ class CoordinatorClient:
     def _require_success(self, response: Response) -> None:
         if response.status in (200, 204):
             return
-        reason = escape_controls((response.body or b"").decode(errors="replace")[:300]) or "it gives no reason"
         if 400 <= response.status < 500 or response.status == 507:
             raise RequestRefusedError(
-                response.status, f"the coordinator at {self.url} refuses ({response.status}): {reason}"
+                response.status, f"the coordinator at {self.url} refuses ({response.status}): {response.reason}"
             )
-        raise CoordinatorUnavailableError(f"the coordinator at {self.url} fails ({response.status}): {reason}")
+        raise CoordinatorUnavailableError(f"the coordinator at {self.url} fails ({response.status}): {response.reason}")

@@ -46,6 +46,11 @@ class Response:
     body: bytes | None
     date: bytes = b""
 
+    @property
+    def reason(self) -> str:
+        """The start of an error's body, safe to print."""
+        return escape_controls((self.body or b"").decode(errors="replace")[:300]) or "it gives no reason"
+
 
 class _RequestDeadline(threading.local):
     """The deadline of this thread's request.

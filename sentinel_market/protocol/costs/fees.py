@@ -47,7 +47,7 @@ def setup_seconds(spec: JobSpec) -> float:
 
 
 def min_start_fee(
-    spec: JobSpec, num_verifiers: int, gas_price: int, *, hourly_price: int, evaluation_seconds: float = 0.0
+    spec: JobSpec, num_verifiers: int, gas_price: int, *, hourly_price: int, evaluation_seconds: float
 ) -> int:
     """Return a verifier's lowest start fee: the gas of unpaid records, its set-up, and the first held-out loss."""
     seconds = setup_seconds(spec) + evaluation_seconds

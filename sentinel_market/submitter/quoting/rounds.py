@@ -44,7 +44,7 @@ def fit_to_verifier(workload: JobWorkload, spec: JobSpec, options: Options) -> J
     """Return the job file with rounds, audits and evaluations that its verifier can handle. Given options are kept.
 
     While a slow verifier holds up the workers, fewer steps are drawn, and then the rounds get longer. Each round keeps
-    its one random audit, which makes skipping steps unprofitable.
+    its last audit, which makes skipping steps unprofitable.
     """
 
     def with_round_steps(current: JobSpec, steps: int | None) -> JobSpec:

@@ -34,10 +34,11 @@ def measure_lengths(spec: TrainSpec, train: Tensor, validation: Tensor) -> DataS
     stop = start + num_batches * size
     epochs = range(first_epoch, first_epoch + math.ceil(stop / len(train)))
     rows = np.concatenate([shuffled_rows(spec.seed, epoch, len(train)) for epoch in epochs])[start:stop]
+    # `flops[n]` is the cost of a sequence of n tokens. It rises with n, so a search maps a mean cost back to a length.
     flops = np.array([float(forward_flops(spec.model, length)) for length in range(spec.model.seq_len + 1)])
 
     def measure(batches: NDArray[np.int64], microbatch_size: int, window: int) -> int:
-        """Pad the microbatches of these lengths [n, B], and return the length with the highest mean FLOPs."""
+        """Pad the microbatches of these lengths [n, B], and return the mean length of the dearest `window` rows."""
         columns = np.arange(batches.shape[1])
         padded = np.maximum.reduceat(batches, columns[::microbatch_size], axis=1)[:, columns // microbatch_size]
         totals, window = np.cumsum(np.append(0.0, flops[padded])), min(window, padded.size)

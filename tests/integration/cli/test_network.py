@@ -13,7 +13,7 @@ import pytest
 from sentinel_market.network.hosting.home import running_pid, stop_network
 from sentinel_market.network.join import join_network
 from sentinel_market.network.testnet.process import find_free_port
-from sentinel_market.network.transport.health import coordinator_answers
+from sentinel_market.network.transport.health import find_coordinator_problem
 from sentinel_market.utils.settings import load_settings
 from tests.support.command_line import CommandLine
 from tests.support.shared_network import COORDINATOR_ONLY
@@ -64,7 +64,7 @@ def test_a_network_on_loopback_is_administered_and_can_be_shared_later(sentinel:
     assert (planned["sender"], planned["to"], planned["data"]) == (STRANGER, registry, "0x79ba5097")
 
     sentinel("network", "down")
-    assert not coordinator_answers(url)
+    assert find_coordinator_problem(url)
 
     output = sentinel(*command, "--share", "127.0.0.1:9").output
     assert f"https://127.0.0.1:9#{digest}" in output and f"forward port 9 to {port}" in output

@@ -188,7 +188,7 @@ def test_a_reorganization_takes_back_jobs_and_pay(past: Past, open_index: OpenIn
     net.advance_time(2 * DAY)
     index_all_blocks(index.indexer)
     assert_matches_chain(past, index.history)
-    assert index.history.list_jobs()[1].has_ended and index.history.get_account(past.honest.account).jobs_worked == 2
+    assert index.history.list_jobs()[1].has_ended
 
     depth = net.reader.block_number() - fork
     assert net.chain.rpc("evm_revert", snapshot)

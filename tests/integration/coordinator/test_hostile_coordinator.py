@@ -17,7 +17,7 @@ import pytest
 
 from sentinel_market.network.transport.api import TOKEN_SECONDS, FeedResponse, parse_access_token
 from sentinel_market.network.transport.client import CoordinatorClient, RequestRefusedError
-from sentinel_market.network.transport.health import coordinator_answers, find_coordinator_problem
+from sentinel_market.network.transport.health import find_coordinator_problem
 from sentinel_market.protocol.market import Domain
 from sentinel_market.protocol.messages import HeldOutLossMessage, sign_message
 from sentinel_market.protocol.signing import SigningKey
@@ -128,7 +128,7 @@ def test_the_health_check_uses_the_proxy_of_all_other_requests(
     monkeypatch.setenv("all_proxy", "socks5://proxy.invalid")
     monkeypatch.setenv("http_proxy", hostile.url)
     monkeypatch.setenv("no_proxy", "")
-    assert coordinator_answers("http://market.invalid")
+    assert not find_coordinator_problem("http://market.invalid")
 
 
 def test_nothing_is_decompressed_and_no_redirect_is_followed(hostile: HostileServer, client: CoordinatorClient) -> None:

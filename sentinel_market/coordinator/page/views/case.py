@@ -238,7 +238,7 @@ def _describe_money(case: Case | None, job: Job) -> str:
         return f"A slash takes half of the slot's stake of {show_amount(job.terms.stake)}, up to what the account has."
     return (
         "No stake is slashed without a countersigned report. A rejected step is not paid, "
-        f"and a drop burns the claim's deposit of {show_amount(job.terms.deposit)}."
+        f"and a drop for it burns the claim's deposit of {show_amount(job.terms.deposit)}."
     )
 
 

@@ -27,8 +27,9 @@ def test_the_estimate_of_a_record_is_just_above_the_measured_gas() -> None:
 
 def test_the_start_fee_pays_for_a_job_that_records_no_step() -> None:
     gas = GAS["acceptance"] + GAS["first record"] + GAS["first record, with a drop and last"]
-    without_set_up = fees.min_start_fee(make_spec(), 3, UNIT_PER_GAS, hourly_price=0)
-    assert gas <= without_set_up < fees.min_start_fee(make_spec(), 3, UNIT_PER_GAS, hourly_price=3600)
+    without_set_up = fees.min_start_fee(make_spec(), 3, UNIT_PER_GAS, hourly_price=0, evaluation_seconds=0)
+    with_set_up = fees.min_start_fee(make_spec(), 3, UNIT_PER_GAS, hourly_price=3600, evaluation_seconds=0)
+    assert gas <= without_set_up < with_set_up
 
 
 @pytest.mark.parametrize(
