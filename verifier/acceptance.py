@@ -6,7 +6,6 @@ because both come from a stranger. `require_fair_terms` and `require_room` then 
 
 from __future__ import annotations
 
-import shutil
 from contextlib import closing
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
@@ -31,7 +30,7 @@ from sentinel_market.train.engine.placement import choose_memory_plan
 from sentinel_market.train.engine.self_test import require_implementation
 from sentinel_market.train.models.architecture import require_valid_architecture
 from sentinel_market.train.models.base_model import missing_disk_bytes
-from sentinel_market.train.models.store import list_downloaded_models, store_folder
+from sentinel_market.train.models.store import usable_disk_bytes
 from sentinel_market.train.planning.lengths import require_true_lengths
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, ProcessFailedError
@@ -174,9 +173,7 @@ def _require_disk(spec: JobSpec, policy: ModelPolicy) -> None:
         return
     if not spec.model.is_on_hub:
         raise ConfigError(f"its model {spec.model.name} is a folder that this machine does not have")
-    store_folder().mkdir(parents=True, exist_ok=True)
-    free = shutil.disk_usage(store_folder()).free + sum(download.size for download in list_downloaded_models())
-    if needed > (limit := min(free, policy.max_disk_bytes)):
+    if needed > (limit := min(usable_disk_bytes(), policy.max_disk_bytes)):
         raise ConfigError(f"its model needs {format_gigabytes(needed)} of disk, and {format_gigabytes(limit)} fit here")
 
 

@@ -7,7 +7,6 @@ from which they derive their minimum price.
 from __future__ import annotations
 
 import logging
-import shutil
 from contextlib import suppress
 from typing import Final
 
@@ -22,7 +21,7 @@ from sentinel_market.protocol.listing import MAX_ROUND_TRIP_MS, Machine
 from sentinel_market.train.compute.classes import apply_settings, portable_class
 from sentinel_market.train.compute.device import Devices, find_backend, free_device_memory, is_cpu
 from sentinel_market.train.engine.memory import GPU_RUNTIME_BYTES, PROGRAM_BYTES
-from sentinel_market.train.models.store import list_downloaded_models, store_folder
+from sentinel_market.train.models.store import usable_disk_bytes
 from sentinel_market.train.planning.speed import (
     measure_disk_speed,
     measure_in_child,
@@ -78,15 +77,12 @@ def measure_machine(
     if portable_class() in classes:
         kept_flops = earlier.portable_flops if earlier is not None and earlier.device == name else 0
         portable_flops = kept_flops or measure_portable_flops(devices.name)
-    store_folder().mkdir(parents=True, exist_ok=True)
-    # Earlier downloads are deleted when a job needs their room.
-    disk_bytes = shutil.disk_usage(store_folder()).free + sum(download.size for download in list_downloaded_models())
     # Memory estimates of jobs include the libraries, so add back what those have taken already.
     machine = Machine(
         device=name,
         gpu_bytes=0 if free_on_gpu is None else devices.count * free_on_gpu + GPU_RUNTIME_BYTES,
         host_bytes=PROGRAM_BYTES + free_memory(),
-        disk_bytes=min(disk_bytes, max_disk_bytes),
+        disk_bytes=min(usable_disk_bytes(), max_disk_bytes),
         fp32_flops=fp32_flops,
         half_flops=half_flops,
         portable_flops=portable_flops,

@@ -257,6 +257,12 @@ def list_downloaded_models() -> list[DownloadedModel]:
     return sorted(downloads, key=lambda download: download.used_at)
 
 
+def usable_disk_bytes() -> int:
+    """Return the room for base models. It includes earlier downloads, which are deleted when a job needs theirs."""
+    store_folder().mkdir(parents=True, exist_ok=True)
+    return shutil.disk_usage(store_folder()).free + sum(download.size for download in list_downloaded_models())
+
+
 def make_room(
     catalog: Catalog,
     tensors: Collection[TensorHeader],
