@@ -170,6 +170,15 @@ class BlobRepository:
             return [StagedUpload(name, upload_id) for name, upload_id in connection.execute(query)]
 
 
+def move_charge(connection: Connection, job_id: str, digest: str, *, source: Party, target: Party) -> None:
+    """Charge `target` for a blob, even beyond its quota, if `source` is charged for it now."""
+    is_charged = (BLOBS.c.job == job_id, BLOBS.c.digest == digest, BLOBS.c.role == source.role.value)
+    statement = update(BLOBS).where(*is_charged, BLOBS.c.party == source.address).returning(BLOBS.c.size)
+    if (size := connection.scalar(statement.values(role=target.role.value, party=target.address))) is not None:
+        charge_party(connection, job_id, source, usage=Usage(-size, messages=0))
+        charge_party(connection, job_id, target, usage=Usage(size, messages=0))
+
+
 def _release_reserved_space(connection: Connection, staged: StagedUpload) -> None:
     """Give the reserved bytes back to the uploader. The row stays with size 0, so a second call does nothing."""
     query = select(UPLOADS).where(UPLOADS.c.name == staged.name)

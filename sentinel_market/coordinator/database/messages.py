@@ -13,11 +13,12 @@ from typing import Any, Final
 
 from sqlalchemy import ColumnElement, Connection, bindparam, func, insert, select, true, update
 
+from sentinel_market.coordinator.database.blobs import move_charge
 from sentinel_market.coordinator.database.engine import DatabaseEngine
 from sentinel_market.coordinator.database.notifications import NewMessage
 from sentinel_market.coordinator.database.tables import JOBS, MESSAGES
 from sentinel_market.coordinator.database.usage import JobDeletedError, charge_party, lock_submitter, require_space
-from sentinel_market.coordinator.storage.limits import Party, StorageLimits
+from sentinel_market.coordinator.storage.limits import Party, Role, StorageLimits
 from sentinel_market.network.transport.api import MAX_PAGE_BYTES, MAX_PAGE_MESSAGES, FeedResponse
 from sentinel_market.protocol.costs.storage import Usage
 from sentinel_market.protocol.messages import (
@@ -54,7 +55,9 @@ _SELECT_PAGE: Final = (
 )
 _SELECT_TOPIC_PAGE: Final = _SELECT_PAGE.where(MESSAGES.c.topic == bindparam("topic"))
 _INSERT: Final = insert(MESSAGES)
-_SELECT_BLOB_USE: Final = select(MESSAGES.c.position).where(_IS_IN_JOB, MESSAGES.c.blob == bindparam("blob")).limit(1)
+_SELECT_BLOB_USERS: Final = (
+    select(MESSAGES.c.party, MESSAGES.c.replica).where(_IS_IN_JOB, MESSAGES.c.blob == bindparam("blob")).distinct()
+)
 _SELECT_TENSOR_TOPICS: Final = select(MESSAGES.c.topic).where(
     # The concatenation keeps SQLite from using the index of kinds, which would scan all tensor messages.
     _IS_IN_JOB,
@@ -165,19 +168,37 @@ class MessageRepository:
         return self._release(job_id, [(MESSAGES.c.kind == "update") & old for old in _select_steps_before(cursors)])
 
     def release_checkpoints(self, job_id: str, steps: int, *, kept: Collection[str]) -> list[str]:
-        """Like `release_tensors`, for the manifests of the votes with fewer steps. Those in `kept` stay attached."""
+        """Detach the manifests from the votes with fewer steps, but for those in `kept`, and return their digests.
+
+        Other messages may still name them. Those of workers must not keep a checkpoint in its verifier's quota.
+        """
         is_older = (MESSAGES.c.kind == "vote") & (MESSAGES.c.cursor < steps)
-        return self._release(job_id, [is_older & MESSAGES.c.blob.not_in(kept)])
+        with self._engine.begin() as connection:
+            return [digest for digest, _ in _detach(connection, job_id, [is_older & MESSAGES.c.blob.not_in(kept)])]
 
     def _release(self, job_id: str, selections: Sequence[ColumnElement[bool]]) -> list[str]:
-        released: set[str] = set()
+        unused = set()
         with self._engine.begin() as connection:
-            lock_submitter(connection, job_id)
-            for selection in selections:
-                conditions = (selection, MESSAGES.c.job == job_id, MESSAGES.c.blob.is_not(None))
-                released.update(connection.scalars(select(MESSAGES.c.blob).where(*conditions)))
-                connection.execute(update(MESSAGES).where(*conditions).values(blob=None, expires=False))
-            return [digest for digest in released if not _is_blob_used(connection, job_id, digest)]
+            for digest, author in _detach(connection, job_id, selections):
+                users = _list_blob_users(connection, job_id, digest)
+                if not users:
+                    unused.add(digest)
+                elif (worker := Party(Role.WORKER, author)) not in users:
+                    # Otherwise a party could fill a worker's quota, by naming its blobs for steps that never come.
+                    move_charge(connection, job_id, digest, source=worker, target=users[0])
+        return list(unused)
+
+
+def _detach(connection: Connection, job_id: str, selections: Sequence[ColumnElement[bool]]) -> set[tuple[str, str]]:
+    """Detach the blobs from the selected messages. Return the digest of each, with the author of its message."""
+    lock_submitter(connection, job_id)
+    detached: set[tuple[str, str]] = set()
+    for selection in selections:
+        conditions = (selection, MESSAGES.c.job == job_id, MESSAGES.c.blob.is_not(None))
+        rows = connection.execute(select(MESSAGES.c.blob, MESSAGES.c.party).where(*conditions))
+        detached.update((row.blob, row.party) for row in rows)
+        connection.execute(update(MESSAGES).where(*conditions).values(blob=None, expires=False))
+    return detached
 
 
 def _select_steps_before(cursors: Sequence[int]) -> list[ColumnElement[bool]]:
@@ -185,8 +206,10 @@ def _select_steps_before(cursors: Sequence[int]) -> list[ColumnElement[bool]]:
     return [(MESSAGES.c.replica == replica) & (MESSAGES.c.cursor < cursor) for replica, cursor in enumerate(cursors)]
 
 
-def _is_blob_used(connection: Connection, job_id: str, digest: str) -> bool:
-    return connection.scalar(_SELECT_BLOB_USE, {"job": job_id, "blob": digest}) is not None
+def _list_blob_users(connection: Connection, job_id: str, digest: str) -> list[Party]:
+    """Return the authors of the messages that name a blob. Only those of workers have a replica."""
+    rows = connection.execute(_SELECT_BLOB_USERS, {"job": job_id, "blob": digest})
+    return [Party(Role.VERIFIER if row.replica is None else Role.WORKER, row.party) for row in rows]
 
 
 def _to_key(signed: Signed[Message]) -> dict[str, str]:

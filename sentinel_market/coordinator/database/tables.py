@@ -53,7 +53,7 @@ BLOBS: Final = Table(
     Column("job", String, primary_key=True),
     Column("digest", String, primary_key=True),
     Column("role", String, nullable=False),
-    Column("party", String, nullable=False),  # The blob counts against the storage limit of its first uploader.
+    Column("party", String, nullable=False),  # It is charged for the blob. At first that is its uploader.
     Column("size", BigInteger, nullable=False),
     Column("stored_at", BigInteger, nullable=False),  # Block time.
 )

@@ -177,6 +177,7 @@ class JobService:
             settings=self._settings,
             is_accepted=access.job.is_accepted,
             num_slots=max(1, num_slots),
+            num_takeovers=sum(slot.newest.id.lease - 1 for slot in access.job.slots if slot.newest is not None),
         )
 
     async def put_file(self, access: JobAccess, data: bytes) -> None:

@@ -97,12 +97,14 @@ def compute_storage_limits(
     settings: CoordinatorSettings,
     is_accepted: bool,
     num_slots: int = 1,
+    num_takeovers: int = 0,
 ) -> StorageLimits:
     """Return the limits of a party. Half of the operator's cap for a job is for the workers, and half for the others.
 
     Args:
         spec: The job file. Without it, each party may store as much as a job before its acceptance.
         num_slots: The number of slots that a worker holds with one key. Each has its own share.
+        num_takeovers: The job's claims so far, without the first one of each slot.
     """
     plan = _plan_without_job_file(settings) if spec is None else plan_storage(spec)
     half = Usage(settings.max_job_bytes // 2, settings.max_job_messages // 2)
@@ -115,7 +117,7 @@ def compute_storage_limits(
         # Messages cannot be deleted to make room, so the plan does not bound those of all workers together.
         role_limit = Usage(share.size * num_shares, half.messages)
     elif role is Role.VERIFIER:
-        limit = _cap(plan.verifier, half, 1 + len(terms.verifiers))
+        limit = _cap(plan.verifier + plan.takeover * num_takeovers, half, 1 + len(terms.verifiers))
     elif role is Role.SUBMITTER:
         limit = _cap(plan.submitter, half, 1 + len(terms.verifiers))
         if not is_accepted:
@@ -148,4 +150,4 @@ def _cap(planned: Usage, cap: Usage, num_shares: int) -> Usage:
 def _plan_without_job_file(settings: CoordinatorSettings) -> StoragePlan:
     """Return a plan that lets the parties upload the first blobs, which come before the job file."""
     each = Usage(settings.max_unaccepted_job_bytes, _MESSAGES_WITHOUT_JOB_FILE)
-    return StoragePlan(submitter=each, worker=each, workers=each, verifier=each)
+    return StoragePlan(submitter=each, worker=each, workers=each, verifier=each, takeover=Usage(0, 0))

@@ -64,12 +64,14 @@ class StoragePlan:
         worker: The limit for one slot. Its worker may do all steps of the job.
         workers: The total of all honest workers, which the fee pays for.
         verifier: The limit for each verifier.
+        takeover: That limit grows by this much whenever a slot is claimed again, which no plan can foresee.
     """
 
     submitter: Usage
     worker: Usage
     workers: Usage
     verifier: Usage
+    takeover: Usage
 
     def total(self, num_verifiers: int) -> Usage:
         """Return the sum over all parties."""
@@ -114,11 +116,15 @@ def plan_storage(spec: JobSpec) -> StoragePlan:
         + (PLANNED_DROPS + num_replicas - 1) * 2 * _step_evidence_bytes(spec)
         + messages * _VERIFIER_MESSAGE_BYTES  # This also covers the manifests.
     )
+    # A lease can cause two records, a report, and the upload of the newest and the best checkpoint of an idle job.
+    takeover = Usage(_VERIFIER_MESSAGE_BYTES, messages=1) * (2 * _MESSAGES_PER_ROUND)
+    takeover += Usage(2 * _step_evidence_bytes(spec) + 2 * checkpoint_bytes(spec), messages=0)
     return StoragePlan(
         submitter=restored,
         worker=worker,
         workers=workers,
         verifier=Usage(verifier_bytes, messages) + restored,
+        takeover=takeover,
     )
 
 

@@ -49,6 +49,25 @@ def test_deleted_tensors_give_their_room_back(parties: Parties, start_server: Ca
     wait_until(lambda: get_status(client.put_blob, job.id, bytes(900_000)) == 200)
 
 
+def test_a_worker_that_keeps_its_neighbours_blob_alive_is_charged_for_it(
+    parties: Parties, start_server: Callable[..., Server]
+) -> None:
+    server = start_server(max_job_bytes=10_000_000)
+    job, (honest, hog, _) = parties.post_job(stages=2), parties.workers
+    roster = [job.claim(honest, 0), job.claim(hog, 1)]
+    client = server.client(honest)
+    recorded = client.put_blob(job.id, tensor_file("activation") + bytes(900_000))
+    unpaid = client.put_blob(job.id, tensor_file("codes"))
+    server.post(honest, job.tensor(roster[0], recorded))
+    for blob, cursor in ((recorded, 20), (unpaid, 0), (unpaid, 20)):
+        server.post(hog, job.tensor(roster[1], blob, cursor))
+    job.close_round(cursor=1, roster=roster)
+
+    wait_until(lambda: get_status(client.put_blob, job.id, bytes(900_000)) == 200)
+    assert get_status(server.client(hog).put_blob, job.id, bytes(900_001)) == 413
+    assert get_status(lambda: server.client(hog).get_blob(job.id, unpaid, max_bytes=10**6)) == 403
+
+
 @pytest.mark.parametrize("keep_history", [False, True])
 def test_a_later_checkpoint_replaces_the_history_once_it_has_arrived(
     parties: Parties, server: Server, keep_history: bool
@@ -67,6 +86,7 @@ def test_a_later_checkpoint_replaces_the_history_once_it_has_arrived(
     hostile = client.put_blob(job.id, CheckpointManifest(stages=(data, evidence, new_update, newest[1])).to_bytes())
     for cursor, blob in ((5, old_update), (6, new_update), (0, data), (0, evidence), (0, best[1])):
         server.post(worker, job.update(lease, blob, cursor))
+    server.post(worker, job.update(lease, old[0], 20))  # Keeping that would fill the verifier's quota.
     for checkpoint, cursor in ((best[0], 2), (old[0], 4), (hostile, 4), (late, 6), (newest[0], 8)):
         server.post(verifier, job.vote(job.build_record(checkpoint=checkpoint, cursor=cursor)))
     server.post(verifier, job.held_out(old[0], 4, 0))  # No other verifier agrees.

@@ -121,6 +121,19 @@ def test_other_workers_and_the_submitter_cannot_take_a_workers_share(
     server.client(honest).put_blob(job.id, secrets.token_bytes(share))
 
 
+def test_workers_that_come_and_go_cannot_use_up_a_verifiers_share(parties: Parties, server: Server) -> None:
+    job, worker, client = parties.post_job(), parties.workers[0], server.client(parties.verifiers[0])
+    client.put_job_file(job.id, job.spec.to_bytes())
+    client.put_blob(job.id, secrets.token_bytes(plan_storage(job.spec).verifier.size))
+    job.leave(worker, job.claim(worker, 0))
+    assert get_status(client.put_blob, job.id, b"a vote") == 413
+
+    job.claim(worker, 0)
+    for _ in range(2):  # The newest checkpoint and the best one, as before the verifier unloads a job.
+        checkpoint = secrets.token_bytes(checkpoint_bytes(job.spec))
+        wait_until(lambda blob=checkpoint: get_status(client.put_blob, job.id, blob) == 200)  # type: ignore[misc]
+
+
 @pytest.mark.parametrize("cap", [{"max_job_bytes": 1_000_000}, {"max_job_messages": 60}, {"max_blob_bytes": 5000}])
 def test_a_job_whose_workers_would_exceed_a_cap_cannot_be_accepted(
     parties: Parties, start_server: StartServer, cap: dict[str, int]
