@@ -23,11 +23,12 @@ from sentinel_market.train.engine.inputs import held_out_batch, training_config
 from sentinel_market.train.engine.step import score_batch, summarize_scores
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.errors import ProcessFailedError
+from sentinel_market.utils.files import write_atomically
 from verifier.checkpoints import CheckpointManager
 from verifier.replica import JobContext
 
 _MAX_FAILURES: Final = 2
-"""After this many failures of the job's process in evaluations there are no more, because each reloads the model."""
+"""After this many evaluations that give NaN or Inf, or in which the job's process fails, there are no more."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,7 +56,9 @@ class HeldOutEvaluator:
         self._context = context
         self._session = session = context.session
         self._pending: deque[_PendingEvaluation] = deque()
-        self._failures = 0
+        # A failure leaves no message. The count is on the disk, because any claim can have the job loaded again.
+        self._failures_file = session.participant.directory / session.job_id / "evaluations" / "failures"
+        self._failures = self._failures_file.stat().st_size if self._failures_file.exists() else 0
         self._has_uploaded_results = False
         messages = session.feed.messages(HeldOutLossMessage)
         self._measured = [signed.message for signed in messages if signed.signer == session.participant.key.address]
@@ -131,11 +134,10 @@ class HeldOutEvaluator:
             pending.scores.append(score_batch(self._context.stages, pending.weights, batch, config=config))
         except NonFiniteError:
             self._pending.popleft()
+            self._count_failure()
             return None
         except ProcessFailedError:
-            self._failures += 1
-            if self._failures == _MAX_FAILURES:
-                self._pending.clear()
+            self._count_failure()
             raise
         if start + size < min(len(corpus.validation), spec.training.eval_sequences):
             return None
@@ -149,3 +151,9 @@ class HeldOutEvaluator:
         )
         self._measured.append(message)
         return message
+
+    def _count_failure(self) -> None:
+        self._failures += 1
+        write_atomically(self._failures_file, bytes(self._failures))  # Its size is the count.
+        if self._failures == _MAX_FAILURES:
+            self._pending.clear()

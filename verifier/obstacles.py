@@ -1,6 +1,6 @@
 """Test the coordinator's storage before a worker is blamed for a wait.
 
-A worker is excused only for what the verifier finds itself, so a status that names an obstacle buys no time.
+A worker is excused only for what the verifier finds itself, so a status that names an obstacle is not believed.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from verifier.replica import JobContext
 
 
 class StorageCheck:
-    """Repeats a worker's downloads and uploads, at most once in a contact period.
+    """Repeats a worker's downloads and uploads, with a contact period between two checks.
 
     Attributes:
         refusal: The error with which the coordinator refuses a blob of an update's size, or None.
@@ -40,10 +40,10 @@ class StorageCheck:
         Raises:
             RecoverableError: The chain or the coordinator does not answer.
         """
-        now = self._participant.clock.now()
+        clock = self._participant.clock
         if not is_reported:
             self.refusal = None
-        if not (is_overdue or is_reported) or now < self._next_check or self._checkpoints.is_awaited:
+        if not (is_overdue or is_reported) or clock.now() < self._next_check or self._checkpoints.is_awaited:
             return False
         try:
             is_lost = self._restore_data() or self._checkpoints.upload_if_lost(snapshot)
@@ -54,7 +54,8 @@ class StorageCheck:
             if not error.lacks_room:
                 raise
             is_lost, self.refusal = True, str(error)
-        self._next_check = now + self._participant.chain.network.contact_seconds
+        # The pause begins now, because no worker's clock has run during the uploads.
+        self._next_check = clock.now() + self._participant.chain.network.contact_seconds
         return is_lost
 
     def _restore_data(self) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,6 +13,7 @@ from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.inputs import held_out_batch, training_config
 from sentinel_market.train.engine.step import Metrics, evaluate
+from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.errors import ProcessFailedError
 from tests.support.in_memory import CONTACT_SECONDS, JOB
 from tests.support.models import chats
@@ -125,3 +127,17 @@ def test_held_out_data_that_keeps_crashing_the_process_is_given_up(
     job.train(5)
 
     assert (job.paid_steps(), len(crashes)) == (5, 2)
+
+
+@pytest.mark.parametrize("error", [NonFiniteError, ProcessFailedError])
+def test_an_evaluation_that_keeps_failing_is_given_up_however_often_a_claim_loads_the_job(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch, error: type[Exception]
+) -> None:
+    score_batch = Mock(side_effect=error("it has failed"))
+    monkeypatch.setattr("verifier.evaluation.score_batch", score_batch)
+    job = start_job(eval_sequences=2)
+    for _ in range(3):
+        job.restart_verifier()
+        job.settle()
+
+    assert score_batch.call_count == 2

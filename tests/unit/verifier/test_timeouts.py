@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from sentinel_market.node.clock import Clock
+from sentinel_market.node.presence import send_status
 from sentinel_market.protocol.market import GAP, LeaseId
 from sentinel_market.protocol.messages import DIVERGED_REASON, UpdateMessage, VoteMessage
 from sentinel_market.protocol.status import Awaited
@@ -297,6 +299,24 @@ def test_a_worker_that_cannot_upload_is_excused_only_while_the_verifier_cannot_e
     assert job.dropped == {FIRST}
 
 
+def test_a_false_obstacle_does_not_keep_a_verifier_with_a_slow_uplink_uploading(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = start_job()
+    job.worker_reasons[FIRST] = reason = "the limit is 1,000"
+
+    def upload_slowly() -> None:
+        job.clock.advance(CONTACT_SECONDS)
+        send_status(job.workers[FIRST], JOB, "worker", "working", reason)
+        job.verifiers[0].presence.renew()
+
+    probe = Mock(side_effect=upload_slowly)
+    monkeypatch.setattr("verifier.obstacles.StorageCheck._store_probe", probe)
+    job.wait_for_record()
+
+    assert (job.dropped, probe.call_count) == ({FIRST}, 1 + SLOW_SECONDS // CONTACT_SECONDS)
+
+
 def test_data_that_the_coordinator_has_lost_is_restored_before_a_worker_is_blamed(start_job: StartJob) -> None:
     job = start_job()
     job.verifiers[0].session.outbox.add("job", blobs=[job.corpus.to_bytes()])
@@ -375,6 +395,20 @@ def test_a_closed_job_ends_with_a_record_that_pays_all_steps(start_job: StartJob
 
     assert (job.records[-1].last, job.paid_steps(), job.dropped, job.uploaded_steps) == (True, 2, set(), {2})
     assert not job.verifiers[0].is_active
+
+
+def test_a_submitter_that_holds_a_slot_cannot_delay_the_last_record_beyond_the_grace_period(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tests.support.in_memory.GRACE_SECONDS", 100)
+    job = start_job(stages=2)
+    job.train(3)
+    job.chain.close_job(JOB)
+    del job.worker_states[FIRST]
+    job.train(change=lambda message: message if message.worker == FIRST and message.kind == "tensor" else None)
+    job.wait(100)
+
+    assert (job.paid_steps(), job.records[-1].last, job.dropped) == (3, True, set())
 
 
 @pytest.mark.parametrize(("seconds", "paid_steps"), [(SLASHABLE_SECONDS // 2 - 1, 4), (SLASHABLE_SECONDS // 2, 0)])
