@@ -87,10 +87,9 @@ def _end_if_due(
     runs_ahead = spec.parallelism.replicas == 1 and steps > 0 and steps == state.results[0].plan.steps and not dropped
     roster = state.results[0].plan.members if runs_ahead else build_roster(spec, workers, state.compute_ms)
 
-    # The submitter may hold a slot, and withhold a step. So a closed job waits only for half of its grace period.
-    has_waited = all_finished or job.time - job.closes_at >= job.ends_at - job.time
-
     # A record is due if the job ends, a worker is dropped, a further replica can start, or the steps are done.
+    # A closed job waits only for half of its grace period, because its submitter may hold a slot and withhold a step.
+    has_waited = all_finished or job.time - job.closes_at >= job.ends_at - job.time
     last = steps == remaining or state.failure is not None or (job.is_closed and has_waited and not runs_ahead)
     lets_replica_work = not job.is_closed and min(count_staffed_replicas(spec, roster), remaining) > len(intact)
     is_complete = steps > 0 and (all_finished or state.seconds >= spec.rounds.seconds)

@@ -55,13 +55,11 @@ _SELECT_PAGE: Final = (
 )
 _SELECT_TOPIC_PAGE: Final = _SELECT_PAGE.where(MESSAGES.c.topic == bindparam("topic"))
 _INSERT: Final = insert(MESSAGES)
-_SELECT_BLOB_USERS: Final = (
-    select(MESSAGES.c.party, MESSAGES.c.replica).where(_IS_IN_JOB, MESSAGES.c.blob == bindparam("blob")).distinct()
-)
+_NAMES_BLOB: Final = _IS_IN_JOB & (MESSAGES.c.blob == bindparam("blob"))
+_SELECT_BLOB_USERS: Final = select(MESSAGES.c.party, MESSAGES.c.replica).where(_NAMES_BLOB).distinct()
 _SELECT_TENSOR_TOPICS: Final = select(MESSAGES.c.topic).where(
     # The concatenation keeps SQLite from using the index of kinds, which would scan all tensor messages.
-    _IS_IN_JOB,
-    MESSAGES.c.blob == bindparam("blob"),
+    _NAMES_BLOB,
     MESSAGES.c.kind + "" == "tensor",
 )
 _HAS_EXPIRING_BLOB: Final = MESSAGES.c.expires == true()
