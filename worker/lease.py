@@ -75,7 +75,7 @@ class LeaseKeeper:
         self._verifiers_missed_at: float | None = None
         self._next_search = 0.0
         blocks = BlockClock(participant.chain.network, participant.clock.now, participant.clock.wall_time)
-        self._watch = StallWatch(job, blocks, recorded_at=job.time)
+        self._watch = StallWatch(job, blocks, record_times=[job.time])
         self._wait = Wait()  # The one that was logged last.
 
     @property

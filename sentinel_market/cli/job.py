@@ -26,7 +26,7 @@ from sentinel_market.network.identity import choose_submitter
 from sentinel_market.network.stalls import BlockClock
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
-from sentinel_market.protocol.waits import is_stalled
+from sentinel_market.protocol.waits import find_progress_time, is_stalled
 from sentinel_market.submitter.books import acceptance_fees, describe_refund
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import SentinelError
@@ -180,7 +180,7 @@ def _read_state(context: CommandContext, job: Job) -> str:
     """Return "stalled", or else the job's state on the chain."""
     if job.is_closed or not job.claimed:
         return get_job_state(job)
-    recorded_at = context.reader.reader.block_time(job.newest_record_block)
+    recorded_at = find_progress_time(context.reader.market.list_record_times(job))
     spec, halt = _read_spec(context, job), BlockClock(context.network).measure_halt(job.time)
     stalled = is_stalled(job, spec, recorded_at=recorded_at, halt=halt, contact_seconds=context.network.contact_seconds)
     return "stalled" if stalled else get_job_state(job)

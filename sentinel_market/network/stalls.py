@@ -10,7 +10,7 @@ from sentinel_market.network.manifest import Network
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.status import SeenStatus
-from sentinel_market.protocol.waits import Wait, explain_wait
+from sentinel_market.protocol.waits import Wait, explain_wait, find_progress_time
 
 _MISSED_POLLS: Final = 30
 _Timer = Callable[[], float]
@@ -36,17 +36,20 @@ class BlockClock:
 
 
 class StallWatch:
-    """Follows one job for a terminal. `recorded_at` is the block time of the job's newest record."""
+    """Follows one job for a terminal. See `find_progress_time` for `record_times`."""
 
-    def __init__(self, job: Job, blocks: BlockClock, *, recorded_at: int) -> None:
+    def __init__(self, job: Job, blocks: BlockClock, *, record_times: Sequence[int]) -> None:
         self._blocks = blocks
-        self._rounds, self._recorded_at = job.rounds, recorded_at
+        self._job, self._record_times = job, list(record_times)
 
     def explain(self, job: Job, spec: JobSpec | None, statuses: Sequence[SeenStatus] | str) -> Wait:
         """Return `explain_wait` for the job as it was last read. Call this after failed reads too."""
-        if job.rounds != self._rounds:
-            self._rounds, self._recorded_at = job.rounds, job.time
-        halt = self._blocks.measure_halt(job.time)
+        if job.recorded_steps != self._job.recorded_steps:
+            self._record_times = [job.time]
+        elif job.rounds != self._job.rounds:
+            self._record_times.append(job.time)
+        self._job = job
+        recorded_at, halt = find_progress_time(self._record_times), self._blocks.measure_halt(job.time)
         return explain_wait(
-            job, spec, statuses, recorded_at=self._recorded_at, halt=halt, contact_seconds=self._blocks.contact_seconds
+            job, spec, statuses, recorded_at=recorded_at, halt=halt, contact_seconds=self._blocks.contact_seconds
         )

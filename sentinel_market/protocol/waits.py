@@ -20,6 +20,8 @@ from sentinel_market.utils.text import short_address
 
 CONTACT_PERIODS_TO_LEAVE: Final = 3
 """Workers leave a job when too few of its verifiers have been in contact for this many contact periods."""
+MAX_IDLE_RECORDS: Final = 4
+"""This many records in a row without a step still count as progress. Replacing a worker takes two."""
 _MAX_REASONS: Final = 3
 _MAX_REASON_LENGTH: Final = 300
 _MINUTES: Final = (1, 2, 5, 10, 20, 30)
@@ -34,6 +36,15 @@ class Wait(NamedTuple):
     is_stalled: bool = False
 
 
+def find_progress_time(record_times: Sequence[int]) -> int:
+    """Return the time of the newest record that counts as progress, so that endless drops cannot hide a stall.
+
+    Args:
+        record_times: The block times of the newest record that paid steps, and of all later ones, oldest first.
+    """
+    return record_times[: 1 + MAX_IDLE_RECORDS][-1]
+
+
 def is_stalled(job: Job, spec: JobSpec | None, *, recorded_at: int, halt: int, contact_seconds: int) -> bool:
     """Return whether an open job's next record is overdue. A late step shows as that too, since a record drops for it.
 
@@ -41,7 +52,7 @@ def is_stalled(job: Job, spec: JobSpec | None, *, recorded_at: int, halt: int, c
 
     Args:
         spec: The job file, or None if it cannot be read. Every record gets an hour then.
-        recorded_at: The block time of the newest record.
+        recorded_at: The result of `find_progress_time`.
         halt: The seconds for which the chain has stood still since `job.time`, or 0.
     """
     has_begun = job.rounds > 1  # The first record is the acceptance, and the second has the first roster.

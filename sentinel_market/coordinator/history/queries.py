@@ -8,7 +8,7 @@ from functools import lru_cache
 from typing import Any, Final, get_args
 
 from pydantic import TypeAdapter
-from sqlalchemy import ColumnElement, Row, func, select
+from sqlalchemy import ColumnElement, Row, exists, func, select
 
 from sentinel_market.coordinator.database.database import Database
 from sentinel_market.coordinator.database.tables import INDEX_EVENTS, INDEX_JOBS, INDEX_TOTALS, JOBS
@@ -85,25 +85,18 @@ class History:
             conditions.append(INDEX_JOBS.c.job.in_(jobs))
         return self._list_jobs(*conditions, limit=limit)
 
-    def list_running(self) -> list[tuple[Job, JobSpec | None, int]]:
-        """Return each job that was claimed and has not ended, with its spec and the time of its newest record."""
-        events = select(INDEX_EVENTS.c.time).where(INDEX_EVENTS.c.job == INDEX_JOBS.c.job)
-        recorded_at, claimed_at = (
-            events.where(INDEX_EVENTS.c.kind == kind).order_by(INDEX_EVENTS.c.id.desc()).limit(1).scalar_subquery()
-            for kind in ("round", "claimed")
-        )
+    def list_running(self) -> list[tuple[Job, JobSpec | None]]:
+        """Return each job that was claimed and has not ended, with its spec."""
+        is_claimed = exists().where(INDEX_EVENTS.c.job == INDEX_JOBS.c.job, INDEX_EVENTS.c.kind == "claimed")
         is_running = INDEX_JOBS.c.stale_at >= 0  # It is NULL once the job has ended.
         query = (
-            select(INDEX_JOBS.c.state, JOBS.c.file, recorded_at)
+            select(INDEX_JOBS.c.state, JOBS.c.file)
             .outerjoin_from(INDEX_JOBS, JOBS, JOBS.c.job == INDEX_JOBS.c.job)
-            .where(is_running, INDEX_JOBS.c.state.is_not(None), claimed_at.is_not(None))
+            .where(is_running, INDEX_JOBS.c.state.is_not(None), is_claimed)
         )
         if (head := self.get_head()) is None:
             return []
-        return [
-            (_decode_job(state, head), JobSpec.from_archive(file or b""), time or 0)
-            for state, file, time in self._fetch(query)
-        ]
+        return [(_decode_job(state, head), JobSpec.from_archive(file or b"")) for state, file in self._fetch(query)]
 
     def get_spec(self, job_id: str) -> JobSpec | None:
         """Return a job's settings for display, also in an older protocol version, or None if they are not stored."""

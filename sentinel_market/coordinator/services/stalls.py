@@ -13,7 +13,7 @@ from sentinel_market.coordinator.history.queries import History
 from sentinel_market.network.stalls import BlockClock
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
-from sentinel_market.protocol.waits import Wait, explain_wait, is_stalled
+from sentinel_market.protocol.waits import Wait, explain_wait, find_progress_time, is_stalled
 
 _COUNT_SHARE: Final = 0.05
 """Anybody can ask for the count, so it takes at most this share of the time."""
@@ -36,11 +36,9 @@ class StallService:
         return self._blocks.measure_halt(0 if head is None else head.time)
 
     def explain(self, job: Job, spec: JobSpec | None) -> Wait:
-        """Return the wait of a job. A record that the index lacks counts as new."""
+        """Return the wait of a job."""
         statuses = [stored.seen(time.time()) for stored in self._database.statuses.list_statuses(job.id)]
-        newest = self._history.list_rounds(job.id, limit=1)
-        recorded_at = newest[0].time if newest and newest[0].number + 1 >= job.rounds else job.time
-        halt = self.measure_halt()
+        recorded_at, halt = self._find_progress_time(job), self.measure_halt()
         return explain_wait(
             job, spec, statuses, recorded_at=recorded_at, halt=halt, contact_seconds=self._contact_seconds
         )
@@ -50,6 +48,14 @@ class StallService:
         with self._count_lock:
             if (start := time.monotonic()) >= self._count_expires_at:
                 check = partial(is_stalled, halt=self.measure_halt(), contact_seconds=self._contact_seconds)
-                self._count = sum(check(job, spec, recorded_at=at) for job, spec, at in self._history.list_running())
+                running = self._history.list_running()
+                self._count = sum(check(job, spec, recorded_at=self._find_progress_time(job)) for job, spec in running)
                 self._count_expires_at = start + (time.monotonic() - start) / _COUNT_SHARE
             return self._count
+
+    def _find_progress_time(self, job: Job) -> int:
+        """Apply `find_progress_time` to the indexed records. One that the index lacks counts as new."""
+        rounds = self._history.list_rounds(job.id)
+        if not rounds or rounds[0].number + 1 < job.rounds:
+            return job.time
+        return find_progress_time([entry.time for entry in reversed(rounds) if entry.steps == rounds[0].steps])

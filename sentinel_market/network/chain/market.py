@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
+from typing import Final
 
 from eth_utils.abi import function_abi_to_4byte_selector
 
@@ -18,6 +19,8 @@ from sentinel_market.network.chain.structs import decode_job, decode_lease, deco
 from sentinel_market.network.chain.token import Token
 from sentinel_market.network.chain.transactor import TransactionReceipt, Transactor
 from sentinel_market.protocol.market import Domain, Job, Lease, LeaseId, RoundRecord, Terms
+
+_MAX_RECORD_TIMES: Final = 50
 
 
 class Market(ContractClient):
@@ -85,6 +88,20 @@ class Market(ContractClient):
             record, block = self._fetch_record(job, digest, block)
             yield record
             digest = record.parent
+
+    def list_record_times(self, job: Job) -> list[int]:
+        """Return the block times of the records since the newest one that paid steps, including it, oldest first.
+
+        Before the first paid step, they begin with the acceptance, and before that with the job's posting.
+        """
+        digest, blocks = job.newest_record, [job.newest_record_block]
+        while digest != job.id and len(blocks) < _MAX_RECORD_TIMES:
+            record, parent_block = self._fetch_record(job, digest, blocks[-1])
+            if record.parent == job.id or any(work.steps for work in record.work):
+                break
+            digest = record.parent
+            blocks.append(parent_block)
+        return [self._reader.block_time(block) for block in reversed(blocks)]
 
     def compute_budget(self, terms: Terms, *, block: int | None = None) -> int:
         """Return the cost of all steps at the highest price, with all fees."""

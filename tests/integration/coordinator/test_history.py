@@ -125,8 +125,8 @@ def test_the_index_tells_who_did_what_and_was_paid_for_it(past: Past, open_index
     assert history.get_account(past.judge.account).slashes_countersigned == 1
     assert history.get_account(past.cheat.account).burnt_deposits == past.net.reader.deployment.min_deposit
     assert [(drop.job, drop.reason) for drop in history.list_drops(past.cheat.account)] == [(2, "")]
-    running = {job.id: recorded_at for job, _, recorded_at in history.list_running()}
-    assert first not in running and running[second] == history.list_rounds(second)[0].time
+    running = {job.id for job, _ in history.list_running()}
+    assert first not in running and second in running
     roles = [row.roles for row in history.list_account_jobs(past.verifier.account)]
     assert roles == [("verifier", "reporter"), ("verifier",)]
     assert [row.roles for row in history.list_account_jobs(past.net.reader.deployment.coordinator)][-1] == (

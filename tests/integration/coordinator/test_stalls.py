@@ -19,6 +19,7 @@ from sentinel_market.network.transport.health import find_coordinator_problem
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.status import Status
+from sentinel_market.protocol.waits import MAX_IDLE_RECORDS
 from sentinel_market.utils.errors import ChainUnavailableError
 from sentinel_market.utils.settings import load_settings
 from tests.integration.coordinator.support import Parties, PostedJob, Server, wait_until
@@ -50,7 +51,7 @@ def count_stalled(server: Server) -> float | None:
     return next((float(line.split()[1]) for line in lines if line.startswith("sentinel_stalled_jobs ")), None)
 
 
-def test_a_job_without_a_record_is_stalled_everywhere_until_the_next_one(
+def test_a_job_without_records_or_with_only_empty_ones_is_stalled_everywhere(
     parties: Parties, server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SENTINEL_HOME", str(tmp_path))
@@ -81,6 +82,13 @@ def test_a_job_without_a_record_is_stalled_everywhere_until_the_next_one(
 
         job.close_round(cursor=4, roster=[lease])
         wait_until(lambda: count_stalled(server) == 0 and "stalled" not in read_states(number))
+
+        for _ in range(MAX_IDLE_RECORDS):
+            job.close_round(cursor=4, roster=[lease])
+        parties.net.advance_time(LONG_SECONDS)
+        job.close_round(cursor=4, roster=[lease])
+        index_all_blocks(server.running.app.state.coordinator.indexer)
+        wait_until(lambda: count_stalled(server) == 1 and read_states(number) == {"stalled"})
 
 
 def test_a_chain_that_stands_still_is_unhealthy_and_stalls_its_jobs(

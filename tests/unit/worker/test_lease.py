@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from sentinel_market.protocol.rounds import max_stall_seconds
-from sentinel_market.protocol.waits import CONTACT_PERIODS_TO_LEAVE
+from sentinel_market.protocol.waits import CONTACT_PERIODS_TO_LEAVE, MAX_IDLE_RECORDS
 from sentinel_market.utils.errors import ChainUnavailableError, StoppedError
 from tests.support.in_memory import CONTACT_SECONDS, JOB, MIN_HOLD_SECONDS
 from tests.support.scripted_job import FIRST, PRICE, ROUNDS, StartJob
@@ -133,6 +133,15 @@ def test_a_worker_that_cannot_reach_the_coordinator_blames_neither_the_verifiers
     job.storage.is_down = False
     holder.update(1000)
     assert isinstance(holder.keeper.reason, JobNotWorthwhileError)
+
+
+def test_records_without_steps_do_not_hide_a_stall(start_job: StartJob, caplog: pytest.LogCaptureFixture) -> None:
+    holder = Holder(job := start_job())
+    for number in range(MAX_IDLE_RECORDS + 4):
+        assert number > MAX_IDLE_RECORDS or "stalled" not in caplog.text
+        append_record(job, 0)
+        holder.update(230)
+    assert "is stalled" in caplog.text
 
 
 def test_a_queued_job_is_no_stall(start_job: StartJob) -> None:
