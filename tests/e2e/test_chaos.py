@@ -13,7 +13,7 @@ import re
 import secrets
 import time
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, closing, suppress
 from pathlib import Path
 from typing import Final
 
@@ -124,6 +124,12 @@ class DisturbedJob:
         self.network.run("submitter", "local", *self._tune, "--local", "--out", local)
         return read_record(result).checkpoint, read_record(local).checkpoint
 
+    def close(self) -> None:
+        """After a failure, free the network for the next job."""
+        self.network.restart_services(allowed=SERVICES)
+        if not wait_for(lambda: self.network.chain.market.get_job(self.job.id), "the chain").is_closed:
+            self.network.run("submitter", "close", "job", "close", self.job.number, "--key=submitter")
+
     def assert_money_is_safe(self) -> None:
         """Each confirmed record and transfer is on the chain, and only leases that were never paid have cost stake."""
         chain = self.network.chain
@@ -189,8 +195,10 @@ class DisturbedJob:
                 self._read_chain()
             shown = self.network.read_coordinator(self.job.number)
         for name, (machine, program, start) in self._terminals.items():
-            if machine.exit_code(program) is None:
-                shown[name] = "is stalled" in machine.read_terminal(program)[start:]
+            text = machine.read_terminal(program)[start:]
+            # A worker leaves a job without verifiers before its record is overdue, and then follows it no longer.
+            if machine.exit_code(program) is None and not re.search("leaving slot.*verifiers are in contact", text):
+                shown[name] = "is stalled" in text
         self._shown |= {place for place, is_shown in shown.items() if is_shown}
         silent = sorted(shown.keys() - self._shown)
         is_long = self.job.recorded_steps > 0 and time.monotonic() > self._recorded_at + LONG_STALL_SECONDS
@@ -252,10 +260,10 @@ def network(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ChaosNetwork]:
 def test_a_disturbed_job_ends_exactly_loses_no_money_and_shows_its_stalls(network: ChaosNetwork, name: str) -> None:
     disturbances, folder = draw_schedule(SEED)[name], network.machines["operator"].folder.parent
     print(f"\nJob {name} with seed {SEED}. The logs are in {folder}.", *disturbances, sep="\n  ")
-    job = DisturbedJob(network, name)
-    for disturbance in disturbances:
-        job.disturb(disturbance)
-    checkpoint, local_checkpoint = job.finish()
+    with closing(DisturbedJob(network, name)) as job:
+        for disturbance in disturbances:
+            job.disturb(disturbance)
+        checkpoint, local_checkpoint = job.finish()
     note(f"checkpoint {checkpoint}, and of a local run {local_checkpoint}")
     assert checkpoint == local_checkpoint
     job.assert_money_is_safe()
