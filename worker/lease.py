@@ -188,11 +188,12 @@ class LeaseKeeper:
     def _watch_verifiers(self, *, are_missing: bool) -> None:
         """Leave when the verifiers stay away. Only a time in which this worker reaches the coordinator counts."""
         now = self._participant.clock.now()
+        may_leave = self.job.time >= self._hold_ends_at  # Until then it would block the slot without training.
         if not are_missing:
             self._verifiers_missed_at = None
         elif self._verifiers_missed_at is None:
             self._verifiers_missed_at = now
-        elif now - self._verifiers_missed_at > (CONTACT_PERIODS_TO_LEAVE - 1) * self._contact_seconds:
+        elif may_leave and now - self._verifiers_missed_at > (CONTACT_PERIODS_TO_LEAVE - 1) * self._contact_seconds:
             self.leave(JobIdleError("too few of its verifiers are in contact"))
             self.excuse()
 

@@ -167,7 +167,7 @@ class DisturbedJob:
         }[disturbance.kind]
 
     def _wait_until_training(self, victim: Machine | None) -> None:
-        """Restart the victim's program if it has ended. Wait for new recorded steps, and until no stall is shown."""
+        """Restart the victim's program if it has ended. Wait until all holders get paid, and no stall is shown."""
         allowed = () if victim is None else (victim.name,)
         since = time.monotonic()
 
@@ -179,7 +179,8 @@ class DisturbedJob:
                 note("  the submitter follows the job again")
                 self.submitter.start(self.name, "job", "watch", self.job.number, "--key=submitter")
             self._observe()
-            if self._recorded_at < since + 1 or len(self._list_holders()) < self.shape.stages:
+            paid_holders = [lease for lease in self.job.holders.values() if lease.earned]
+            if self._recorded_at < since + 1 or len(paid_holders) < self.shape.stages:
                 return False
             is_gone = self.network.read_coordinator(self.job.number) == {"page": False, "metrics": False}
             return is_gone and not any(map(self._ends_in_stall, ("submitter", *self._list_holders())))
@@ -196,8 +197,8 @@ class DisturbedJob:
             shown = self.network.read_coordinator(self.job.number)
         for name, (machine, program, start) in self._terminals.items():
             text = machine.read_terminal(program)[start:]
-            # A worker leaves a job without verifiers before its record is overdue, and then follows it no longer.
-            if machine.exit_code(program) is None and not re.search("leaving slot.*verifiers are in contact", text):
+            # A worker can leave a job without verifiers before the record is overdue, and then follows it no longer.
+            if machine.exit_code(program) is None and ("released slot" not in text or "is stalled" in text):
                 shown[name] = "is stalled" in text
         self._shown |= {place for place, is_shown in shown.items() if is_shown}
         silent = sorted(shown.keys() - self._shown)

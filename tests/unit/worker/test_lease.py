@@ -121,6 +121,18 @@ def test_a_worker_leaves_and_owes_nothing_when_the_verifiers_stay_away(start_job
     assert isinstance(holder.keeper.reason, JobIdleError)
 
 
+def test_a_worker_that_cannot_leave_yet_goes_on_when_the_verifiers_return(start_job: StartJob) -> None:
+    job = start_job()
+    job.chain.deployment.min_hold_period = 10 * CONTACT_SECONDS
+    holder = Holder(job)
+    holder.verifier_state = None
+    for _ in range(2 * CONTACT_PERIODS_TO_LEAVE):
+        holder.update(CONTACT_SECONDS)
+    holder.verifier_state = "working"
+
+    assert holder.update(1) and holder.keeper.reason is None
+
+
 def test_a_worker_that_cannot_reach_the_coordinator_blames_neither_the_verifiers_nor_the_pay(
     start_job: StartJob,
 ) -> None:
