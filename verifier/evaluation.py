@@ -58,7 +58,7 @@ class HeldOutEvaluator:
         self._pending: deque[_PendingEvaluation] = deque()
         # A failure leaves no message. The count is on the disk, because any claim can have the job loaded again.
         self._failures_file = session.participant.directory / session.job_id / "evaluations" / "failures"
-        self._failures = self._failures_file.stat().st_size if self._failures_file.exists() else 0
+        self._failures = int(self._failures_file.read_text()) if self._failures_file.exists() else 0
         self._has_uploaded_results = False
         messages = session.feed.messages(HeldOutLossMessage)
         self._measured = [signed.message for signed in messages if signed.signer == session.participant.key.address]
@@ -154,6 +154,6 @@ class HeldOutEvaluator:
 
     def _count_failure(self) -> None:
         self._failures += 1
-        write_atomically(self._failures_file, bytes(self._failures))  # Its size is the count.
+        write_atomically(self._failures_file, str(self._failures))
         if self._failures == _MAX_FAILURES:
             self._pending.clear()
