@@ -343,7 +343,8 @@ class JobVerifier:
             self._session.feed.poll()
             if self._check_next_steps(current, snapshot) or not self._audit_before_record(current, snapshot):
                 return False
-        self._peers.exchange_passes(snapshot, new_records[0].results if new_records else ())
+        watched = self._clock.now() - self._clocks.outage_at
+        self._peers.exchange_passes(snapshot, new_records[0].results if new_records else (), watched=watched)
         current.held_back = due_records if self._peers.awaited else []
         for record in [] if current.held_back else new_records:
             publish_vote(

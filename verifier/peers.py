@@ -58,10 +58,11 @@ class Peers:
                 self._write_off(account, f"has refused step {cursor + 1}, which passes its audit here")
         return {step for account, step in findings if account not in self._refuted}
 
-    def exchange_passes(self, snapshot: JobSnapshot, results: Sequence[ReplicaResult]) -> None:
+    def exchange_passes(self, snapshot: JobSnapshot, results: Sequence[ReplicaResult], *, watched: float) -> None:
         """Publish that the audits of these steps have passed, and update `awaited`.
 
-        No pass is needed for a record that pays nothing, or that all verifiers must sign.
+        No pass is needed for a record that pays nothing, or that all verifiers must sign. Another verifier's silence
+        counts only for the `watched` seconds since this one's last outage.
         """
         session, job, plan = self._session, snapshot.job, snapshot.plan
         steps = {result.plan.replica: result.steps for result in results}
@@ -74,18 +75,20 @@ class Peers:
         if (own := PassMessage(job=job.id, parent=plan.parent, cursors=cursors)) != self._own:
             session.publish(own, label=plan.parent)
             self._own = own
+        if job.time >= self._find_deadline(snapshot, results):
+            return
 
-        passed = {account for account, other in self._read(PassMessage, snapshot) if _covers(other, own)}
+        passes = [(account, sent) for account, sent in self._read(PassMessage, snapshot) if sent.parent == own.parent]
+        passed = {account for account, other in passes if _covers(other, own)}
         done = passed | self._written_off | {session.participant.account}
-        # The time left shrinks as the wait grows, so half of it remains for the record.
-        limit = min(max_pass_wait_seconds(session.spec), job.ends_at - job.time)
+        limit = max_pass_wait_seconds(session.spec)
         contact_seconds = session.participant.chain.network.contact_seconds
         for account, seen in verifier_statuses(job, self._presence.statuses).items():
-            if account in done or seen.status.state != "working" or seen.age > contact_seconds:
+            if account in done or seen.status.state != "working" or min(seen.age, watched) > contact_seconds:
                 continue
             if self._waited[account] < limit:
                 self.awaited.add(account)
-            else:
+            elif account not in dict(passes):  # One with a pass may only have been a step behind the workers.
                 self._write_off(account, f"has not finished its audits within {limit} s")
 
     def add_wait(self, seconds: float) -> None:
@@ -97,6 +100,12 @@ class Peers:
         """Return whether another verifier has passed steps that this one has not."""
         passes = [other for _, other in self._read(PassMessage, snapshot) if other.parent == snapshot.plan.parent]
         return any(self._own is None or not _covers(self._own, other) for other in passes)
+
+    def _find_deadline(self, snapshot: JobSnapshot, results: Sequence[ReplicaResult]) -> int:
+        """Return the block time from which nobody is awaited: half of the time in which these workers can be paid."""
+        job, slashable_period = snapshot.job, self._session.participant.chain.deployment.slashable_period
+        ends = [snapshot.leases[member].ends_at for result in results if result.steps for member in result.plan.members]
+        return min((job.closes_at + job.ends_at) // 2, min(ends) + slashable_period // 4)
 
     def _read(self, kind: type[M], snapshot: JobSnapshot) -> Iterator[tuple[str, M]]:
         """Yield the messages of the job's verifiers, with each account for which their key signs."""
@@ -112,6 +121,6 @@ class Peers:
 
 
 def _covers(first: PassMessage, second: PassMessage) -> bool:
-    """Return whether the first pass includes all steps of the second."""
-    is_comparable = first.parent == second.parent and len(first.cursors) == len(second.cursors)
+    """Return whether the first pass includes all steps of the second, which is of the same round."""
+    is_comparable = len(first.cursors) == len(second.cursors)
     return is_comparable and all(own >= other for own, other in zip(first.cursors, second.cursors, strict=True))

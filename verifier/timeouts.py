@@ -84,10 +84,12 @@ class WorkerClocks:
 
     Attributes:
         witnessed: See `find_liable`.
+        outage_at: The last time at which the verifier was observed not to be watching.
     """
 
     def __init__(self, rounds: RoundsSection, contact_seconds: int, clock: Clock) -> None:
         self.witnessed: set[LeaseId] = set()
+        self.outage_at = -math.inf
         self._clock = clock
         self._rounds = rounds
         self._contact_seconds = contact_seconds
@@ -103,6 +105,8 @@ class WorkerClocks:
             self._waited.clear()
         if is_watching:
             self.witnessed.update(job.holders)
+        else:
+            self.outage_at = self._clock.now()
         self._observed_at = now
 
     def add_wait(self, worker: LeaseId, message: Hashable, seconds: float) -> None:

@@ -96,11 +96,13 @@ def backup(context: CommandContext, directory: Path, password_file: Path | None)
     """Back up all identities to a new directory, with a password of its own. This is also the way to move one."""
     from sentinel_market.network.keys.transfer import back_up
 
+    if not context.keystore.identities():
+        raise KeystoreError(f"there are no keys in {context.keystore.directory}; set SENTINEL_HOME to where they are")
     password, chosen = context.get_password("all keys"), _get_backup_password(directory, password_file, new=True)
     identities = back_up(context.keystore, directory, password=password, export_password=chosen)
     context.print_result(
         {"directory": directory, "identities": [identity.name for identity in identities]},
-        f"{len(identities)} identities are in {directory}. `sentinel key import FILE` restores each of them.",
+        f"The backup is in {directory}, with a file for each identity. `sentinel key import FILE` restores one.",
     )
 
 

@@ -119,7 +119,7 @@ def up(context: CommandContext, *, share: str | None, detach: bool, service: boo
     from sentinel_market.cli.membership.systemd import describe_unit, install_network_unit
     from sentinel_market.network.hosting.folder import NetworkFolder
     from sentinel_market.network.hosting.launch import run_detached, run_network, split_options
-    from sentinel_market.network.hosting.options import normalize_options, resolve_options
+    from sentinel_market.network.hosting.options import check_options, normalize_options
     from sentinel_market.utils.interrupts import interruptible
     from sentinel_market.utils.logs import start_logging
 
@@ -128,7 +128,8 @@ def up(context: CommandContext, *, share: str | None, detach: bool, service: boo
     given = {name: value for name, value in options.items() if value not in (None, ()) and value is not False}
     given = normalize_options(given, context.settings, is_shared=share is not None)
     if service:
-        resolve_options(given, NetworkFolder.in_home(context.settings).read_options())  # Check them now.
+        check_options(given, NetworkFolder.in_home(context.settings).read_options(), share)
+        context.settings.password.read()  # systemd would repeat a failing start for ever.
         arguments, secrets = split_options(share, given)
         unit = install_network_unit(context.settings, arguments, os.environ, secrets=secrets)
         context.print_result({"unit": unit}, describe_unit(unit))

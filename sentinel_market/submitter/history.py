@@ -8,7 +8,7 @@ record yet.
 from __future__ import annotations
 
 import time
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -194,7 +194,7 @@ class JobHistory:
 
     @property
     def unaudited(self) -> list[UnauditedSteps]:
-        """The recorded steps that nobody audited, of workers that failed an audit."""
+        """The recorded steps that fewer than a threshold of verifiers audited, of workers that failed an audit."""
         return self.unaudited_until(len(self.rounds))
 
     @property
@@ -224,11 +224,9 @@ class JobHistory:
         """Return the unaudited steps of workers that failed an audit, within the first `record` records."""
         accused = {finding.accused for finding in self.findings}
         failed = {worker: lease.worker for worker, lease in self.leases.items() if worker in accused or lease.slashed}
-        if not failed:
-            return []
-        audited: dict[int, set[StepId]] = defaultdict(set)
-        for vote in self._votes.values():
-            audited[vote.record] |= vote.audited
+        # A verifier can claim any audit, so one alone must not clear a step.
+        audits = Counter(step for vote in self._votes.values() for step in vote.audited)
+        audited = {step for step, count in audits.items() if count >= self.job.terms.threshold}
         return find_unaudited(self.rounds[:record], audited, failed)
 
     def drop_reason(self, worker: LeaseId) -> str | None:

@@ -41,7 +41,7 @@ class Receipt(BaseModel):
         allowed_workers: The only accounts that could read its data. It is empty if any worker could.
         records: All round records, from the acceptance to the one whose checkpoint the folder holds.
         signers: The workers that those records pay, with their keys.
-        unaudited: Steps that nobody audited, by workers that failed an audit.
+        unaudited: Steps that too few verifiers audited, by workers that failed an audit.
         with_updates: Whether the folder also has the data and every signed update.
     """
 

@@ -42,7 +42,7 @@ class RecordedRound:
 
 @dataclass(frozen=True, kw_only=True)
 class UnauditedSteps:
-    """Recorded steps that nobody audited, by a worker that failed an audit.
+    """Recorded steps that too few verifiers audited, by a worker that failed an audit.
 
     Attributes:
         record: The number of the last record before the first of these steps.
@@ -56,7 +56,7 @@ class UnauditedSteps:
     def describe(self, job_number: int, num_replicas: int) -> str:
         """Return the warning for the submitter, with the commands that continue from a clean checkpoint."""
         return (
-            f"Worker {short_address(self.account)} failed an audit, and nobody audited its recorded "
+            f"Worker {short_address(self.account)} failed an audit, and too few verifiers audited its recorded "
             f"{describe_steps(self.steps, num_replicas)}. So the model may hold false steps. To continue from the last "
             f"checkpoint before them, run `sentinel job pull {job_number} FOLDER --record {self.record}`, "
             "then `sentinel job continue FOLDER`. Without --keep-history, that checkpoint may be deleted by now."
@@ -64,12 +64,12 @@ class UnauditedSteps:
 
 
 def find_unaudited(
-    rounds: Sequence[RecordedRound], audited: Mapping[int, Collection[StepId]], failed: Mapping[LeaseId, str]
+    rounds: Sequence[RecordedRound], audited: Collection[StepId], failed: Mapping[LeaseId, str]
 ) -> list[UnauditedSteps]:
     """Return the unaudited steps of some workers, the earliest first.
 
     Args:
-        audited: The steps that any verifier audited, by the number of their round.
+        audited: The recorded steps that count as audited.
         failed: The account of each lease to look for.
     """
     steps: dict[LeaseId, list[StepId]] = defaultdict(list)
@@ -78,7 +78,7 @@ def find_unaudited(
         for replica in round_.plan.replicas:
             for worker in (member for member in replica.members if member in failed):
                 for cursor in round_.cursors(replica):
-                    if (replica.replica, cursor) not in audited.get(round_.number, ()):
+                    if (replica.replica, cursor) not in audited:
                         steps[worker].append((replica.replica, cursor))
                         last_clean_record.setdefault(worker, round_.number - 1)
     return [

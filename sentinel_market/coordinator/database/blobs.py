@@ -7,7 +7,7 @@ presigned URL is charged in advance, by a reservation.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -95,6 +95,17 @@ class BlobRepository:
             for uploader, size in freed.items():
                 charge_party(connection, job_id, uploader, usage=Usage(-size, messages=0))
 
+    def transfer(self, job_id: str, parties: Mapping[str, Party]) -> None:
+        """Charge each blob to another party in place of its uploader, even beyond that party's quota."""
+        with self._engine.begin() as connection:
+            lock_submitter(connection, job_id)
+            for digest, party in parties.items():
+                if row := connection.execute(_SELECT_BLOB, {"job": job_id, "digest": digest}).first():
+                    charge_party(connection, job_id, Party(Role(row.role), row.party), usage=Usage(-row.size, 0))
+                    charge_party(connection, job_id, party, usage=Usage(row.size, 0))
+                    statement = update(BLOBS).where(BLOBS.c.job == job_id, BLOBS.c.digest == digest)
+                    connection.execute(statement.values(role=party.role.value, party=party.address))
+
     def get_uploader(self, job_id: str, digest: str) -> str | None:
         """Return the address of the party that is charged for a blob, or None if the job lacks it."""
         with self._engine.begin() as connection:
@@ -168,15 +179,6 @@ class BlobRepository:
         query = select(UPLOADS.c.name, UPLOADS.c.upload_id).where(UPLOADS.c.expires_at < now).limit(limit)
         with self._engine.begin() as connection:
             return [StagedUpload(name, upload_id) for name, upload_id in connection.execute(query)]
-
-
-def move_charge(connection: Connection, job_id: str, digest: str, *, source: Party, target: Party) -> None:
-    """Charge `target` for a blob, even beyond its quota, if `source` is charged for it now."""
-    is_charged = (BLOBS.c.job == job_id, BLOBS.c.digest == digest, BLOBS.c.role == source.role.value)
-    statement = update(BLOBS).where(*is_charged, BLOBS.c.party == source.address).returning(BLOBS.c.size)
-    if (size := connection.scalar(statement.values(role=target.role.value, party=target.address))) is not None:
-        charge_party(connection, job_id, source, usage=Usage(-size, messages=0))
-        charge_party(connection, job_id, target, usage=Usage(size, messages=0))
 
 
 def _release_reserved_space(connection: Connection, staged: StagedUpload) -> None:

@@ -11,9 +11,8 @@ import time
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, Final
 
-from sqlalchemy import ColumnElement, Connection, bindparam, func, insert, select, true, update
+from sqlalchemy import ColumnElement, bindparam, func, insert, select, true, update
 
-from sentinel_market.coordinator.database.blobs import move_charge
 from sentinel_market.coordinator.database.engine import DatabaseEngine
 from sentinel_market.coordinator.database.notifications import NewMessage
 from sentinel_market.coordinator.database.tables import JOBS, MESSAGES
@@ -56,7 +55,6 @@ _SELECT_PAGE: Final = (
 _SELECT_TOPIC_PAGE: Final = _SELECT_PAGE.where(MESSAGES.c.topic == bindparam("topic"))
 _INSERT: Final = insert(MESSAGES)
 _NAMES_BLOB: Final = _IS_IN_JOB & (MESSAGES.c.blob == bindparam("blob"))
-_SELECT_BLOB_USERS: Final = select(MESSAGES.c.party, MESSAGES.c.replica).where(_NAMES_BLOB).distinct()
 _SELECT_TENSOR_TOPICS: Final = select(MESSAGES.c.topic).where(
     # The concatenation keeps SQLite from using the index of kinds, which would scan all tensor messages.
     _NAMES_BLOB,
@@ -150,6 +148,17 @@ class MessageRepository:
         with self._engine.begin() as connection:
             return list(connection.scalars(_SELECT_TENSOR_TOPICS, {"job": job_id, "blob": digest}))
 
+    def find_holders(self, job_id: str, digests: Iterable[str]) -> dict[str, Party]:
+        """Return the author of the first message to which each of these blobs is still attached, if there is one."""
+        query = select(MESSAGES.c.kind, MESSAGES.c.party).where(_NAMES_BLOB)
+        first = query.order_by(MESSAGES.c.position + 0).limit(1)  # `+ 0` keeps SQLite from scanning the whole feed.
+        with self._engine.begin() as connection:
+            return {
+                digest: Party(Role.WORKER if kind in ("update", "tensor") else Role.VERIFIER, party)
+                for digest in digests
+                for kind, party in connection.execute(first, {"job": job_id, "blob": digest})
+            }
+
     def release_tensors(self, job_id: str, cursors: Sequence[int]) -> list[str]:
         """Detach the blobs from the tensor messages of recorded steps. The messages stay in the feed.
 
@@ -157,7 +166,7 @@ class MessageRepository:
             cursors: For each replica, the number of its steps that are recorded on the chain.
 
         Returns:
-            The digests of the detached blobs that no other message names.
+            The digests of the detached blobs. Other messages may still name them.
         """
         return self._release(job_id, [_HAS_EXPIRING_BLOB & is_before for is_before in _select_steps_before(cursors)])
 
@@ -166,48 +175,24 @@ class MessageRepository:
         return self._release(job_id, [(MESSAGES.c.kind == "update") & old for old in _select_steps_before(cursors)])
 
     def release_checkpoints(self, job_id: str, steps: int, *, kept: Collection[str]) -> list[str]:
-        """Detach the manifests from the votes with fewer steps, but for those in `kept`, and return their digests.
-
-        Other messages may still name them. Those of workers must not keep a checkpoint in its verifier's quota.
-        """
+        """Like `release_tensors`, for the manifests of the votes with fewer steps. Those in `kept` stay attached."""
         is_older = (MESSAGES.c.kind == "vote") & (MESSAGES.c.cursor < steps)
-        with self._engine.begin() as connection:
-            return [digest for digest, _ in _detach(connection, job_id, [is_older & MESSAGES.c.blob.not_in(kept)])]
+        return self._release(job_id, [is_older & MESSAGES.c.blob.not_in(kept)])
 
     def _release(self, job_id: str, selections: Sequence[ColumnElement[bool]]) -> list[str]:
-        unused = set()
+        released: set[str] = set()
         with self._engine.begin() as connection:
-            for digest, author in _detach(connection, job_id, selections):
-                users = _list_blob_users(connection, job_id, digest)
-                if not users:
-                    unused.add(digest)
-                elif (worker := Party(Role.WORKER, author)) not in users:
-                    # Otherwise a party could fill a worker's quota, by naming its blobs for steps that never come.
-                    move_charge(connection, job_id, digest, source=worker, target=users[0])
-        return list(unused)
-
-
-def _detach(connection: Connection, job_id: str, selections: Sequence[ColumnElement[bool]]) -> set[tuple[str, str]]:
-    """Detach the blobs from the selected messages. Return the digest of each, with the author of its message."""
-    lock_submitter(connection, job_id)
-    detached: set[tuple[str, str]] = set()
-    for selection in selections:
-        conditions = (selection, MESSAGES.c.job == job_id, MESSAGES.c.blob.is_not(None))
-        rows = connection.execute(select(MESSAGES.c.blob, MESSAGES.c.party).where(*conditions))
-        detached.update((row.blob, row.party) for row in rows)
-        connection.execute(update(MESSAGES).where(*conditions).values(blob=None, expires=False))
-    return detached
+            lock_submitter(connection, job_id)
+            for selection in selections:
+                conditions = (selection, MESSAGES.c.job == job_id, MESSAGES.c.blob.is_not(None))
+                released.update(connection.scalars(select(MESSAGES.c.blob).where(*conditions)))
+                connection.execute(update(MESSAGES).where(*conditions).values(blob=None, expires=False))
+        return list(released)
 
 
 def _select_steps_before(cursors: Sequence[int]) -> list[ColumnElement[bool]]:
     """Return one SQL condition per replica, which selects the messages of the steps before its cursor."""
     return [(MESSAGES.c.replica == replica) & (MESSAGES.c.cursor < cursor) for replica, cursor in enumerate(cursors)]
-
-
-def _list_blob_users(connection: Connection, job_id: str, digest: str) -> list[Party]:
-    """Return the authors of the messages that name a blob. Only those of workers have a replica."""
-    rows = connection.execute(_SELECT_BLOB_USERS, {"job": job_id, "blob": digest})
-    return [Party(Role.VERIFIER if row.replica is None else Role.WORKER, row.party) for row in rows]
 
 
 def _to_key(signed: Signed[Message]) -> dict[str, str]:

@@ -105,7 +105,7 @@ async def _delete_recorded_tensors(coordinator: Coordinator, job_id: str) -> str
 
     def delete() -> None:
         released = coordinator.database.messages.release_tensors(job_id, record.cursors[: job.terms.replicas])
-        _delete_blobs(coordinator, job_id, _select_blobs(coordinator, job_id, released, is_microbatch))
+        _discard(coordinator, job_id, _select_blobs(coordinator, job_id, released, is_microbatch))
 
     await coordinator.blobs.run_in_thread(delete)
     return job.newest_record
@@ -151,13 +151,25 @@ def _delete_before(coordinator: Coordinator, job: Job, record: RoundRecord) -> N
     """Delete the updates and the checkpoints that precede a record, but for the best checkpoint and the job's start."""
     messages = coordinator.database.messages
     updates = messages.release_updates(job.id, record.cursors[: job.terms.replicas])
-    _delete_blobs(coordinator, job.id, _select_blobs(coordinator, job.id, updates, is_update))
+    _discard(coordinator, job.id, _select_blobs(coordinator, job.id, updates, is_update))
 
     needed = {record.checkpoint, *_list_best_checkpoints(coordinator, job)}
     released = messages.release_checkpoints(job.id, sum(record.cursors), kept=needed)
-    kept = list_inputs(coordinator, job) | expand_indexes(coordinator, job.id, needed | messages.list_indexes(job.id))
-    obsolete = expand_indexes(coordinator, job.id, released) - kept
-    _delete_blobs(coordinator, job.id, _select_blobs(coordinator, job.id, obsolete, is_part_of_checkpoint))
+    obsolete = expand_indexes(coordinator, job.id, released) - expand_indexes(coordinator, job.id, needed)
+    parts = _select_blobs(coordinator, job.id, obsolete - list_inputs(coordinator, job), is_part_of_checkpoint)
+    _discard(coordinator, job.id, parts, indexes=messages.list_indexes(job.id))
+
+
+def _discard(coordinator: Coordinator, job_id: str, digests: Sequence[str], *, indexes: Collection[str] = ()) -> None:
+    """Delete released blobs. If a message still names one, also through `indexes`, charge it to that one's author.
+
+    Otherwise anybody could use up the quota of another party, by naming its blobs in messages that stay.
+    """
+    holders = coordinator.database.messages.find_holders(job_id, [*digests, *indexes])
+    for index in holders.keys() & indexes:
+        holders = dict.fromkeys(expand_indexes(coordinator, job_id, [index]), holders[index]) | holders
+    coordinator.database.blobs.transfer(job_id, {digest: holders[digest] for digest in holders.keys() & digests})
+    _delete_blobs(coordinator, job_id, [digest for digest in digests if digest not in holders])
 
 
 def _select_blobs(

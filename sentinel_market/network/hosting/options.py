@@ -175,6 +175,13 @@ def resolve_options(given: dict[str, Any], stored: ShareOptions | None) -> Share
     return options
 
 
+def check_options(given: dict[str, Any], stored: ShareOptions | None, host: str | None) -> None:
+    """Raise ConfigError for each mistake that shows without the chain, which has the currency's decimals."""
+    options = resolve_options(given, stored)
+    contract_parameters(options, Currency("the network's currency", COIN.decimals), operator="")
+    public_url(host or HOST, options)
+
+
 def _parse_class_ids(texts: tuple[str, ...]) -> tuple[str, ...]:
     """Return the ids of `--slashing-class`. They are sorted, so that their order does not change the join line."""
     if texts == (_NO_CLASS,):

@@ -123,8 +123,6 @@ def back_up(keystore: Keystore, directory: Path, *, password: str, export_passwo
         raise KeystoreError(
             f"{left_out[0]} has no hot key, and the backup would leave it out; move the file to a safe place"
         )
-    if not identities:
-        raise KeystoreError(f"there are no keys in {keystore.directory}; set SENTINEL_HOME to where they are")
     try:
         directory.mkdir(mode=0o700, parents=True)
     except FileExistsError:

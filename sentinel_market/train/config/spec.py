@@ -486,7 +486,8 @@ def describe_errors(error: ValidationError) -> list[str]:
         location = ".".join(str(part) for part in problem["loc"])
         sentence = problem["msg"]
         if location:
-            sentence = f"{location:.80} is {problem['input']!r:.60}: {sentence}"
+            value = "missing" if problem["type"] == "missing" else repr(problem["input"])
+            sentence = f"{location:.80} is {value:.60}: {sentence}"
         problems.append(escape_controls(sentence[:300]))
     return problems
 

@@ -78,6 +78,15 @@ def test_a_network_overwrites_no_other_network_file(sentinel: CommandLine, tmp_p
     assert (tmp_path / "main.json").read_text() == "{}"
 
 
+@pytest.mark.parametrize("option", ["--share", "--gas-price", "--min-stake", "SENTINEL_PASSWORD_FILE"])
+def test_no_service_is_written_that_could_not_start(sentinel: CommandLine, tmp_path: Path, option: str) -> None:
+    settings = {"XDG_CONFIG_HOME": str(tmp_path), "SENTINEL_PASSWORD": None}
+    words, variables = ((option, "no such"), {}) if option.startswith("--") else ((), {option: "no such"})
+
+    assert "no such" in sentinel("network", "up", "--service", *words, code=2, **settings, **variables).output
+    assert not (tmp_path / "systemd").exists()
+
+
 def test_a_service_keeps_its_secrets_out_of_the_unit(sentinel: CommandLine, tmp_path: Path) -> None:
     command = ("network", "up", "--share", "market.example", "--service", "--rpc", "https://node.example/secret")
     assert "--token" in sentinel(*command, code=2).output

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 import pytest
 
@@ -68,6 +69,39 @@ def test_a_worker_that_keeps_its_neighbours_blob_alive_is_charged_for_it(
     assert get_status(lambda: server.client(hog).get_blob(job.id, unpaid, max_bytes=10**6)) == 403
 
 
+@pytest.mark.parametrize("is_verifier", [False, True])
+def test_whoever_keeps_the_old_blobs_of_others_from_being_deleted_is_charged_for_them(
+    parties: Parties, server: Server, is_verifier: bool
+) -> None:
+    job = parties.post_job(stages=2, rounds=RoundsSection(steps=2, checkpoint_steps=5))
+    (verifier, liar), (worker, neighbour, _) = parties.verifiers, parties.workers
+    roster = [job.claim(worker, 0), job.claim(neighbour, 1)]
+    server.client(parties.submitter).put_job_file(job.id, job.spec.to_bytes())
+    activation, update, unpaid = (
+        server.client(worker).put_blob(job.id, tensor_file(name)) for name in ("activation", "codes", "codes")
+    )
+    for message in (job.tensor(roster[0], activation), job.update(roster[0], update), job.update(roster[0], unpaid, 6)):
+        server.post(worker, message)
+    old, unnamed, new = (server.put_checkpoint(verifier, job) for _ in range(3))
+    for manifest, _ in (old, unnamed):
+        server.post(verifier, job.vote(job.build_record(checkpoint=manifest, cursor=2)))
+    for blob in (activation, update, unpaid, old[0]):
+        if is_verifier:
+            server.post(liar, job.finding(roster[0], evidence=blob))
+        else:
+            server.post(neighbour, job.update(roster[1], blob, cursor=20))
+    server.post(neighbour, job.update(roster[1], unpaid))
+
+    job.close_round(checkpoint=new[0], cursor=6, roster=roster)
+
+    get_uploader = partial(server.running.app.state.coordinator.database.blobs.get_uploader, job.id)
+    hostile = liar.account if is_verifier else neighbour.key.address
+    client = server.client(verifier)
+    wait_until(lambda: not client.has_blob(job.id, unnamed[0]) and get_uploader(activation) == hostile)
+    assert [get_uploader(blob) for blob in (update, *old)] == [hostile, hostile, hostile if is_verifier else None]
+    assert get_status(lambda: server.client(neighbour).get_blob(job.id, unpaid, max_bytes=999)) == 403
+
+
 @pytest.mark.parametrize("keep_history", [False, True])
 def test_a_later_checkpoint_replaces_the_history_once_it_has_arrived(
     parties: Parties, server: Server, keep_history: bool
@@ -86,7 +120,6 @@ def test_a_later_checkpoint_replaces_the_history_once_it_has_arrived(
     hostile = client.put_blob(job.id, CheckpointManifest(stages=(data, evidence, new_update, newest[1])).to_bytes())
     for cursor, blob in ((5, old_update), (6, new_update), (0, data), (0, evidence), (0, best[1])):
         server.post(worker, job.update(lease, blob, cursor))
-    server.post(worker, job.update(lease, old[0], 20))  # Keeping that would fill the verifier's quota.
     for checkpoint, cursor in ((best[0], 2), (old[0], 4), (hostile, 4), (late, 6), (newest[0], 8)):
         server.post(verifier, job.vote(job.build_record(checkpoint=checkpoint, cursor=cursor)))
     server.post(verifier, job.held_out(old[0], 4, 0))  # No other verifier agrees.

@@ -34,7 +34,7 @@ from tests.integration.programs.misbehavior import (
     tampering_client,
 )
 from tests.support.command_line import PASSWORD, CommandLine
-from tests.support.market import STAKE, Market, make_spec
+from tests.support.market import STAKE, VERIFIER_PRICE, Market, make_spec
 from tests.support.models import cpu_class, load_test_model, write_model
 
 pytestmark = pytest.mark.chain
@@ -103,7 +103,16 @@ def test_one_verifier_of_three_lies(
 
     market.start_verifier(liar, client=tampering_client(market, liar, forge))
     spec = make_spec(model, steps=4)
-    job_id = market.post(spec, [liar, market.start_verifier().party, market.start_verifier().party])
+    honest = [market.start_verifier().party for _ in range(2)]
+
+    def read_funds() -> list[int]:
+        chain = market.chain
+        return [
+            chain.token.balance_of(party.account) + chain.vault.get_account(party.account).balance for party in honest
+        ]
+
+    funds_before = read_funds()
+    job_id = market.post(spec, [liar, *honest])
     finding = FindingMessage(
         job=job_id,
         accused=LeaseId(0, 1),
@@ -124,6 +133,8 @@ def test_one_verifier_of_three_lies(
     market.wait_until(lambda: len(market.cases(job_id)[0].rulings) == 2)
 
     assert_complete(market, spec, records)
+    pay = market.job(job_id).terms.start_fee + spec.training.steps * VERIFIER_PRICE
+    market.wait_until(lambda: read_funds() == [funds + pay for funds in funds_before])  # A withdrawal may be under way.
     assert not dropped_accounts(market, records)
     assert market.chain.vault.get_account(worker.account).stake == 5 * STAKE
     assert not market.chain.vault.get_account(worker.account).banned

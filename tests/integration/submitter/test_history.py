@@ -167,15 +167,20 @@ def test_a_verifier_that_names_the_hot_key_of_another_does_not_take_its_votes(sc
 
 
 def test_audits_count_only_in_votes_for_the_record_on_the_chain(script: ScriptedJob, tmp_path: Path) -> None:
-    history, (first, second, _) = script.history, script.verifiers
+    history, (first, second, third) = script.history, script.verifiers
     for cursor in range(4):
         script.update(cursor, 5)
     rival = make_record(script.market.job(script.job_id), script.lease, 1, checkpoint=script.checkpoints[0])
-    script.vote(first, rival, audited=(0, 1, 2, 3))
+    for party in (first, second):
+        script.vote(party, rival, audited=(0, 1, 2, 3))
     history.refresh()
-    script.vote(first, script.record(2), audited=(0, 2))
+    record = script.record(2)
+    for party in (first, third):
+        script.vote(party, record, audited=(0, 2))
     script.vote(second, replace(rival, parent=script.market.job(script.job_id).newest_record), audited=(2, 3))
-    script.vote(second, script.record(1), audited=(2,))
+    record = script.record(1)
+    for party in (second, third):
+        script.vote(party, record, audited=(2,))
     script.accuse(first, "<script>")
     script.vote(
         first, script.record(0, work=(), dropped=(script.lease,), faulty=(script.lease,), last=True), reason="it lied"
@@ -195,6 +200,17 @@ def test_audits_count_only_in_votes_for_the_record_on_the_chain(script: Scripted
     write_report(history, tmp_path / "report.html")
     assert "&lt;script&gt;" in (tmp_path / "report.html").read_text()
     assert "<script>" not in (tmp_path / "report.html").read_text()
+
+
+def test_one_verifier_cannot_hide_the_unaudited_steps_of_a_cheat(script: ScriptedJob) -> None:
+    honest, liar, _ = script.verifiers
+    record = script.record(3)
+    script.vote(honest, record, audited=(0,))
+    script.vote(liar, record, audited=(0, 1, 2))
+    script.accuse(honest, "it is false")
+    script.history.refresh()
+
+    assert [steps.steps for steps in script.history.unaudited] == [((0, 1), (0, 2))]
 
 
 def test_a_history_goes_on_when_the_coordinator_is_away_or_loses_its_storage(

@@ -51,6 +51,14 @@ def test_a_backup_is_restored_with_only_its_own_password(
     assert keystore.open_hot("tess", password).address == identity["hot"]
 
 
+def test_a_home_without_keys_and_a_file_that_is_no_export_are_refused_before_any_password(
+    sentinel: CommandLine, tmp_path: Path
+) -> None:
+    assert "no keys in" in sentinel("key", "backup", tmp_path / "safe", code=2, SENTINEL_PASSWORD=None).output
+    sentinel("key", "new", "tess", "--light")
+    assert "format is missing" in sentinel("key", "import", sentinel.home / "keys" / "tess.cold.json", code=2).output
+
+
 def test_a_failed_backup_leaves_no_file(
     sentinel: CommandLine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, with_password: tuple[object, ...]
 ) -> None:

@@ -104,13 +104,51 @@ def test_the_wait_is_not_counted_against_a_worker_and_costs_no_further_audits(st
     assert (job.paid_steps() >= 2, job.dropped) == (True, set())
 
 
-def test_the_wait_leaves_time_for_the_last_record_of_a_closed_job(start_job: StartJob) -> None:
-    job = start_job(num_verifiers=3)
-    job.verifiers[2].is_busy = True
-    job.chain.close_job(JOB)
-    job.chain._ends_at = int(job.clock.now()) + 60
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_waits_leave_time_to_pay_all_rounds_of_a_closed_job_or_a_departed_worker(
+    start_job: StartJob, is_closed: bool
+) -> None:
+    job = start_job(num_verifiers=3, rounds=replace(ROUNDS, steps=1))
+    liar = LyingVerifier(job, 2)
+    liar.say("working")
     job.train(4)
-    job.wait(30 + SEND_SECONDS + 2)
+    if is_closed:  # Either way, steps are paid for another 80 seconds.
+        job.chain.close_job(JOB)
+        job.chain._ends_at = int(job.clock.now()) + 80
+    else:
+        job.chain.deployment.slashable_period = 160
+        job.leave()
+    for seconds in (39, 18, 8, 15):  # Each pass comes before half of the remaining time is over.
+        job.wait(seconds)
+        liar.approve_everything()
+
+    assert (job.paid_steps(), job.dropped) == (4, set())
+
+
+def test_an_outage_of_the_coordinator_does_not_end_the_wait(start_job: StartJob) -> None:
+    job = start_job(num_verifiers=3)
+    liar = LyingVerifier(job, 1)
+    liar.approve_everything()
+    draw_every_step(job, 2)
+    job.verifiers[2].is_busy = True
+    cheat_in_the_last_step(job)
+    job.storage.is_down = True
+    job.wait(CONTACT_SECONDS + 1)
+    job.storage.is_down = False
+    job.wait(1)  # The first verifier is back before the last one has renewed its status.
+
+    assert not any(vote.record.work for vote in job.messages(VoteMessage))
+
+
+def test_a_verifier_that_is_only_a_step_behind_is_awaited_again(start_job: StartJob) -> None:
+    """A liar's pass makes the others go on during the wait, so the slower one may never catch up."""
+    job = start_job(num_verifiers=3, rounds=SHORT)
+    job.verifiers[2].is_busy = True
+    job.post(job.parties[2], PassMessage(job=JOB, parent=job.snapshot.plan.parent, cursors=(3,)))
+    job.train(4)
+    job.wait_for_record()
+    job.train(4)
+    job.wait(SEND_SECONDS)
 
     assert job.paid_steps() == 4
 

@@ -109,8 +109,6 @@ def test_a_backup_has_every_identity_or_does_not_exist(keys: Keystore, tmp_path:
         back_up(keys, target)
     with pytest.raises(KeystoreError, match="wrong password"):
         back_up(keys, tmp_path / "other", password="no")
-    with pytest.raises(KeystoreError, match="no keys in"):
-        back_up(Keystore(tmp_path / "nothing"), tmp_path / "third")
 
 
 def replace_field(content: dict[str, Any], path: tuple[str, ...], value: object) -> dict[str, Any]:
