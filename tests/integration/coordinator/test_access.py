@@ -62,7 +62,7 @@ def test_each_kind_of_message_is_taken_only_from_its_role(parties: Parties, serv
     with ThreadPoolExecutor(16) as threads:
         statuses = list(threads.map(lambda envelope: get_status(sender.post_message, job.id, envelope), envelopes))
     assert statuses == [200 if signer is author else 403 for _, author, signer in pairs]
-    assert len(sender.read_feed(job.id).messages) == 8
+    assert len(sender.read_feed(job.id).messages) == statuses.count(200)
 
     other_job = parties.post_job()
     assert get_status(sender.post_message, other_job.id, sign_message(verifier.key, job.held_out()).envelope) == 422

@@ -164,23 +164,26 @@ def test_uploads_at_the_same_time_share_one_limit(parties: Parties, start_server
 def test_later_uploads_do_not_get_an_earlier_one_refused(
     parties: Parties, start_server: StartServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    server = start_server(max_job_bytes=8_000_000)
+    blob_bytes = 1_200_000  # A smaller upload is checked only when it is complete.
+    server = start_server(max_job_bytes=20 * blob_bytes)
     job, client = parties.post_job(), server.client(parties.submitter)
     all_arrived, first_answered = threading.Barrier(3), threading.Event()
     check_upload = BlobRepository.check_upload
 
     def check_first_upload_first(*arguments: Any, size: int, **options: Any) -> int | None:
         all_arrived.wait(60)
-        if size > 400_000:
+        if size > blob_bytes:
             first_answered.wait(60)
         return check_upload(*arguments, size=size, **options)
 
     monkeypatch.setattr(BlobRepository, "check_upload", check_first_upload_first)
     with ThreadPoolExecutor(3) as threads:
-        uploads = [threads.submit(get_status, client.put_blob, job.id, secrets.token_bytes(400_000)) for _ in range(3)]
+        blobs = [secrets.token_bytes(blob_bytes) for _ in range(3)]
+        uploads = [threads.submit(get_status, client.put_blob, job.id, blob) for blob in blobs]
         first_upload = next(as_completed(uploads))
         first_answered.set()
     assert first_upload.result() == 200
+    assert 413 in [upload.result() for upload in uploads]
 
 
 def test_the_jobs_of_one_submitter_share_a_cap(parties: Parties, start_server: StartServer) -> None:
