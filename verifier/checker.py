@@ -11,6 +11,7 @@ import secrets
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId
@@ -20,6 +21,7 @@ from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.train.engine.pipeline import boundary_shape, decode_published
 from sentinel_market.train.engine.stage import Stage
 from sentinel_market.utils.errors import ProcessFailedError
+from sentinel_market.utils.files import write_atomically
 from sentinel_market.verification.audit import AuditResult, audit_claim
 from sentinel_market.verification.draw import is_drawn
 from sentinel_market.verification.rules import find_broken_rule
@@ -68,7 +70,9 @@ class StageFault:
 class StepChecker:
     """The state of one verifier's checks in one job: the screen's baselines, and its secret for the draws."""
 
-    def __init__(self, spec: JobSpec, stages: Sequence[Stage], qualifications: Qualifications) -> None:
+    def __init__(self, spec: JobSpec, stages: Sequence[Stage], qualifications: Qualifications, folder: Path) -> None:
+        # It has an empty file for each audit that has begun and not passed, so that a restart repeats that audit.
+        self._folder = folder
         self._stages = stages
         self._qualifications = qualifications
         self._config = training_config(spec)
@@ -102,6 +106,8 @@ class StepChecker:
         )
         screen_log = log_step(self._screen_logs[step.replica], step.cursor, screening)
 
+        claims = [claim.signed for claim in (*step.tensors, *step.updates)]
+        suspects = {*suspects, *(signed.message.worker for signed in claims if (self._folder / signed.digest).exists())}
         causes = {}
         for update in step.updates:
             if cause := self._find_cause(update, screening, suspects):
@@ -189,10 +195,13 @@ class StepChecker:
         """
         digest = claim.signed.digest
         if digest not in self._results:
+            write_atomically(self._folder / digest, b"")
             model = self._stages[claim.stage]
             result = audit_claim(model, claim.claim, self._config)
             if not result.passed and audit_claim(model, claim.claim, self._config).result != result.result:
                 raise ProcessFailedError("two replays of the same step differ")
+            if result.passed:
+                (self._folder / digest).unlink()
             self._results[digest] = result
         return self._results[digest]
 

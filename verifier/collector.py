@@ -113,8 +113,13 @@ class StepCollector:
 
     @property
     def awaited_stage(self) -> int | None:
-        """The stage whose message is due next, or None if the step is complete."""
-        return self._expected[0].stage if self._expected else None
+        """The stage whose message is due next, or None if the step is complete.
+
+        A stage that has flooded the feed comes first, because its neighbours may have lost its tensors.
+        """
+        feed = self._session.feed
+        flooding = (stage for stage, member in enumerate(self._members) if feed.has_overflowed(member, self.cursor))
+        return next(flooding, self._expected[0].stage) if self._expected else None
 
     @property
     def num_missing(self) -> int:

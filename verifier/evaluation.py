@@ -14,6 +14,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
+from sentinel_market.node.job_process import require_working_devices
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.costs.workload import evaluation_part_size
 from sentinel_market.protocol.messages import HeldOutLossMessage, to_micronats
@@ -107,6 +108,7 @@ class HeldOutEvaluator:
 
         Raises:
             ProcessFailedError, JobUnavailableError, StoppedError: See `JobProcess.call`. The call can be repeated.
+            DeviceError, DiskError: The process has failed, and this machine is at fault.
         """
         job, session = snapshot.job, self._session
         if (job.is_closed or job.has_ended) and job.recorded_steps < job.terms.steps:
@@ -137,6 +139,7 @@ class HeldOutEvaluator:
             self._count_failure()
             return None
         except ProcessFailedError:
+            require_working_devices(self._session.participant.devices)
             self._count_failure()
             raise
         if start + size < min(len(corpus.validation), spec.training.eval_sequences):

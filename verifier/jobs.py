@@ -298,13 +298,14 @@ class JobTable:
                 session.outbox.add("job", blobs=[data], job_file=spec.to_bytes())
                 del data
                 log.info("Job %d: verifying %s (compute class %s).", job.number, spec.name, spec.compute_class)
-                qualifications = Qualifications(participant.directory / job.id / "qualifications")
+                folder = participant.directory / job.id
+                qualifications = Qualifications(folder / "qualifications")
                 context = JobContext(
                     session=session,
                     presence=presence,
                     corpus=corpus,
                     process=process,
-                    checker=StepChecker(spec, process.stages, qualifications),
+                    checker=StepChecker(spec, process.stages, qualifications, folder / "audits"),
                     qualifications=qualifications,
                     audit_seconds=inspection.audit_seconds,
                 )

@@ -24,8 +24,8 @@ from sentinel_market.protocol.waits import verifier_statuses, workers_by_stage
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError
 
-MAX_LOST_DEPOSITS: Final = 3
-"""A worker does not return to a job in which this many deposits were burnt."""
+MAX_LOSSES: Final = 3
+"""A worker does not return to a job after this many leases that lost their deposit, or the pay of most steps."""
 
 
 @dataclass(frozen=True)

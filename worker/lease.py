@@ -44,6 +44,7 @@ class LeaseKeeper:
 
     Attributes:
         reason: The reason for leaving, or None while the worker stays.
+        num_steps: The steps that the worker had published at the last `update`.
     """
 
     def __init__(
@@ -60,6 +61,7 @@ class LeaseKeeper:
         self.job = job
         self.lease = lease
         self.reason: Exception | None = None
+        self.num_steps = 0
         self._participant = participant
         self._presence = presence
         self._availability = availability
@@ -110,6 +112,7 @@ class LeaseKeeper:
             has_delivered: Whether the first step of the current run has been uploaded.
         """
         self.job = job = snapshot.job
+        self.num_steps = pay.num_steps
         replica = snapshot.plan.find_replica(self.lease.id)
         is_held = self._is_held
         if job.is_closed or self._abandoning.is_set() or (not is_held and self.reason is None):

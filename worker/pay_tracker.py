@@ -88,6 +88,11 @@ class PayTracker:
         """The time since the newest step, or since the worker was last unable to train through nobody's fault."""
         return self._clock.now() - self._step_time
 
+    @property
+    def num_steps(self) -> int:
+        """The steps that have been published, paid or not."""
+        return self._settled_steps + len(self._unrecorded)
+
     def add_step(self, step: StepId, seconds: float) -> None:
         """Count a step that has been published, and the time that it took."""
         self._unrecorded[step] = seconds
@@ -122,15 +127,14 @@ class PayTracker:
         self._log_progress(snapshot)
         if now - self._progress_time > (limit := max_stall_seconds(self._spec)):
             raise JobNotWorthwhileError(f"it has stood still for {limit // 60} minutes")
-        steps = self._settled_steps + len(self._unrecorded)
         if self._promised_seconds is not None and is_underpaid(
             price=self._price,
-            steps=steps,
+            steps=self.num_steps,
             seconds=self._training_seconds,
             promised_seconds=self._promised_seconds,
             min_hourly_pay=self._min_hourly_pay,
         ):
-            actual = show_amount(hourly_price(self._price * steps, self._training_seconds))
+            actual = show_amount(hourly_price(self._price * self.num_steps, self._training_seconds))
             promised = show_amount(hourly_price(self._price, self._promised_seconds))
             raise JobNotWorthwhileError(f"it pays {actual} an hour, and has promised {promised}")
 

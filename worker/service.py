@@ -63,7 +63,7 @@ from sentinel_market.utils.logs import end_progress
 from sentinel_market.utils.memory import release_free_memory, reuse_freed_memory
 from sentinel_market.utils.text import escape_controls, format_gigabytes, short_address
 from worker.job_selection import (
-    MAX_LOST_DEPOSITS,
+    MAX_LOSSES,
     Opening,
     Standstill,
     choose_slot,
@@ -169,10 +169,9 @@ def serve(participant: Participant, options: WorkerOptions, trainer_class: type[
 
 
 def _run_maintenance(participant: Participant, heartbeat: ListingHeartbeat) -> None:
-    """Collect pay, update the listed stake, and delete old files. Raises FatalError if the account is banned."""
+    """Collect pay, and update the listed stake. Raises FatalError if the account is banned."""
     account = collect_money(participant)
     heartbeat.update_stake(account)
-    remove_old_files(participant)
     if account.banned:
         raise FatalError(
             f"{short_address(participant.account)} is banned; `sentinel send all ADDRESS` withdraws its other funds"
@@ -221,7 +220,7 @@ class Worker:
         self._abandoning = abandoning
         self._skipped = SkippedJobs(log, participant.clock.now)
         self._sent_reasons: dict[str, str] = {}
-        self._lost_deposits: Counter[str] = Counter()
+        self._losses: Counter[str] = Counter()
         # These are the jobs that it has left for others, and the job for which it has just left one.
         self._left_for_others: set[str] = set()
         self._next_job_id: str | None = None
@@ -247,9 +246,7 @@ class Worker:
         block = participant.chain.confirmed_block()
         leases = participant.chain.market.list_held_leases(participant.account, block=block)
         leases = [lease for lease in leases if lease.key == participant.key.address]
-        for folder in participant.directory.glob("*/"):
-            if all(lease.job != folder.name for lease in leases):
-                shutil.rmtree(folder, ignore_errors=True)
+        remove_old_files(participant, keep={lease.job for lease in leases})
         for lease in leases:
             if not participant.stopping.is_set():
                 job = participant.chain.market.get_job(lease.job, block=block)
@@ -456,7 +453,8 @@ class Worker:
             self._heartbeat.set_busy(False)
             end_progress(job.number)
         with suppress(RecoverableError):
-            self.explain_end(job, lease, mismatch)
+            is_stopped = isinstance(keeper.reason, StoppedError)  # The record of its last steps is still to come.
+            self.explain_end(job, lease, mismatch, num_steps=0 if is_stopped else keeper.num_steps)
         if keeper.reason is not None:
             raise keeper.reason
 
@@ -533,8 +531,8 @@ class Worker:
                 log.warning("Job %d: %s. It is started again.", snapshot.job.number, error)
             session.wait()
 
-    def explain_end(self, job: Job, lease: Lease, mismatch: str) -> None:
-        """Log a lease's earnings, and the reason for its drop if there was one.
+    def explain_end(self, job: Job, lease: Lease, mismatch: str, *, num_steps: int = 0) -> None:
+        """Log the earnings of a lease that has computed `num_steps`, and the reason for its drop if there was one.
 
         Raises:
             ConfigError: The worker must not claim a slot in this job again.
@@ -542,23 +540,21 @@ class Worker:
         lease = self._participant.chain.market.get_lease(job.id, lease.id)
         slot, earned = lease.id.slot, show_amount(lease.earned)
         log.info("Job %d: released slot %d, %s earned so far.", job.number, slot, earned)
-        if not (lease.dropped or lease.slashed):
-            return
-        reason, finding = _read_drop(self._participant, job, lease)
-        if not (lease.burnt or lease.slashed):
-            log.warning(
-                "Job %d: this worker was dropped: %s. It keeps its deposit, and may claim again.", job.number, reason
-            )
-            return
-        self._lost_deposits[job.id] += 1
-        loss = f"The deposit of {show_amount(job.terms.deposit)} is burnt" if lease.burnt else "It is slashed"
-        log.warning("Job %d: this worker was dropped: %s. %s.", job.number, reason, loss)
-        if finding is not None:
-            if finding.cause == "first step":
-                log.warning("%s", mismatch)
-            raise ConfigError(f"this worker's step {finding.cursor + 1} was refused: {finding.reason}")
-        if self._lost_deposits[job.id] >= MAX_LOST_DEPOSITS:
-            raise ConfigError(f"this worker was dropped from it {MAX_LOST_DEPOSITS} times: {reason}")
+        if lease.burnt or lease.slashed:
+            reason, finding = _read_drop(self._participant, job, lease)
+            loss = f"The deposit of {show_amount(job.terms.deposit)} is burnt" if lease.burnt else "It is slashed"
+            log.warning("Job %d: this worker was dropped: %s. %s.", job.number, reason, loss)
+            if finding is not None:
+                if finding.cause == "first step":
+                    log.warning("%s", mismatch)
+                raise ConfigError(f"this worker's step {finding.cursor + 1} was refused: {finding.reason}")
+        elif lease.dropped:
+            reason, _ = _read_drop(self._participant, job, lease)
+            log.warning("Job %d: this worker was dropped: %s. It keeps its deposit.", job.number, reason)
+        # Each lease has a limit of unpaid steps of its own, so a job could otherwise get any number by ending leases.
+        self._losses[job.id] += lease.burnt or lease.slashed or 2 * lease.earned < num_steps * lease.price
+        if self._losses[job.id] >= MAX_LOSSES:
+            raise ConfigError(f"it has burnt this worker's deposit, or left most steps unpaid, {MAX_LOSSES} times")
 
     @contextmanager
     def _skipping_on_error(self, job: Job) -> Iterator[None]:

@@ -119,6 +119,11 @@ class Feed:
         with self._lock:
             return (worker.key, worker.id) in self._signed_twice
 
+    def has_overflowed(self, worker: Lease, cursor: int) -> bool:
+        """Return whether the cache has lacked room for a worker's message about this step, or about a later one."""
+        with self._lock:
+            return self._steps.evicted_cursors.get(worker.key, -1) >= cursor
+
     def messages(self, kind: type[M]) -> list[Signed[M]]:
         """Return the passes, votes, findings, held-out losses or rulings, in the order of the feed."""
         with self._lock:
@@ -178,6 +183,7 @@ class _Index(Generic[K]):
 
     def __init__(self) -> None:
         self.messages: dict[K, Signed[Message]] = {}
+        self.evicted_cursors: dict[str, int] = {}  # For each signer, the highest one of an evicted message.
         self._sizes: Counter[str] = Counter()
 
     def add(self, key: K, signed: Signed[Message]) -> None:
@@ -186,7 +192,10 @@ class _Index(Generic[K]):
             self._sizes[signed.signer] += len(signed.envelope.text)
         while self._sizes.total() > _MAX_CACHED_BYTES:
             ((signer, _),) = self._sizes.most_common(1)
-            self.remove(next(key for key, other in self.messages.items() if other.signer == signer))
+            key, oldest = next(item for item in self.messages.items() if item[1].signer == signer)
+            if isinstance(oldest.message, StepMessage):
+                self.evicted_cursors[signer] = max(oldest.message.cursor, self.evicted_cursors.get(signer, 0))
+            self.remove(key)
 
     def remove(self, key: K) -> None:
         signed = self.messages.pop(key)

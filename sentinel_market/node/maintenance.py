@@ -30,10 +30,8 @@ def collect_money(participant: Participant) -> Account:
     return account
 
 
-def remove_old_files(participant: Participant, keep: Collection[str] = ()) -> None:
-    """Delete the folders of refunded jobs, except those with an id in `keep`. Raises ChainUnavailableError."""
-    folders = [folder for folder in participant.directory.glob("*") if folder.is_dir() and folder.name not in keep]
-    current_jobs = set(participant.chain.market.list_jobs()) if folders else set()
-    for folder in folders:
-        if folder.name not in current_jobs:
+def remove_old_files(participant: Participant, keep: Collection[str]) -> None:
+    """Delete the folders of all jobs, except those with an id in `keep`."""
+    for folder in participant.directory.glob("*/"):
+        if folder.name not in keep:
             shutil.rmtree(folder, ignore_errors=True)

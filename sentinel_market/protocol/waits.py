@@ -22,6 +22,8 @@ CONTACT_PERIODS_TO_LEAVE: Final = 3
 """Workers leave a job when too few of its verifiers have been in contact for this many contact periods."""
 MAX_IDLE_RECORDS: Final = 4
 """This many records in a row without a step still count as progress. Replacing a worker takes two."""
+MAX_RECORD_TIMES: Final = 50
+"""A reader looks this many records back for the last progress. Beyond them it counts as long past."""
 _MAX_REASONS: Final = 3
 _MAX_REASON_LENGTH: Final = 300
 _MINUTES: Final = (1, 2, 5, 10, 20, 30)
@@ -42,7 +44,7 @@ def find_progress_time(record_times: Sequence[int]) -> int:
     Args:
         record_times: The block times of the newest record that paid steps, and of all later ones, oldest first.
     """
-    return record_times[: 1 + MAX_IDLE_RECORDS][-1]
+    return record_times[: 1 + MAX_IDLE_RECORDS][-1] if len(record_times) < MAX_RECORD_TIMES else 0
 
 
 def is_stalled(job: Job, spec: JobSpec | None, *, recorded_at: int, halt: int, contact_seconds: int) -> bool:

@@ -196,7 +196,7 @@ class Verifier:
             presence=self.presence,
             corpus=job.corpus,
             process=SimpleNamespace(stages=self.stages, describe_mismatch=lambda: "Compare the machines."),
-            checker=StepChecker(job.spec, self.stages, qualifications),
+            checker=StepChecker(job.spec, self.stages, qualifications, participant.directory / JOB / "audits"),
             qualifications=qualifications,
             audit_seconds=audit_seconds,
         )

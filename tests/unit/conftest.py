@@ -39,7 +39,8 @@ def post_job(lora: ModelSection, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     """Makes a `ScriptedJob` from its options."""
     from tests.support.scripted_job import ScriptedJob
 
-    monkeypatch.setattr("verifier.loop.require_working_devices", lambda *_: None)  # The probe needs a child process.
+    for module in ("loop", "evaluation"):  # The probe needs a child process.
+        monkeypatch.setattr(f"verifier.{module}.require_working_devices", lambda *_: None)
     return partial(ScriptedJob, lora, tmp_path)
 
 

@@ -13,7 +13,7 @@ from sentinel_market.coordinator.history.queries import History
 from sentinel_market.network.stalls import BlockClock
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
-from sentinel_market.protocol.waits import Wait, explain_wait, find_progress_time, is_stalled
+from sentinel_market.protocol.waits import MAX_RECORD_TIMES, Wait, explain_wait, find_progress_time, is_stalled
 
 _COUNT_SHARE: Final = 0.05
 """Anybody can ask for the count, so it takes at most this share of the time."""
@@ -55,7 +55,7 @@ class StallService:
 
     def _find_progress_time(self, job: Job) -> int:
         """Apply `find_progress_time` to the indexed records. One that the index lacks counts as new."""
-        rounds = self._history.list_rounds(job.id)
+        rounds = self._history.list_rounds(job.id, limit=MAX_RECORD_TIMES)
         if not rounds or rounds[0].number + 1 < job.rounds:
             return job.time
         return find_progress_time([entry.time for entry in reversed(rounds) if entry.steps == rounds[0].steps])

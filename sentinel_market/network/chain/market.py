@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
-from typing import Final
 
 from eth_utils.abi import function_abi_to_4byte_selector
 
@@ -19,8 +18,7 @@ from sentinel_market.network.chain.structs import decode_job, decode_lease, deco
 from sentinel_market.network.chain.token import Token
 from sentinel_market.network.chain.transactor import TransactionReceipt, Transactor
 from sentinel_market.protocol.market import Domain, Job, Lease, LeaseId, RoundRecord, Terms
-
-_MAX_RECORD_TIMES: Final = 50
+from sentinel_market.protocol.waits import MAX_RECORD_TIMES
 
 
 class Market(ContractClient):
@@ -95,7 +93,7 @@ class Market(ContractClient):
         Before the first paid step, they begin with the acceptance, and before that with the job's posting.
         """
         digest, blocks = job.newest_record, [job.newest_record_block]
-        while digest != job.id and len(blocks) < _MAX_RECORD_TIMES:
+        while digest != job.id and len(blocks) < MAX_RECORD_TIMES:
             record, parent_block = self._fetch_record(job, digest, blocks[-1])
             if record.parent == job.id or any(work.steps for work in record.work):
                 break

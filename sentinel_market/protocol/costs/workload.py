@@ -27,7 +27,6 @@ CHECKPOINT_BYTES_PER_PARAMETER: Final = 12
 _FLAGGED_SHARE: Final = 0.03
 """The share of honest steps that the screen flags for an audit."""
 _BRIEF_SECONDS: Final = 30
-"""A part of an evaluation may always take this long."""
 """A vote may wait this long for a part of an evaluation, however short the steps are."""
 _ROUND_TRIPS_PER_HOP: Final = 3
 """A tensor is uploaded, announced and downloaded."""
@@ -154,7 +153,8 @@ def round_checking_seconds(workload: JobWorkload, spec: JobSpec) -> float:
 
 def _step_checking_seconds(workload: JobWorkload, spec: JobSpec) -> float:
     audits = count_audits(spec) / spec.training.steps * workload.audit_seconds(spec.training.batch_size)
-    return spec.parallelism.stages * (audits + workload.optimizer_seconds())
+    grading = workload.grading_seconds(spec.training.batch_size)  # The rules grade every step again.
+    return spec.parallelism.stages * (max(audits, grading) + workload.optimizer_seconds())
 
 
 def evaluation_seconds(workload: JobWorkload, spec: JobSpec, max_sequences: int = MAX_BATCH_SIZE) -> float:

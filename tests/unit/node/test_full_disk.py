@@ -15,6 +15,7 @@ from unittest.mock import Mock
 import pytest
 
 from sentinel_market.node.job_process import require_working_devices
+from sentinel_market.node.maintenance import remove_old_files
 from sentinel_market.node.outbox import Outbox
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.node.presence import send_status
@@ -23,7 +24,7 @@ from sentinel_market.protocol.waits import describe_wait
 from sentinel_market.train.models import store
 from sentinel_market.utils.errors import ProcessFailedError, RecoverableError
 from sentinel_market.utils.logs import start_logging
-from tests.support.in_memory import JOB, MIN_HOLD_SECONDS
+from tests.support.in_memory import GRACE_SECONDS, JOB, MIN_HOLD_SECONDS
 from tests.support.scripted_job import FIRST, StartJob
 from tests.unit.worker.holder import make_availability
 from tests.unit.worker.support import accepted_job, verifier_status, worker_status
@@ -156,3 +157,20 @@ def test_published_text_names_no_local_path(post_job: StartJob, reason: str, pub
     job = post_job()
     send_status(job.parties[0], JOB, "verifier", "refused", reason)
     assert read_reason(job, job.parties[0]) == (public or reason)
+
+
+def test_the_files_of_an_ended_job_are_deleted_although_its_submitter_takes_no_refund(start_job: StartJob) -> None:
+    job = start_job()
+    verifier = job.parties[0]
+    job.chain.list_jobs = lambda **_: [JOB]
+
+    def has_files() -> bool:
+        table.refresh(job.chain.confirmed_block())
+        remove_old_files(verifier, keep=table.job_ids)
+        return (verifier.directory / JOB).exists()
+
+    with closing(JobTable(verifier, JobPolicy(), make_availability(verifier))) as table:
+        job.chain.close_job(JOB)
+        assert has_files()
+        job.clock.advance(GRACE_SECONDS)
+        assert not has_files()

@@ -9,7 +9,14 @@ import pytest
 from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
 from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.protocol.status import Awaited, SeenStatus
-from sentinel_market.protocol.waits import Wait, describe_wait, explain_wait, verifier_silence
+from sentinel_market.protocol.waits import (
+    MAX_RECORD_TIMES,
+    Wait,
+    describe_wait,
+    explain_wait,
+    find_progress_time,
+    verifier_silence,
+)
 from sentinel_market.utils.text import short_address
 from tests.unit.protocol.support import make_spec
 from tests.unit.worker.support import (
@@ -121,6 +128,11 @@ def test_a_job_is_stalled_once_its_limit_has_passed_on_the_chain_or_in_a_halt(jo
 )
 def test_no_record_is_due_before_a_replica_is_complete_or_after_the_job_is_closed(job: Job) -> None:
     assert not explain(job, seconds=7000).is_stalled
+
+
+def test_more_empty_records_than_a_reader_looks_back_are_no_progress() -> None:
+    times = range(1000, 1000 + MAX_RECORD_TIMES)
+    assert (find_progress_time(times[:-1]), find_progress_time(times)) == (1004, 0)
 
 
 def test_slow_audits_are_no_stall() -> None:

@@ -77,7 +77,7 @@ def collect_first_step(job: ScriptedJob, **options: Any) -> SignedStep:
 
 def new_checker(job: ScriptedJob) -> StepChecker:
     context = job.verifiers[0].context
-    return StepChecker(job.spec, context.stages, context.qualifications)
+    return StepChecker(job.spec, context.stages, context.qualifications, job.parties[0].directory / JOB / "audits")
 
 
 def list_draws(step_checker: StepChecker, step: SignedStep, **changes: Any) -> list[bool]:
@@ -546,3 +546,24 @@ def test_a_finding_counts_also_after_the_verifiers_process_has_failed_for_good(s
     job.accuse(job.parties[1], SECOND, cursor=1)
 
     assert job.messages(VoteMessage)[-1].record.cursors == (0, 0)
+
+
+@pytest.mark.parametrize("failing", ["verifier.checker.StepChecker._make_fault", "verifier.reporter.Reporter.publish"])
+def test_a_false_step_that_was_found_before_a_crash_is_audited_again(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch, failing: str
+) -> None:
+    job = start_job()
+    job.train(5)
+    job.train(lies=SMALL_LIE)
+    choose_round_audit(monkeypatch, 1)
+    with monkeypatch.context() as patch:
+        patch.setattr(failing, Mock(side_effect=OSError("the disk is full")))
+        job.verifiers[0].context.checker.is_drawn = lambda message: message.cursor == 6
+        with pytest.raises(OSError, match="full"):
+            job.train(lies=SMALL_LIE)
+
+    verifier = job.restart_verifier()
+    job.settle()
+
+    assert (job.paid_steps(), job.dropped, job.reported) == (4, {FIRST}, [FIRST])
+    assert verifier.num_runs[0] <= 5  # Each false step is replayed twice, and the honest one once.

@@ -14,7 +14,7 @@ from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.inputs import held_out_batch, training_config
 from sentinel_market.train.engine.step import Metrics, evaluate
 from sentinel_market.train.engine.tensors import NonFiniteError
-from sentinel_market.utils.errors import ProcessFailedError
+from sentinel_market.utils.errors import DeviceError, ProcessFailedError, StoppedError
 from tests.support.in_memory import CONTACT_SECONDS, JOB
 from tests.support.models import chats
 from tests.support.scripted_job import ROUNDS, ScriptedJob, StartJob
@@ -141,3 +141,21 @@ def test_an_evaluation_that_keeps_failing_is_given_up_however_often_a_claim_load
         job.settle()
 
     assert score_batch.call_count == 2
+
+
+def test_a_broken_device_does_not_count_against_the_evaluations_of_a_job(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr("verifier.evaluation.score_batch", Mock(side_effect=StoppedError("it is stopping")))
+        job = start_job(eval_sequences=2)
+        patch.setattr("verifier.evaluation.score_batch", Mock(side_effect=ProcessFailedError("it has crashed")))
+        patch.setattr("verifier.evaluation.require_working_devices", Mock(side_effect=DeviceError("it is broken")))
+        for _ in range(2):
+            job.restart_verifier()
+            with pytest.raises(DeviceError):
+                job.settle()
+
+    job.restart_verifier()
+    job.settle()
+    assert list_evaluated_steps(job) == [0]

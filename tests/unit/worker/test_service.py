@@ -15,15 +15,17 @@ from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.node.presence import send_status
 from sentinel_market.protocol.costs.rates import hourly_price, step_price
-from sentinel_market.protocol.market import LeaseId
+from sentinel_market.protocol.market import GAP, LeaseId, Work
 from sentinel_market.protocol.messages import FindingMessage
 from sentinel_market.utils.errors import ConfigError
-from tests.support.in_memory import CONTACT_SECONDS, JOB, MIN_HOLD_SECONDS
+from tests.support.in_memory import CONTACT_SECONDS, JOB, MIN_HOLD_SECONDS, MemoryChain
 from tests.support.models import cpu_class
-from tests.support.scripted_job import FIRST, PRICE, SMALL_LIE, ScriptedJob, StartJob
+from tests.support.scripted_job import FIRST, PRICE, SMALL_LIE, ScriptedJob, StartJob, SteppedSession
 from tests.unit.worker.holder import append_record, make_availability
 from verifier.timeouts import LOST_CONTACT
-from worker.job_selection import MAX_LOST_DEPOSITS
+from worker.job_selection import MAX_LOSSES
+from worker.loop import TrainingRun
+from worker.pay_tracker import StepId
 from worker.service import Worker, WorkerOptions
 from worker.trainer import StageTrainer
 
@@ -151,12 +153,12 @@ def test_a_worker_returns_after_a_drop_until_it_has_lost_too_many_deposits(
         lease = job.claim(0, participant)
         job.settle()
 
-    for _ in range(MAX_LOST_DEPOSITS):
+    for _ in range(MAX_LOSSES):
         drop_and_explain(1)
     assert LOST_CONTACT in caplog.text and "keeps its deposit" in caplog.text and "burnt" not in caplog.text
-    for _ in range(MAX_LOST_DEPOSITS - 1):
+    for _ in range(MAX_LOSSES - 1):
         drop_and_explain(0)
-    with pytest.raises(ConfigError, match=f"{MAX_LOST_DEPOSITS} times"):
+    with pytest.raises(ConfigError, match=f"{MAX_LOSSES} times"):
         drop_and_explain(0)
 
 
@@ -175,3 +177,39 @@ def test_a_restarted_worker_leaves_a_job_whose_record_is_unfit_and_does_not_retu
     offer(job)
     assert not job.chain.get_job().holders and not worker.find_candidates([JOB])
     assert "record" in read_reason(job, participant)
+
+
+@pytest.mark.parametrize(("paid", "returns"), [(1, False), (8, True)])
+def test_a_worker_stops_returning_to_a_job_that_pays_few_of_its_steps_and_drops_it(
+    post_job: StartJob, monkeypatch: pytest.MonkeyPatch, paid: int, returns: bool
+) -> None:
+    job = post_job()
+    participant = job.add_participant()
+    worker = make_worker(participant, private_submitters=("*",))
+    worker._open_jobs.job_ids.return_value = [JOB]
+    offer(job)
+
+    def train(run: TrainingRun) -> None:
+        lease, cursor = run._worker.id, job.chain.get_job().recorded_steps
+        for step in range(16):
+            run._pay_tracker.add_step(StepId(JOB, cursor + step), 1.0)
+        work = (Work(**vars(lease), steps=paid, newest_update=JOB),)
+        record = replace(job.records[-1], parent=job.chain.get_job().newest_record, cursors=(cursor + paid,))
+        job.chain.append(replace(record, work=work, roster=(GAP,), dropped=(lease,)))
+        run._session.sync()
+
+    def claim_slot(*args: Any) -> LeaseId:
+        lease = MemoryChain.claim_slot(job.chain, *args)
+        append_record(job, job.chain.get_job().recorded_steps, roster=(lease,))
+        job.storage.blobs[job.spec.data.digest] = job.corpus.to_bytes()
+        return lease
+
+    job.chain.claim_slot = claim_slot
+    monkeypatch.setattr(worker, "_prepare_trainer", Mock(return_value=Mock(stage=0)))
+    monkeypatch.setattr(TrainingRun, "train", train)
+    monkeypatch.setattr(SteppedSession, "__enter__", lambda session: session)
+    monkeypatch.setattr(SteppedSession, "follow", Mock())
+    monkeypatch.setattr("worker.service.JobSession", SteppedSession)
+
+    assert [worker.serve_best_job() for _ in range(MAX_LOSSES + 1)] == [True] * MAX_LOSSES + [returns]
+    assert returns or "unpaid" in read_reason(job, participant)

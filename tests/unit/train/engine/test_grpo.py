@@ -14,8 +14,10 @@ from torch import Tensor
 
 from lab.attacks.completions import SAMPLING_ATTACKS
 from lab.bench.grpo_loss import compare_with_trl
+from lab.harness.machines import MACHINES
 from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus
 from sentinel_market.coordinator.services.blob_kinds import is_update
+from sentinel_market.node.estimates import verifier_seconds, worker_seconds
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.config.graders import MAX_REWARD, Grader
 from sentinel_market.train.config.spec import ModelSection
@@ -314,3 +316,10 @@ def test_prompts_may_have_no_reference_answers(job: Job) -> None:
     evidence = decode_evidence(encode_evidence(claim), job.model, job.config)
     digest = partial(digest_claim, job.model, config=job.config, class_id=job.spec.compute_class.id)
     assert digest(evidence) == digest(claim)
+
+
+def test_a_tiny_model_with_the_slowest_graders_pays_for_their_time(lora: ModelSection) -> None:
+    sampling = replace(DIGITS_SAMPLING, max_tokens=1, graders=(Grader(kind="number"),) * 8)
+    spec = grpo_spec(lora, sampling=sampling, batch_size=4096, microbatch_size=4096, eval_sequences=0)
+    # With reference answers of 4,096 bytes, a CPU grades such a step for about a minute.
+    assert min(seconds(spec, MACHINES["24gb"]) for seconds in (worker_seconds, verifier_seconds)) > 60
