@@ -75,6 +75,8 @@ from sentinel_market.utils.text import short_address
 log = logging.getLogger(__name__)
 
 _CHECK_FILES_SECONDS: Final = 10
+_FOLLOW_RETRY_SECONDS: Final = 10
+"""While a read of the chain is retried, the last report stays on the screen, with its time left."""
 _JOBS_FOR_LOAD: Final = 50
 """The load of a verifier is counted in this many of the newest jobs."""
 
@@ -350,14 +352,15 @@ class Client:
         next_file_check = time.monotonic()
         while True:
             try:
-                if time.monotonic() >= next_file_check:
-                    job = self.chain.market.get_job(job.id)
-                    self._restore_files(job)
-                    self._collect_due_refunds()
-                    next_file_check = time.monotonic() + _CHECK_FILES_SECONDS
-                # The statuses are read first, so the chain already shows what they have led to.
-                statuses = self.coordinator.get_statuses(job.id)
-                history = self.history(number)
+                with self.chain.waiting_at_most(_FOLLOW_RETRY_SECONDS):
+                    if time.monotonic() >= next_file_check:
+                        job = self.chain.market.get_job(job.id)
+                        self._restore_files(job)
+                        self._collect_due_refunds()
+                        next_file_check = time.monotonic() + _CHECK_FILES_SECONDS
+                    # The statuses are read first, so the chain already shows what they have led to.
+                    statuses = self.coordinator.get_statuses(job.id)
+                    history = self.history(number)
                 job, spec = history.job, history.spec
                 progress = read_progress(history, statuses, watch.explain(job, spec, statuses))
                 progress = add_rewards(progress, spec, history.losses, samples.read(history))

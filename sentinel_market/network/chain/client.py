@@ -6,6 +6,8 @@ and a `Transactor` for writes.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import cached_property
 from pathlib import Path
 from typing import Final
@@ -109,6 +111,16 @@ class ChainClient:
     def stop_waiting(self) -> None:
         """Stop retrying reads, also those in progress. A failed read then raises ChainUnavailableError at once."""
         self.reader.provider.retry_seconds = 0.0
+
+    @contextmanager
+    def waiting_at_most(self, seconds: float) -> Iterator[None]:
+        """Within the block, retry a failed read only for this long."""
+        provider = self.reader.provider
+        usual, provider.retry_seconds = provider.retry_seconds, min(provider.retry_seconds, seconds)
+        try:
+            yield
+        finally:
+            provider.retry_seconds = usual
 
     @cached_property
     def deployment(self) -> Deployment:

@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
@@ -31,7 +32,7 @@ from sentinel_market.train.evaluation.progress import describe_changes
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, FatalError
+from sentinel_market.utils.errors import ChainUnavailableError, ConfigError, CoordinatorUnavailableError, FatalError
 from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.text import short_address
 from tests.support.coordinator import RunningCoordinator
@@ -285,6 +286,19 @@ def test_a_follower_uploads_what_the_coordinator_has_lost(sam: Submitter) -> Non
         next(now for now in progress if "to accept" in (now.wait or ""))
         job_id = follower.history(number).job.id
         assert follower.coordinator.get_blob(job_id, quote.spec.data.digest, max_bytes=10**6) == quote.data
+
+
+def test_a_follower_reports_while_the_chain_fails(sam: Submitter, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sentinel_market.submitter.client._FOLLOW_RETRY_SECONDS", 0)
+    progress = sam.client.follow(sam.post(sam.quote()), interval=0)
+    next(progress)
+    provider = sam.client.chain.reader.provider
+    patience = provider.retry_seconds
+    with monkeypatch.context() as outage:
+        outage.setattr(provider, "request", Mock(side_effect=ChainUnavailableError("HTTP status 503")))
+        outage.setattr(provider, "_sleep", lambda _: pytest.fail("it waits for the chain, and reports nothing"))
+        assert "503" in (next(progress).wait or "")
+    assert provider.retry_seconds == patience > 0
 
 
 def test_the_commands_for_a_job_that_nobody_takes(sam: Submitter, interrupted: Callable[..., str]) -> None:
