@@ -9,6 +9,7 @@ import os
 import shutil
 import signal
 import subprocess
+import time
 import warnings
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -109,11 +110,14 @@ class Machine:
     def with_full_disk(self) -> Iterator[None]:
         """Let another program take all free space, also that which is freed later."""
         filler = self.disk / "filler"
+        with filler.open("wb") as file, suppress(OSError):  # This takes nearly all of it at once.
+            os.posix_fallocate(file.fileno(), 0, max(1, shutil.disk_usage(self.disk).free - (1 << 20)))
         script = f"while :; do cat /dev/zero >> {filler}; sleep 0.2; done"
         with subprocess.Popen(["sh", "-c", script], stderr=subprocess.DEVNULL, start_new_session=True) as process:
             try:
+                while shutil.disk_usage(self.disk).free:
+                    time.sleep(0.05)
                 yield
-                assert shutil.disk_usage(self.disk).free < 10 << 20
             finally:
                 os.killpg(process.pid, signal.SIGKILL)
         filler.unlink()

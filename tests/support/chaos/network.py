@@ -61,6 +61,7 @@ class ChaosNetwork:
         self.join_line = self._wait_for_output("operator", r"https://\S+#\w{32}")
         network = join_network(load_settings({"SENTINEL_HOME": str(homes["submitter"])}), self.join_line)
         self.chain = cleanup.enter_context(closing(ChainClient.connect(network)))
+        self.chain.stop_waiting()
         http = HttpClient(network.require_coordinator(), timeout=5, tls=client_context(network.certificate))
         self._http = cleanup.enter_context(closing(http))
 
