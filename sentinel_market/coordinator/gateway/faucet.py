@@ -11,6 +11,7 @@ import asyncio
 import math
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -24,7 +25,7 @@ from sentinel_market.network.chain.staking import gas_reserve
 from sentinel_market.network.testnet.faucet_key import DAY_SECONDS, FaucetKey
 from sentinel_market.network.transport.api import FaucetRequest
 from sentinel_market.protocol.signing import to_checksum_address
-from sentinel_market.utils.errors import TransactionRejectedError
+from sentinel_market.utils.errors import ConfigError, TransactionRejectedError
 
 DAILY_AMOUNT: Final = 100
 """An account gets this much of the currency once a day."""
@@ -50,8 +51,9 @@ class Faucet:
         self._chain = chain
         self._settings = settings
         self._key_file = key_file
+        self._refill = FaucetKey.load(key_file)
         # A request waits for one block. The member's own transactions wait for their confirmations later.
-        self._sender = ChainClient.connect(replace(chain.network, confirmations=0), key=FaucetKey.load(key_file).key)
+        self._sender = ChainClient.connect(replace(chain.network, confirmations=0), key=self._refill.key)
         self._amount = DAILY_AMOUNT * 10**chain.network.decimals
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="faucet")
         self._payouts: list[_Payout] = []
@@ -68,7 +70,7 @@ class Faucet:
 
     def count_payouts_left(self) -> int:
         """Return how many new members the gas can still fund before the next refill."""
-        cap, reserve = FaucetKey.load(self._key_file).cap, gas_reserve(self._chain)
+        cap, reserve = self._read_refill().cap, gas_reserve(self._chain)
         spare = self._chain.gas_balance(self._sender.address) - cap // 2
         return max(0, spare) // max(1, _compute_cost(cap, reserve, num_keys=2))
 
@@ -93,7 +95,7 @@ class Faucet:
         is_verifier = self._is_verifier(account, hot_key)
         if not is_verifier:
             self._check_daily_limits(client, now)
-        refill = FaucetKey.load(self._key_file)  # `network up` notes each refill there.
+        refill = self._read_refill()
         spare = self._chain.gas_balance(self._sender.address) - (0 if is_verifier else refill.cap // 2)
         if spare < _compute_cost(refill.cap, reserve, num_keys=len(keys_low_on_gas)):
             since = self._chain.head_time() - refill.refilled_at
@@ -102,6 +104,12 @@ class Faucet:
         gifts = dict.fromkeys(keys_low_on_gas, _compute_gift(refill.cap, reserve))
         self._send(gifts, minted_for=account if paid_at is None else None)  # A second payout in a day is only gas.
         self._paid_at.setdefault(account, now)
+
+    def _read_refill(self) -> FaucetKey:
+        """Return the last refill that `network up` has noted in the key's file. It warns if that cannot be read."""
+        with suppress(ConfigError, OSError):
+            self._refill = FaucetKey.load(self._key_file)
+        return self._refill
 
     def _is_verifier(self, account: str, hot_key: str) -> bool:
         return self._chain.registry.is_admitted(account) and self._chain.vault.get_account(account).hot_key == hot_key

@@ -37,9 +37,12 @@ class FaucetKey(JsonModel):
     def load(cls, path: Path) -> Self:
         """Read the file. Raises ConfigError or OSError."""
         try:
-            return cls.from_bytes(path.read_bytes())
-        except MalformedError:
-            raise ConfigError(f"{path} is damaged; restore it from a backup, or delete it and lose its gas") from None
+            loaded = cls.from_bytes(path.read_bytes())
+            SigningKey(bytes.fromhex(loaded.secret))
+        except (MalformedError, ValueError):
+            way_out = "restore it from a backup, or delete it, which loses its gas, and restart the network"
+            raise ConfigError(f"{path} is damaged; {way_out}") from None
+        return loaded
 
     @property
     def key(self) -> SigningKey:

@@ -19,7 +19,7 @@ from sentinel_market.network.hosting.bootstrap import OPERATOR, Bootstrapper
 from sentinel_market.network.hosting.folder import NetworkFolder
 from sentinel_market.network.hosting.options import resolve_options
 from sentinel_market.network.manifest import Network
-from sentinel_market.network.testnet.faucet_key import DAY_SECONDS
+from sentinel_market.network.testnet.faucet_key import DAY_SECONDS, FaucetKey
 from sentinel_market.network.transport.api import FaucetRequest
 from sentinel_market.network.transport.client import CoordinatorClient, RequestRefusedError
 from sentinel_market.utils.errors import ConfigError
@@ -78,6 +78,20 @@ def test_the_limits_for_an_address_and_in_all_end_after_a_day(parties: Parties, 
     faucet.pay(first, home, now=DAY_SECONDS)
     balances = [parties.net.reader.token.balance_of(keys.account) // UNIT for keys in (first, second, third, fourth)]
     assert balances == [200, 100, 100, 0]
+
+
+@pytest.mark.parametrize("content", ["{", FaucetKey(secret="0" * 64).model_dump_json(), None])
+def test_a_damaged_key_file_stops_no_running_faucet(parties: Parties, tmp_path: Path, content: str | None) -> None:
+    file, address = create_faucet_key(parties.net.network, tmp_path), new_key().address
+    faucet = Faucet(parties.net.reader, GatewaySettings(), file)
+    file.unlink()
+    if content is not None:
+        file.write_text(content)
+        with pytest.raises(ConfigError, match="is damaged"):
+            FaucetKey.load(file)
+
+    faucet.pay(FaucetRequest(account=address, hot_key=address), ClientAddress("192.0.2.1"), now=0)
+    assert faucet.count_payouts_left() > 0
 
 
 class Operator:
