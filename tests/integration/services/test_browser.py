@@ -145,7 +145,8 @@ def test_all_views_follow_a_live_network(
     model = load_test_model(write_model(tmp_path / "tiny-llama"))
     spec = make_spec(model, steps=40, stages=2, num_audits=0, rounds=RoundsSection(steps=5))
     job_id = market.post(replace(spec, name="support-chats"), [verifier], start_fee=UNIT // 100)
-    large = make_spec(LARGE_MODEL, steps=1000, replicas=2, precision="bf16", rounds=RoundsSection(steps=50))
+    rounds = RoundsSection(steps=50, step_seconds=10)
+    large = make_spec(LARGE_MODEL, steps=1000, replicas=2, precision="bf16", rounds=rounds)
     large = replace(large, name="legal-summaries", compute_class=GPU_CLASS)
     # This verifier runs no program, because the job needs a GPU. The test acts for it.
     gpu_verifier = market.verifier()
