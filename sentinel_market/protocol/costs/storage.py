@@ -196,7 +196,7 @@ def find_storage_excess(spec: JobSpec, num_verifiers: int, caps: StorageCaps) ->
         ("verifier", plan.verifier, 2 * (1 + num_verifiers)),
     ):
         fewer = f"fewer --steps or {role}s"
-        needs.append((f"bytes for a {role}", usage.size, caps.max_job_bytes // num_shares, f"{fewer}, {smaller}"))
+        needs.append((f"bytes for a {role}", usage.size, caps.max_job_bytes // num_shares, f"{fewer}, or {smaller}"))
         needs.append((f"messages of a {role}", usage.messages, caps.max_job_messages // num_shares, fewer))
     for name, needed, limit, way_out in needs:
         if needed > limit:
