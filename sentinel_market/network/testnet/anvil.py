@@ -147,7 +147,7 @@ class Anvil:
             if not is_running or self._provider.w3.eth.block_number >= self._loaded_height + COMPACTION_BLOCKS:
                 self.start()  # This loads the state without the old empty blocks.
             elif is_due:
-                self._mine()
+                self._mine_block()
 
     def set_balance(self, address: str, wei: int) -> None:
         """Set the native token balance of an address."""
@@ -172,10 +172,10 @@ class Anvil:
                     return self._post(request)
             answer = self._post(request)
             if method.startswith("eth_send") and "result" in json.loads(answer):
-                self._mine()
+                self._mine_block()
             return answer
 
-    def _mine(self) -> None:
+    def _mine_block(self) -> None:
         """Mine a block. If the machine's clock was set back, the chain's time goes on, where Anvil's would crawl."""
         with self._saving():
             now, newest = time.monotonic(), self._provider.w3.eth.get_block("latest")["timestamp"]
