@@ -2,7 +2,7 @@
 
 Verifiers drop a worker that goes silent, or that leaves before it has done its part of a round. So a worker that wants
 to leave stays in contact, waits for the minimum hold, leaves on the chain, and then delivers the steps of the current
-round. `worker.loop` and `worker.service` call `LeaseKeeper.update` between steps and while they wait.
+round. `worker.loop` and `worker.service` call `LeaseManager.update` between steps and while they wait.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class JobIdleError(Exception):
     """The job cannot train at present. The worker leaves, and may come back."""
 
 
-class LeaseKeeper:
+class LeaseManager:
     """Holds one lease of this worker, and decides when to end it.
 
     Args:

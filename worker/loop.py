@@ -34,7 +34,7 @@ from sentinel_market.train.engine.step import Update, step_loss, train_step
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import CoordinatorUnavailableError, RecoverableError
-from worker.lease import LeaseKeeper
+from worker.lease import LeaseManager
 from worker.link import StepLink
 from worker.pay_tracker import PayTracker, StepId
 from worker.trainer import StageTrainer
@@ -51,7 +51,7 @@ class TrainingRun:
 
     Args:
         snapshot: The job on the chain. Its plan must put the worker in a replica. See `protocol.rounds.ReplicaPlan`.
-        keeper: Holds the worker's lease, and ends the run when the worker has left.
+        lease_manager: Holds the worker's lease, and ends the run when the worker has left.
         corpus: The job's tokenized data.
     """
 
@@ -60,12 +60,12 @@ class TrainingRun:
         session: JobSession,
         snapshot: JobSnapshot,
         *,
-        keeper: LeaseKeeper,
+        lease_manager: LeaseManager,
         trainer: StageTrainer,
         corpus: Corpus,
         pay_tracker: PayTracker,
     ) -> None:
-        replica = snapshot.plan.find_replica(keeper.lease.id)
+        replica = snapshot.plan.find_replica(lease_manager.lease.id)
         assert replica is not None
         self._session = session
         self._clock = session.participant.clock
@@ -73,8 +73,8 @@ class TrainingRun:
         self._round = snapshot.plan
         self._replica = replica
         self._members = [snapshot.leases[member] for member in replica.members]
-        self._keeper = keeper
-        self._worker = keeper.lease
+        self._lease_manager = lease_manager
+        self._worker = lease_manager.lease
         self._model = trainer
         self._config = training_config(session.spec)
         self._corpus = corpus
@@ -221,10 +221,10 @@ class TrainingRun:
             finished = {step for step in outbox.labels() if not self._pay_tracker.is_unrecorded(step)}
             if finished:
                 outbox.release(finished)
-            if (last_cursor := self._keeper.last_cursor) is not None:
+            if (last_cursor := self._lease_manager.last_cursor) is not None:
                 if self._cursor < last_cursor:
                     return
-                self._keeper.excuse()
+                self._lease_manager.excuse()
                 raise RunEndedError
             if self._cursor < end and self._pay_tracker.may_start_step():
                 return
@@ -257,9 +257,9 @@ class TrainingRun:
         # A record can be ahead of a worker that has restarted. The chain can also undo the record of this run's start.
         if not self._replica.cursor <= replica.cursor <= self._cursor:
             raise RunEndedError
-        self._keeper.report_obstacle(self._download_error or self._session.outbox.refusal)
+        self._lease_manager.report_obstacle(self._download_error or self._session.outbox.refusal)
         has_delivered = self._cursor > self._first_step.cursor and self._session.outbox.is_sent(self._first_step)
-        if not self._keeper.update(snapshot, self._session.spec, self._pay_tracker, has_delivered=has_delivered):
+        if not self._lease_manager.update(snapshot, self._session.spec, self._pay_tracker, has_delivered=has_delivered):
             raise RunEndedError
 
     def _step_id(self) -> StepId:

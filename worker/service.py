@@ -72,7 +72,7 @@ from worker.job_selection import (
     seconds_until_price,
     should_switch,
 )
-from worker.lease import JobIdleError, LeaseKeeper
+from worker.lease import JobIdleError, LeaseManager
 from worker.loop import TrainingRun
 from worker.pay_tracker import JobNotWorthwhileError, PayTracker
 from worker.trainer import StageTrainer, require_trial_pass
@@ -439,7 +439,7 @@ class Worker:
         self._availability.report(is_idle=False)
         try:
             with Presence(participant, job.id, "worker") as presence:
-                keeper = LeaseKeeper(
+                lease_manager = LeaseManager(
                     participant,
                     job,
                     lease,
@@ -448,57 +448,61 @@ class Worker:
                     abandoning=self._abandoning,
                     find_other_work=partial(self._find_other_work, job),
                 )
-                mismatch = self._work_and_leave(keeper, presence)
+                mismatch = self._work_and_leave(lease_manager, presence)
         finally:
             self._heartbeat.set_busy(False)
             end_progress(job.number)
         with suppress(RecoverableError):
-            is_stopped = isinstance(keeper.reason, StoppedError)  # The record of its last steps is still to come.
-            self.explain_end(job, lease, mismatch, num_steps=0 if is_stopped else keeper.num_steps)
-        if keeper.reason is not None:
-            raise keeper.reason
+            is_stopped = isinstance(
+                lease_manager.reason, StoppedError
+            )  # The record of its last steps is still to come.
+            self.explain_end(job, lease, mismatch, num_steps=0 if is_stopped else lease_manager.num_steps)
+        if lease_manager.reason is not None:
+            raise lease_manager.reason
 
-    def _work_and_leave(self, keeper: LeaseKeeper, presence: Presence) -> str:
+    def _work_and_leave(self, lease_manager: LeaseManager, presence: Presence) -> str:
         """Train until the lease is over, and release the slot. Return the advice for a first step that differs."""
-        job, mismatch = keeper.job, ""
+        job, mismatch = lease_manager.job, ""
         try:
             try:
                 require_working_disks(self._participant.directory)
                 presence.set("preparing")
                 with disk_errors():
-                    spec, slot = require_job_file(self._participant, job), keeper.lease.id.slot
+                    spec, slot = require_job_file(self._participant, job), lease_manager.lease.id.slot
                     trainer = self._prepare_trainer(job, spec, slot, stopping=self._participant.stopping)
                 trainer.process.stopping = self._abandoning  # A worker that is stopped finishes its round.
                 mismatch = trainer.process.describe_mismatch()
                 with disk_errors(), JobSession(self._participant, job.id, spec, topic=EMPTY_TOPIC) as session:
                     try:
-                        self._train(session, keeper, trainer, presence)
+                        self._train(session, lease_manager, trainer, presence)
                     finally:
-                        if keeper.reason is not None or keeper.lease.id in session.snapshot.job.holders:
+                        if lease_manager.reason is not None or lease_manager.lease.id in session.snapshot.job.holders:
                             session.flush(FLUSH_SECONDS if self._abandoning.is_set() else STOP_SECONDS)
             except _NOT_ABOUT_THE_JOB:
                 raise
             except Exception as error:  # noqa: BLE001 (`_hold_slot` raises it again)
                 self._check_failure(job, error)
-                keeper.leave(error)
+                lease_manager.leave(error)
             self.close()
             # The worker stays in contact meanwhile, so that the verifiers can find the job at fault instead.
-            keeper.release()
+            lease_manager.release()
         except (KeyboardInterrupt, DeviceError):
             self._delete_files(job)
-            keeper.try_to_leave()
+            lease_manager.try_to_leave()
             raise
         self._delete_files(job)
         return mismatch
 
-    def _train(self, session: JobSession, keeper: LeaseKeeper, trainer: StageTrainer, presence: Presence) -> None:
+    def _train(
+        self, session: JobSession, lease_manager: LeaseManager, trainer: StageTrainer, presence: Presence
+    ) -> None:
         """Train in each run that a record gives to this lease, and wait between the runs.
 
         Raises:
             ConfigError, MalformedError: The job's data or checkpoint cannot be used.
             ProcessFailedError: The job's process has failed twice, and no step was paid in between.
         """
-        spec, policy, lease = session.spec, self._options.policy, keeper.lease
+        spec, policy, lease = session.spec, self._options.policy, lease_manager.lease
         promised = None if policy.machine is None else worker_seconds(spec, policy.machine)
         pay = PayTracker(
             spec, lease, self._participant.clock, promised_seconds=promised, min_hourly_pay=policy.hourly_price
@@ -506,7 +510,7 @@ class Worker:
         corpus: Corpus | None = None
         paid_at_failure = None
         warnings = WarningLog(log)
-        while keeper.update(snapshot := session.snapshot, spec, pay):
+        while lease_manager.update(snapshot := session.snapshot, spec, pay):
             try:
                 if corpus is None:
                     data = session.require_blob(spec.data.digest, "the data", max_bytes=spec.data.size)
@@ -517,12 +521,14 @@ class Worker:
                     presence.set("working")
                 if (replica := snapshot.plan.find_replica(lease.id)) is not None:
                     session.follow(stage_topic(replica.run, trainer.stage))
-                    run = TrainingRun(session, snapshot, keeper=keeper, trainer=trainer, corpus=corpus, pay_tracker=pay)
+                    run = TrainingRun(
+                        session, snapshot, lease_manager=lease_manager, trainer=trainer, corpus=corpus, pay_tracker=pay
+                    )
                     run.train()
                     continue
             except CoordinatorUnavailableError as error:
                 warnings.warn(error)
-                keeper.report_obstacle(str(error))
+                lease_manager.report_obstacle(str(error))
             except ProcessFailedError as error:
                 if paid_at_failure == (paid_steps := session.snapshot.paid_steps.get(lease.id, 0)):
                     raise

@@ -16,7 +16,7 @@ from sentinel_market.node.presence import Presence, send_status
 from sentinel_market.protocol.market import NO_CHECKPOINT, LeaseId, RoundRecord, Work
 from tests.support.in_memory import JOB
 from tests.support.scripted_job import FIRST, ScriptedJob, SteppedSession
-from worker.lease import LeaseKeeper
+from worker.lease import LeaseManager
 from worker.loop import TrainingRun
 from worker.pay_tracker import PayTracker
 
@@ -51,7 +51,7 @@ class Holder:
         self.verifier_state: Any = "working"
         lease = job.chain.get_lease(JOB, FIRST)
         self.pay = PayTracker(job.spec, lease, job.clock, **{"promised_seconds": None, "min_hourly_pay": 0} | pay)
-        self.keeper = LeaseKeeper(
+        self.lease_manager = LeaseManager(
             participant,
             job.chain.get_job(),
             lease,
@@ -67,13 +67,13 @@ class Holder:
         return FIRST in self.job.chain.get_job().holders
 
     def update(self, seconds: float = 0, *, has_delivered: bool = True) -> bool:
-        """Let time pass, and return whether the keeper sees anything left to do."""
+        """Let time pass, and return whether the lease manager sees anything left to do."""
         self.job.clock.advance(seconds)
         if self.verifier_state is not None:
             send_status(self.job.parties[0], JOB, "verifier", self.verifier_state)
         self.presence.renew()
         self.session.sync()
-        return self.keeper.update(self.session.snapshot, self.job.spec, self.pay, has_delivered=has_delivered)
+        return self.lease_manager.update(self.session.snapshot, self.job.spec, self.pay, has_delivered=has_delivered)
 
     def train(self, on_wait: Callable[[], object]) -> None:
         """Run the real training loop until its run ends. It calls `on_wait` whenever it has to wait."""
@@ -84,6 +84,11 @@ class Holder:
 
         self.session.on_wait = wait
         self.session.sync()
-        parts = {"keeper": self.keeper, "trainer": self.stage, "corpus": self.job.corpus, "pay_tracker": self.pay}
+        parts = {
+            "lease_manager": self.lease_manager,
+            "trainer": self.stage,
+            "corpus": self.job.corpus,
+            "pay_tracker": self.pay,
+        }
         TrainingRun(self.session, self.session.snapshot, **parts).train()
         self.session.sync()

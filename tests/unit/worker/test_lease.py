@@ -31,16 +31,16 @@ def test_a_worker_that_is_stopped_waits_for_the_hold_and_owes_its_round(start_jo
     holder = Holder(job := start_job())
     job.chain.leave_slot = Mock(wraps=job.chain.leave_slot)
     append_record(job, 8, paid=8)
-    assert holder.update() and holder.keeper.reason is None
+    assert holder.update() and holder.lease_manager.reason is None
     if cause == "stop":
         holder.participant.stopping.set()
     else:
         holder.availability.reason = "its owner has paused it"
 
-    assert holder.update(MIN_HOLD_SECONDS - 1) and isinstance(holder.keeper.reason, StoppedError)
+    assert holder.update(MIN_HOLD_SECONDS - 1) and isinstance(holder.lease_manager.reason, StoppedError)
     assert not job.chain.leave_slot.called
     assert holder.update(1) and not holder.holds_slot
-    assert holder.update() and holder.keeper.last_cursor == 8 + ROUNDS.steps
+    assert holder.update() and holder.lease_manager.last_cursor == 8 + ROUNDS.steps
 
     append_record(job, 12, paid=4)
     assert not holder.update()
@@ -60,13 +60,13 @@ def test_a_worker_that_is_stopped_stays_until_its_first_step_has_arrived_or_woul
 
 def test_a_worker_that_has_left_does_not_wait_for_ever_for_its_neighbours(start_job: StartJob) -> None:
     holder = Holder(start_job(stages=2))
-    holder.keeper.leave(JobNotWorthwhileError("first"))
-    holder.keeper.leave(StoppedError("second"))
+    holder.lease_manager.leave(JobNotWorthwhileError("first"))
+    holder.lease_manager.leave(StoppedError("second"))
     holder.update(MIN_HOLD_SECONDS, has_delivered=False)
 
     assert holder.update() and holder.update(2 * DROP_SECONDS - 1)
     assert not holder.update(1)
-    assert str(holder.keeper.reason) == "first"
+    assert str(holder.lease_manager.reason) == "first"
 
 
 @pytest.mark.parametrize("end", ["closed", "dropped", "abandoned", "another key"])
@@ -79,7 +79,7 @@ def test_nothing_is_left_to_do_in_a_slot_that_has_ended(start_job: StartJob, end
     elif end == "abandoned":
         holder.abandoning.set()
     else:
-        holder.keeper.lease = replace(holder.keeper.lease, key=job.parties[0].key.address)
+        holder.lease_manager.lease = replace(holder.lease_manager.lease, key=job.parties[0].key.address)
 
     assert not holder.update()
 
@@ -87,11 +87,11 @@ def test_nothing_is_left_to_do_in_a_slot_that_has_ended(start_job: StartJob, end
 def test_the_slot_of_a_closed_job_is_released_at_once(start_job: StartJob) -> None:
     holder = Holder(job := start_job())
     holder.abandoning.set()
-    holder.keeper.release()
+    holder.lease_manager.release()
     assert holder.holds_slot
 
     job.chain.close_job(JOB)
-    holder.keeper.release()
+    holder.lease_manager.release()
     assert not holder.holds_slot
 
 
@@ -100,14 +100,14 @@ def test_leaving_is_tried_again_after_an_outage_of_the_chain(start_job: StartJob
     holder.update(MIN_HOLD_SECONDS)
     job.chain.leave_slot = Mock(side_effect=[ChainUnavailableError("no answer"), None])
 
-    assert [holder.keeper.try_to_leave() for _ in range(3)] == [False, True, True]
+    assert [holder.lease_manager.try_to_leave() for _ in range(3)] == [False, True, True]
 
 
 def test_a_worker_leaves_a_job_that_stands_still(start_job: StartJob) -> None:
     holder = Holder(job := start_job())
     holder.update(max_stall_seconds(job.spec) + 1)
 
-    assert isinstance(holder.keeper.reason, JobNotWorthwhileError) and not holder.holds_slot
+    assert isinstance(holder.lease_manager.reason, JobNotWorthwhileError) and not holder.holds_slot
 
 
 def test_a_worker_leaves_and_owes_nothing_when_the_verifiers_stay_away(start_job: StartJob) -> None:
@@ -118,7 +118,7 @@ def test_a_worker_leaves_and_owes_nothing_when_the_verifiers_stay_away(start_job
         holder.verifier_state = "working" if returns else None
         assert holder.update(1) == holder.holds_slot == returns
 
-    assert isinstance(holder.keeper.reason, JobIdleError)
+    assert isinstance(holder.lease_manager.reason, JobIdleError)
 
 
 def test_a_worker_that_cannot_leave_yet_goes_on_when_the_verifiers_return(start_job: StartJob) -> None:
@@ -130,7 +130,7 @@ def test_a_worker_that_cannot_leave_yet_goes_on_when_the_verifiers_return(start_
         holder.update(CONTACT_SECONDS)
     holder.verifier_state = "working"
 
-    assert holder.update(1) and holder.keeper.reason is None
+    assert holder.update(1) and holder.lease_manager.reason is None
 
 
 def test_a_worker_that_cannot_reach_the_coordinator_blames_neither_the_verifiers_nor_the_pay(
@@ -140,11 +140,11 @@ def test_a_worker_that_cannot_reach_the_coordinator_blames_neither_the_verifiers
     job.storage.is_down = True
     for _ in range(3):
         holder.update(1000)
-    assert holder.keeper.reason is None
+    assert holder.lease_manager.reason is None
 
     job.storage.is_down = False
     holder.update(1000)
-    assert isinstance(holder.keeper.reason, JobNotWorthwhileError)
+    assert isinstance(holder.lease_manager.reason, JobNotWorthwhileError)
 
 
 def test_records_without_steps_do_not_hide_a_stall(start_job: StartJob, caplog: pytest.LogCaptureFixture) -> None:
@@ -160,7 +160,7 @@ def test_a_queued_job_is_no_stall(start_job: StartJob) -> None:
     holder = Holder(job := start_job(), promised_seconds=1, min_hourly_pay=PRICE)
     holder.verifier_state = "queued"
 
-    assert holder.update(2 * max_stall_seconds(job.spec)) and holder.keeper.reason is None
+    assert holder.update(2 * max_stall_seconds(job.spec)) and holder.lease_manager.reason is None
 
 
 def test_a_worker_that_cannot_start_looks_for_other_work_after_the_hold(post_job: StartJob) -> None:
@@ -173,7 +173,7 @@ def test_a_worker_that_cannot_start_looks_for_other_work_after_the_hold(post_job
 
     holder.find_other_work.return_value = 7
     holder.update(holder.participant.idle_seconds)
-    assert "job 7" in str(holder.keeper.reason)
+    assert "job 7" in str(holder.lease_manager.reason)
     assert not (holder.holds_slot or holder.update())
 
 
