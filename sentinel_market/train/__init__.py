@@ -5,6 +5,7 @@ those above it:
 
 - `config` has the user's options, and the `TrainSpec` into which they are resolved. A new hyperparameter is one field
   of `config.spec.Hyperparameters`.
+- `rewards` scores completions, with built-in rules or with Python functions.
 - `compute` has devices, compute classes, and the arithmetic that gives the same bits everywhere.
 - `models` finds, checks and stores base models.
 - `data` turns a dataset into token sequences.

@@ -63,6 +63,10 @@ class InsufficientMemoryError(ConfigError):
     """A model does not fit the free memory of its device."""
 
 
+class RewardError(ConfigError):
+    """A reward function has failed. The message names its file, its line and the row, as far as they are known."""
+
+
 class SpecError(UserError):
     """A job cannot be run. `problems` lists all that is wrong with it."""
 

@@ -1,0 +1,58 @@
+"""The inputs of a reward: a row of the dataset, and a completion of its prompt."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from pydantic import JsonValue, TypeAdapter, ValidationError
+
+from sentinel_market.utils.errors import RewardError
+
+
+@dataclass(frozen=True, kw_only=True)
+class RewardRow:
+    """A row of the dataset, as rewards see it.
+
+    Attributes:
+        prompt: A text, or the messages of a chat. It is the entry of `prompts` for a Python function.
+        references: The reference answers, of which any counts.
+        columns: The other cells by the names of their columns, which a Python function gets as keywords.
+        location: The row's place for error messages, such as "train.jsonl, line 7".
+    """
+
+    prompt: str | list[dict[str, JsonValue]] = ""
+    references: tuple[str, ...] = ()
+    columns: dict[str, JsonValue] = field(default_factory=dict)
+    location: str = ""
+
+    def to_bytes(self) -> bytes:
+        """Return the row as JSON."""
+        return _ROW.dump_json(self, exclude_defaults=True)
+
+    @classmethod
+    def from_bytes(cls, data: bytes) -> RewardRow:
+        """Undo `to_bytes` on untrusted bytes. Raises RewardError."""
+        try:
+            return _ROW.validate_json(data)
+        except ValidationError:
+            raise RewardError("a row of the data is malformed, so no reward can read it") from None
+
+
+_ROW = TypeAdapter(RewardRow)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Completion:
+    """A model's completion of a prompt.
+
+    Attributes:
+        text: The whole text without special tokens, which a Python function gets.
+        answer: The final answer, which built-in rewards get. It is empty if the reasoning is unfinished.
+        finished: Whether the model has ended the completion itself, before the limit on its tokens.
+        tokens: The token ids, with the stop token if there is one.
+    """
+
+    text: str
+    answer: str
+    finished: bool = True
+    tokens: tuple[int, ...] = ()
