@@ -1,0 +1,130 @@
+"""TRL's calling convention and the messages of failures, which are the same natively and in the sandbox."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from copy import deepcopy
+from typing import Any, Final
+
+from sentinel_market.train.rewards.inputs import Completion, RewardRow
+from sentinel_market.utils.errors import RewardError
+from sentinel_market.utils.text import escape_controls, format_count
+
+Keywords = dict[str, list[Any]]
+
+LOGGERS: Final = ("log_metric", "log_extra")
+"""TRL's keywords for logging. They are functions that do nothing here."""
+SEARCH_SECONDS: Final = 5.0
+"""The time after which the search for a failing row starts no further call."""
+_FLOAT32_MAX: Final = (2 - 2**-23) * 2**127
+
+
+class CallError(Exception):
+    """A failed call.
+
+    Attributes:
+        reason: The predicate of the message, such as "raised KeyError: 'a'".
+        line: The line of the function's file, if it is known.
+        has_row: False if no row can be the cause.
+        index: The position of the completion that is the cause, if it is known.
+    """
+
+    def __init__(self, reason: str, line: int | None = None, *, has_row: bool = True, index: int | None = None) -> None:
+        self.reason = reason
+        self.line = line
+        self.has_row = has_row
+        self.index = index
+
+
+def collect_scores(
+    call: Callable[[Keywords], object],
+    rows: Sequence[RewardRow],
+    completions: Sequence[Completion],
+    *,
+    describe: Callable[[int | None], str],
+) -> list[float | None]:
+    """Call a function with TRL's keywords, and check its result.
+
+    Args:
+        call: Calls the function, and raises CallError.
+        describe: Names the function and its file, with a line or else that of its definition.
+
+    Raises:
+        RewardError: The call has failed. To find the row, it was repeated on single completions.
+    """
+    keywords: Keywords = {name: [row.columns.get(name) for row in rows] for name in _column_names(rows)}
+    keywords["prompts"] = [row.prompt for row in rows]
+    keywords["completions"] = [
+        completion.text if isinstance(row.prompt, str) else [{"role": "assistant", "content": completion.text}]
+        for row, completion in zip(rows, completions, strict=True)
+    ]
+
+    def score(indices: Sequence[int]) -> list[float | None]:
+        copies = {name: [deepcopy(cells[index]) for index in indices] for name, cells in keywords.items()}
+        copies["completion_ids"] = [list(completions[index].tokens) for index in indices]
+        return _check_scores(call(copies), len(indices))
+
+    try:
+        return score(range(len(rows))) if rows else []
+    except CallError as failure:
+        index = _find_row(score, len(rows), failure)
+        row = f" on {shorten(rows[index].location)}" if index is not None and rows[index].location else ""
+        raise RewardError(f"{describe(failure.line)} failed{row}: it {failure.reason}") from failure.__cause__
+
+
+def shorten(text: str, limit: int = 200) -> str:
+    """Return untrusted text as one short line that cannot steer a terminal."""
+    escaped = escape_controls(text[: limit + 1])
+    return escaped if len(escaped) <= limit else escaped[:limit] + "..."
+
+
+def wrong_arguments(error: str, keywords: Keywords) -> CallError:
+    """Return the failure of a function whose parameters do not fit the keywords."""
+    names = shorten(", ".join(sorted(keywords)))
+    reason = f"cannot be called ({shorten(error)}). Its keywords are {names}; take the unused ones with **kwargs"
+    return CallError(reason, has_row=False)
+
+
+def _column_names(rows: Sequence[RewardRow]) -> list[str]:
+    return list(dict.fromkeys(name for row in rows for name in row.columns if name not in LOGGERS))
+
+
+def _check_scores(result: object, count: int) -> list[float | None]:
+    if not isinstance(result, Iterable) or isinstance(result, str | bytes | Mapping | Set):
+        raise CallError(f"returned {type(result).__name__}, not a list with a number for each completion")
+    values = list(result)
+    if len(values) != count:
+        raise CallError(f"returned {format_count(len(values), 'score')} for {format_count(count, 'completion')}")
+    return [None if value is None else _check_score(value, index) for index, value in enumerate(values)]
+
+
+def _check_score(value: Any, index: int) -> float:
+    try:
+        score = None if isinstance(value, str | bytes) else float(value)
+    except OverflowError:
+        score = float("inf")
+    except (TypeError, ValueError, RuntimeError):  # The last is for a tensor with several elements.
+        score = None
+    if score is None or not abs(score) <= _FLOAT32_MAX:
+        shown = type(value).__name__ if score is None else score
+        raise CallError(f"returned {shown} as a score. Return a finite float32 number, or None to skip", index=index)
+    return score
+
+
+def _find_row(score: Callable[[Sequence[int]], object], count: int, failure: CallError) -> int | None:
+    """Return the first completion that fails alone at the same line, if one is found in time."""
+    if failure.index is not None or not failure.has_row:
+        return failure.index
+    if count == 1:
+        return 0
+    deadline = time.monotonic() + SEARCH_SECONDS
+    for index in range(count):
+        try:
+            score([index])
+        except CallError as single:
+            if single.line == failure.line:
+                return index
+        if time.monotonic() > deadline:
+            break
+    return None

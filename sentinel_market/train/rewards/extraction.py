@@ -1,0 +1,120 @@
+"""Cuts a Python file down to the top-level statements that one name needs. The line numbers stay the same."""
+
+from __future__ import annotations
+import __future__
+
+import ast
+import builtins
+import dis
+from collections.abc import Iterator, Sequence
+from types import CodeType
+from typing import Final
+
+_FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
+_IMPORTS: Final = (ast.Import, ast.ImportFrom)
+_BINDINGS: Final = (*_FUNCTIONS, *_IMPORTS, ast.ClassDef, ast.Assign)
+"""Statements that make earlier values of their names irrelevant."""
+_FLAGS: Final = __future__.annotations.compiler_flag | ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
+"""The sandbox does not evaluate annotations, so their names are not needed."""
+
+
+def extract_definition(text: str, name: str, *, is_main: bool, nested_line: int | None = None) -> str:
+    """Return the statements that define a name and all that it refers to, or "" if there are none.
+
+    Args:
+        is_main: Whether the file has run as a script, with its block `if __name__ == "__main__"`.
+        nested_line: The first line of the definition, if that is inside another function.
+
+    Raises:
+        SyntaxError: The text is not Python.
+    """
+    tree = ast.parse(text)
+    statements: list[ast.stmt] = []
+    for statement in tree.body:
+        if not (isinstance(statement, ast.If) and ast.unparse(statement.test) == "__name__ == '__main__'"):
+            statements.append(statement)
+        else:
+            statements += statement.body if is_main else statement.orelse
+    if nested_line is not None:
+        statements += [n for n in ast.walk(tree) if isinstance(n, _FUNCTIONS) and _first_line(n) == nested_line]
+    return _render(text, _select(statements, name))
+
+
+def _select(statements: Sequence[ast.stmt], name: str) -> dict[ast.stmt, set[str]]:
+    """Follow a name's references backwards. Return the needed statements, each with the names that it provides."""
+    codes = [compile(ast.Module([node], []), "", "exec", _FLAGS, dont_inherit=True) for node in statements]
+    stored = [_names(code, "STORE_NAME", "STORE_GLOBAL") for code in codes]
+    # A module's settings stay out, because they can hold secrets, as in `os.environ["TOKEN"] = ...`.
+    imported = {n for node, names in zip(statements, stored, strict=True) if isinstance(node, _IMPORTS) for n in names}
+    changed = [set(_changed_names(node)) - imported for node in statements]
+    stars = [node for node in statements if isinstance(node, ast.ImportFrom) and node.names[0].name == "*"]
+
+    selected: dict[ast.stmt, set[str]] = {}
+    pending = [(name, len(statements))]
+    while pending:
+        needed, end = pending.pop()
+        if not any(needed in names for names in stored) and not hasattr(builtins, needed):
+            selected |= {node: {"*"} for node in stars}
+        for index in reversed(range(end)):
+            if needed not in stored[index] | changed[index]:
+                continue
+            if statements[index] not in selected:
+                pending += [(read, index) for read in _names(codes[index], "LOAD_NAME", "LOAD_GLOBAL")]
+                pending += [(read, len(statements)) for read in _nested_reads(codes[index])]
+            selected.setdefault(statements[index], set()).add(needed)
+            if needed in stored[index] and isinstance(statements[index], _BINDINGS):
+                break
+    return selected
+
+
+def _names(code: CodeType, *operations: str) -> set[str]:
+    return {instruction.argval for instruction in dis.get_instructions(code) if instruction.opname in operations}
+
+
+def _nested_reads(code: CodeType) -> Iterator[str]:
+    """Yield the globals that the functions and classes in some code read. The compiler has told them from locals."""
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _names(constant, "LOAD_NAME", "LOAD_GLOBAL")
+            yield from _nested_reads(constant)
+
+
+def _changed_names(node: ast.AST) -> Iterator[str]:
+    """Yield the names of the objects that a statement changes in place, as in `a[0] = 1` or `a.append(1)`."""
+    if isinstance(node, (*_FUNCTIONS, ast.ClassDef)):
+        return
+    target: ast.AST | None = None
+    if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call) and isinstance(node.value.func, ast.Attribute):
+        target = node.value.func
+    elif isinstance(node, ast.Attribute | ast.Subscript) and not isinstance(node.ctx, ast.Load):
+        target = node
+    while isinstance(target, ast.Attribute | ast.Subscript):
+        target = target.value
+    if isinstance(target, ast.Name):
+        yield target.id
+    for child in ast.iter_child_nodes(node):
+        yield from _changed_names(child)
+
+
+def _first_line(node: ast.stmt) -> int:
+    return min(part.lineno for part in (node, *getattr(node, "decorator_list", ())))
+
+
+def _render(text: str, selected: dict[ast.stmt, set[str]]) -> str:
+    """Put each statement on its original line. An import keeps only the names that are needed."""
+    lines = text.split("\n")
+    output = [""] * len(lines)
+    previous_indent = ""
+    for node in sorted(selected, key=lambda node: (node.lineno, node.col_offset)):
+        first, line = _first_line(node) - 1, lines[node.lineno - 1]
+        if isinstance(node, _IMPORTS):
+            node.names = [a for a in node.names if (a.asname or a.name.partition(".")[0]) in selected[node]]
+        segment = ast.unparse(node) if isinstance(node, _IMPORTS) else ast.get_source_segment(text, node) or ""
+        indent = line[: len(line) - len(line.lstrip())]
+        if indent and indent != previous_indent:
+            output[first - 1] = "if True:"  # In place of the block that the statement is in.
+        previous_indent = indent
+        start = f"{output[first]}; " if output[first] else indent
+        parts = [*lines[first : node.lineno - 1], *(start + segment).split("\n")]
+        output[first : first + len(parts)] = parts
+    return "\n".join(output).rstrip() + "\n" if selected else ""

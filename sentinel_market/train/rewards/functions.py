@@ -1,0 +1,225 @@
+"""A user's Python reward function: importing it, reading its source, and calling it natively."""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import inspect
+import linecache
+import logging
+import re
+import signal
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from functools import cache, partial
+from pathlib import Path
+from types import FrameType, ModuleType
+from typing import Any, Final
+
+from sentinel_market.train.rewards.calls import LOGGERS, CallError, Keywords, collect_scores, shorten, wrong_arguments
+from sentinel_market.train.rewards.extraction import extract_definition
+from sentinel_market.train.rewards.inputs import Completion, RewardRow
+from sentinel_market.utils.errors import RewardError
+
+logger = logging.getLogger(__name__)
+
+_SLOW_SECONDS: Final = 60.0
+"""The duration of a native call after which the user is warned. It may rightly be slow, so it is not stopped."""
+
+_modules: dict[tuple[Path, bytes], ModuleType] = {}
+"""The imported files by their paths and contents."""
+
+
+@dataclass(frozen=True)
+class Source:
+    """The source of a reward function, as it goes into a job.
+
+    Attributes:
+        file: The base name of its file.
+        function: Its name in `text`.
+        text: The statements that it needs, on their original lines. It is empty if the source is unknown.
+    """
+
+    file: str
+    function: str
+    text: str
+
+    def describe(self, line: int | None = None) -> str:
+        """Name the function for a message, with a line or else that of its definition. All fields may be hostile."""
+        name = re.escape(self.function[:200])
+        if line is None and (match := re.search(rf"(?m)^[ \t]*(?:(?:async )?def {name}\(|{name} =)", self.text)):
+            line = self.text.count("\n", 0, match.start()) + 1
+        return f"the reward function {shorten(self.function)} ({shorten(self.file)}{f', line {line}' if line else ''})"
+
+
+def load_function(path: Path, name: str) -> Callable[..., Any]:
+    """Import a file natively, once, and return one of its functions. It can import the files beside it.
+
+    Raises:
+        RewardError: The file cannot be read or imported, or has no such function.
+    """
+    try:
+        key = (path.expanduser().resolve(), path.expanduser().read_bytes())
+    except OSError as error:
+        raise RewardError(f"cannot read the reward file {path} ({error.strerror}): check its path") from None
+    if key not in _modules:
+        _modules[key] = _import_file(*key)
+    namespace = vars(_modules[key])
+    if not callable(function := namespace.get(name)):
+        own = [n for n, value in namespace.items() if inspect.isfunction(value) and value.__globals__ is namespace]
+        way_out = f"choose one of {shorten(', '.join(own))}" if own else "define it at the top level"
+        raise RewardError(f"{path} has no function {name!r}: {way_out}")
+    return function  # type: ignore[no-any-return]
+
+
+def _import_file(path: Path, content: bytes) -> ModuleType:
+    module = ModuleType(f"_reward_file_{len(_modules)}")  # Under its own name it could hide a library.
+    module.__file__ = str(path)
+    sys.modules[module.__name__] = module
+    sys.path.insert(0, str(path.parent))
+    try:
+        exec(compile(content, path, "exec", dont_inherit=True), vars(module))
+    except (Exception, SystemExit) as error:
+        line = _last_line(traceback.walk_tb(error.__traceback__), vars(module))
+        reason, way_out = _describe_error(error), "correct that line"
+        if isinstance(error, SyntaxError) and line is None:
+            line, reason = error.lineno, f"SyntaxError: {error.msg}"
+        elif isinstance(error, ImportError):
+            way_out = f"install the package with `{sys.executable} -m pip install`"
+        elif isinstance(error, SystemExit):
+            way_out = 'put the code of the script under `if __name__ == "__main__":`'
+        raise RewardError(f"cannot import {path.name}, line {line or 1} ({reason}): {way_out}") from error
+    finally:
+        # The folder stays for imports inside functions, but last, so that it hides none of our libraries.
+        with suppress(ValueError):
+            sys.path.remove(str(path.parent))
+        if str(path.parent) not in sys.path:
+            sys.path.append(str(path.parent))
+    return module
+
+
+def read_source(function: Callable[..., Any]) -> Source:
+    """Return the statements of a function's file or notebook that the function needs.
+
+    The text is empty for a lambda, a closure or another callable that no top-level name refers to.
+    """
+    namespace, name = _find_global(function)
+    nested_line = None
+    if name is None and inspect.isfunction(function) and not function.__closure__:
+        nested_line = function.__code__.co_firstlineno
+    file, text = _read_text(namespace)
+    is_named = name is not None
+    name = name or getattr(function, "__name__", type(function).__name__)
+    if name.isidentifier() and (is_named or nested_line):
+        with suppress(SyntaxError, ValueError, RecursionError):
+            is_main = namespace.get("__name__") == "__main__"
+            return Source(file, name, extract_definition(text, name, is_main=is_main, nested_line=nested_line))
+    return Source(file, name.strip("<>"), "")
+
+
+def _find_global(function: Callable[..., Any]) -> tuple[dict[str, Any], str | None]:
+    """Return the globals that hold a function, and its name there. If none do, return its own globals and None."""
+    inner = inspect.unwrap(function.func if isinstance(function, partial) else function)
+    own = getattr(inner, "__globals__", None) or getattr(inspect.getmodule(inner), "__dict__", {})
+    for namespace in (own, *map(vars, _modules.values()), vars(sys.modules["__main__"])):
+        if names := [name for name, value in namespace.items() if value is function]:
+            return namespace, names[0]
+    return own, None
+
+
+def _read_text(namespace: dict[str, Any]) -> tuple[str, str]:
+    """Return the base name and the text of a module's file. For IPython, join the cells that have run."""
+    if path := namespace.get("__file__"):
+        linecache.checkcache(path)
+        return Path(path).name, "".join(linecache.getlines(path, namespace))
+    cells = []
+    for cell in namespace.get("_ih", ()):
+        with suppress(SyntaxError):
+            ast.parse(cell)
+            cells.append(cell)
+    return "notebook" if cells else "input", "\n".join(cells)
+
+
+def call_function(
+    function: Callable[..., Any], rows: Sequence[RewardRow], completions: Sequence[Completion]
+) -> list[float | None]:
+    """Call a function natively with TRL's keywords, and return its scores. There is one row for each completion.
+
+    Raises:
+        RewardError: It has raised an exception, or not returned a finite number or None for each completion.
+    """
+    namespace, _ = _find_global(function)
+
+    def call(keywords: Keywords) -> object:
+        try:
+            result = function(**keywords, **dict.fromkeys(LOGGERS, lambda *_, **__: None))
+            if inspect.iscoroutine(result):
+                result = asyncio.run_coroutine_threadsafe(result, _event_loop()).result()
+            if isinstance(result, Iterator):  # A generator's code runs only now.
+                return list(result)
+            return result.tolist() if hasattr(result, "tolist") else result
+        except (Exception, SystemExit) as error:
+            frames = list(traceback.walk_tb(error.__traceback__))
+            if isinstance(error, TypeError) and len(frames) == 1:
+                raise wrong_arguments(_describe_error(error), keywords) from None
+            raise CallError(f"raised {_describe_error(error)}", _last_line(frames, namespace)) from error
+
+    def describe(line: int | None) -> str:
+        source = read_source(function)
+        code = None if source.text else getattr(function, "__code__", None)
+        return source.describe(line or (code.co_firstlineno if code else None))
+
+    def warn(frame: FrameType | None) -> None:
+        line = _last_line(reversed(list(traceback.walk_stack(frame))), namespace)
+        places = shorten("; ".join(dict.fromkeys(row.location for row in rows)))
+        logger.warning(
+            "%s is still running after %.0f s on %s. Ctrl-C stops it.", describe(line), _SLOW_SECONDS, places
+        )
+
+    with _when_slow(warn):
+        return collect_scores(call, rows, completions, describe=describe)
+
+
+@cache
+def _event_loop() -> asyncio.AbstractEventLoop:
+    """Start the loop of async functions. Their clients are tied to one loop, and a notebook's thread has its own."""
+    loop = asyncio.new_event_loop()
+
+    def serve() -> None:
+        while True:
+            with suppress(SystemExit):  # The function's caller gets it too.
+                loop.run_forever()
+
+    threading.Thread(target=serve, name="rewards", daemon=True).start()
+    return loop
+
+
+@contextmanager
+def _when_slow(report: Callable[[FrameType | None], None]) -> Iterator[None]:
+    """Report this thread's frame once if the block takes long."""
+    thread = threading.get_ident()
+    timer = threading.Timer(_SLOW_SECONDS, lambda: report(sys._current_frames().get(thread)))
+    timer.daemon = True
+    with ExitStack() as stack:
+        if threading.current_thread() is threading.main_thread():
+            # A regular expression holds the GIL, but a signal handler lets the timer run. SIGALRM is left to the user.
+            stack.callback(signal.signal, signal.SIGVTALRM, signal.signal(signal.SIGVTALRM, lambda *_: timer.join(0.1)))
+            stack.callback(signal.setitimer, signal.ITIMER_VIRTUAL, 0)
+            signal.setitimer(signal.ITIMER_VIRTUAL, _SLOW_SECONDS, _SLOW_SECONDS)
+        stack.callback(timer.cancel)
+        timer.start()
+        yield
+
+
+def _last_line(frames: Iterable[tuple[FrameType, int]], namespace: dict[str, Any]) -> int | None:
+    """Return the last line that has run in a module, from frames that start with the outermost."""
+    lines = [line for frame, line in frames if frame.f_globals is namespace and frame.f_code.co_filename != "<string>"]
+    return lines[-1] if lines else None
+
+
+def _describe_error(error: BaseException) -> str:
+    return shorten(f"{type(error).__name__}: {error}".removesuffix(": "))

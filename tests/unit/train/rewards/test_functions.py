@@ -1,0 +1,266 @@
+"""A user's reward function: its import, its source, and its calls, natively and in the sandbox."""
+
+from __future__ import annotations
+
+import logging
+import runpy
+import signal
+import sys
+import textwrap
+import threading
+from functools import partial
+
+import numpy as np
+import pytest
+import torch
+
+from sentinel_market.train.rewards import functions
+from sentinel_market.train.rewards.functions import call_function, load_function, read_source
+from sentinel_market.train.rewards.inputs import Completion, RewardRow
+from sentinel_market.train.rewards.sandbox import call_in_sandbox
+from sentinel_market.utils.errors import RewardError
+
+ROWS = [
+    RewardRow(prompt=f"q{line}", columns={"answer": answer}, location=f"train.jsonl, line {line}")
+    for line, answer in enumerate(["1", "x", "3"], 1)
+]
+COMPLETIONS = [Completion(text=text, answer="", tokens=(7, len(text))) for text in ("1", "22", "333")]
+
+
+@pytest.fixture
+def load(tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "path", sys.path.copy())
+
+    def load(text, name="f"):
+        (tmp_path / "rewards.py").write_text(textwrap.dedent(text))
+        return load_function(tmp_path / "rewards.py", name)
+
+    return load
+
+
+@pytest.fixture(params=["native", "sandbox"])
+def score(request, load):
+    def score(text, rows=ROWS, completions=COMPLETIONS):
+        if request.param == "native":
+            return call_function(load(text), rows, completions)
+        return call_in_sandbox(read_source(load(text)), rows, completions)
+
+    return score
+
+
+def test_a_function_gets_the_keywords_of_trl(score):
+    chat = [{"role": "user", "content": "q"}]
+    rows = [RewardRow(prompt=chat, columns={"a": [1], "prompts": 0}), RewardRow(prompt="q", columns={"b c": 2})]
+    text = f"""
+        def f(prompts, completions, completion_ids, log_metric, log_extra, **columns):
+            log_metric("name", 1.0)
+            log_extra(column="name", values=[1, 2])
+            print("a line")
+            assert prompts == [{chat}, "q"]
+            assert completions == [[{{"role": "assistant", "content": "1"}}], "22"]
+            assert completion_ids == [[7, 1], [7, 2]]
+            assert columns == {{"a": [[1], None], "b c": [None, 2]}}
+            return [True, None]
+    """
+    assert score(text, rows, COMPLETIONS[:2]) == [1.0, None]
+
+
+def test_changing_an_input_changes_no_other(score):
+    row = RewardRow(columns={"a": [1]})
+    assert score("def f(a, **kwargs): return [cell.pop() for cell in a]", [row] * 3) == [1, 1, 1]
+    assert row.columns == {"a": [1]}
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "def f(**kwargs): return (0, 1, 2)",
+        "def f(**kwargs): return range(3)",
+        "def f(**kwargs): return map(float, '012')",
+        "async def f(**kwargs): return [0, 1, 2]",
+        "from decimal import Decimal\ndef f(**kwargs): return [Decimal(i) for i in range(3)]",
+        "def make(n):\n    return lambda **kwargs: list(range(n))\nf = make(3)",
+        "from functools import partial\ndef g(n, **kwargs): return list(range(n))\nf = partial(g, 3)",
+        "class F:\n    def __call__(self, **kwargs): return [0, 1, 2]\nf = F()",
+    ],
+)
+def test_other_kinds_of_functions_and_results(score, text):
+    assert score(text) == [0.0, 1.0, 2.0]
+
+
+@pytest.mark.parametrize("result", [np.arange(3), torch.arange(3), [np.False_, np.float16(1), torch.tensor([2.0])]])
+def test_arrays_and_their_scalars_are_scores(result):
+    assert call_function(lambda **_: result, ROWS, COMPLETIONS) == [0.0, 1.0, 2.0]
+
+
+@pytest.mark.parametrize(
+    ("result", "line", "value"),
+    [
+        ("[int(a) for a in answer]", 3, "ValueError"),
+        ("[eval(a) for a in answer]", 3, "NameError"),
+        ("[1 for a in answer if a != 'x']", 2, "2 scores for 3"),
+        ("[float('nan') if a == 'x' else 1 for a in answer]", 2, "nan"),
+        ("[0, -float('inf'), 0]", 2, "-inf"),
+        ("[0, 1e39, 0]", 2, "1e+39"),
+        ("[0, 10**400, 0]", 2, "inf"),
+        ("[0, '1', 0]", 2, "str"),
+        ("[0, [1], 0]", 2, "list"),
+    ],
+)
+def test_a_failure_names_the_file_the_line_and_the_row(score, result, line, value):
+    with pytest.raises(RewardError) as caught:
+        score(f"unused = 1\ndef f(answer, **kwargs):\n    return {result}")
+    for part in (f"rewards.py, line {line})", "train.jsonl, line 2", value):
+        assert part in str(caught.value)
+
+
+@pytest.mark.parametrize("result", ["None", "1.0", "'123'", "{0: 1, 1: 1, 2: 1}"])
+def test_a_result_must_be_a_list(score, result):
+    with pytest.raises(RewardError, match="not a list"):
+        score(f"def f(**kwargs): return {result}")
+
+
+def test_a_row_that_fails_only_alone_is_not_blamed(score):
+    with pytest.raises(RewardError, match="line 3") as caught:
+        score("def f(completions, **kwargs):\n    completions[1]\n    1 / 0")
+    assert "train.jsonl" not in str(caught.value)
+
+
+@pytest.mark.parametrize("parameters", ["completions, solution, **kwargs", "completions"])
+def test_wrong_parameters_get_the_keywords_and_no_row(score, parameters):
+    with pytest.raises(RewardError, match=r"line 1\).*answer, completion_ids, completions, prompts") as caught:
+        score(f"def f({parameters}): return []")
+    assert "train.jsonl" not in str(caught.value)
+
+
+@pytest.mark.parametrize("kind", ["def", "async def"])
+def test_a_function_cannot_exit(load, kind):
+    with pytest.raises(RewardError, match=r"line 3.*SystemExit"):
+        call_function(load(f"import sys\n{kind} f(**kwargs):\n    sys.exit(1)"), ROWS, COMPLETIONS)
+
+
+@pytest.mark.parametrize("slow", ["time.sleep(60)", "re.match('(a+)+$', 'a' * 60 + 'b')"])
+def test_a_slow_function_gets_a_warning_and_can_be_interrupted(load, monkeypatch, slow):
+    warnings = []
+
+    class Interrupt(logging.Handler):
+        def emit(self, record):
+            warnings.append(record.getMessage())
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+
+    function = load(f"import re, time\ndef f(**kwargs):\n    {slow}")
+    monkeypatch.setattr(functions, "_SLOW_SECONDS", 0.2)
+    monkeypatch.setattr(functions.logger, "handlers", [Interrupt()])
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            call_function(function, ROWS, COMPLETIONS)
+    finally:
+        signal.signal(signal.SIGINT, previous)
+    assert "rewards.py, line 3" in warnings[0]
+    assert "train.jsonl, line 1" in warnings[0]
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("x = 1\ndef f(:", "line 2.*SyntaxError"),
+        ("x = 1\nimport no_such_package", "line 2.*no_such_package.*pip install"),
+        ("import sys\nsys.exit(0)", "line 2.*__main__"),
+        ("x = 1\n1 / 0", "line 2.*ZeroDivisionError"),
+        ("f = 1\ndef other(): pass", "'f'.*other"),
+    ],
+)
+def test_a_file_that_cannot_be_imported(load, text, message):
+    with pytest.raises(RewardError, match=f"rewards.py.*{message}"):
+        load(text)
+
+
+def test_a_missing_file(tmp_path):
+    with pytest.raises(RewardError, match=r"absent\.py"):
+        load_function(tmp_path / "absent.py", "f")
+
+
+def test_a_file_is_imported_once_with_its_siblings(load, tmp_path):
+    (tmp_path / "early_sibling.py").write_text("A = 1")
+    (tmp_path / "late_sibling.py").write_text("B = 2")
+    text = """
+        from early_sibling import A
+        def f(**kwargs):
+            from late_sibling import B
+            return [A, B, 0]
+    """
+    assert load(text) is load(text)
+    assert call_function(load(text), ROWS, COMPLETIONS) == [1, 2, 0]
+    with pytest.raises(RewardError, match=r"rewards.py, line 2.*early_sibling"):
+        call_in_sandbox(read_source(load(text)), ROWS, COMPLETIONS)
+
+
+SCRIPT = """\
+import os, re, torch  # secret
+from math import (floor,
+    ceil)
+os.environ.get("secret"); SCALE = 2; TOKEN = "secret"
+text = "secret"
+WEIGHTS = {"secret": 0}
+WEIGHTS = {}
+for key in ("1", "22"):
+    WEIGHTS[key] = len(key)
+WEIGHTS.update({"333": 3})
+def same(function): return function
+@same
+def weigh(text: torch.Tensor):
+    return floor(WEIGHTS[re.escape(text)] * SCALE) + len(os.path.basename(""))
+def f(completions, **kwargs):
+    return [weigh(text) for text in completions]
+if __name__ == "__main__":
+    print("secret")
+    SCALE = 3
+    def g(**kwargs):
+        return f(**kwargs)
+    from sentinel_market.train.rewards.functions import read_source
+    source = read_source(g)
+"""
+
+
+def test_the_source_has_only_the_needed_statements_on_their_lines(load):
+    source = read_source(load(SCRIPT))
+    assert (source.file, source.function) == ("rewards.py", "f")
+    assert "secret" not in source.text
+    assert source.text.splitlines()[:5] == ["import os, re", "from math import floor", "", "SCALE = 2", ""]
+    assert source.text.splitlines()[6:] == SCRIPT.splitlines()[6:16]
+    assert call_in_sandbox(source, ROWS, COMPLETIONS) == [2, 4, 6]
+
+
+def test_the_source_of_a_function_in_the_main_block_of_a_script(tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    source = runpy.run_path(str(tmp_path / "train.py"), run_name="__main__")["source"]
+    assert "secret" not in source.text
+    assert call_in_sandbox(source, ROWS, COMPLETIONS) == [3, 6, 9]
+
+
+def test_the_source_of_a_function_in_a_notebook():
+    cells = ["import numpy\nN = numpy.e", "def f(**kwargs): return [N] * 3", "not python!", "N = 4"]
+    namespace = {"__name__": "__main__", "_ih": cells}
+    exec("\n".join(cells[:2] + cells[3:]), namespace)
+    assert call_in_sandbox(read_source(namespace["f"]), ROWS, COMPLETIONS) == [4, 4, 4]
+
+
+def test_the_source_of_a_nested_function():
+    def nested(completions, **_):
+        return [len(text) for text in completions]
+
+    assert call_in_sandbox(read_source(nested), ROWS, COMPLETIONS) == [1, 2, 3]
+
+
+def test_a_function_without_a_source_runs_only_natively():
+    scores = [1, 2, 3]
+
+    def closure(**_):
+        return scores
+
+    for function in (closure, partial(closure), lambda **_: [1, 2, 3], eval("lambda **_: [1, 2, 3]", {})):
+        assert read_source(function).text == ""
+        assert call_function(function, ROWS, COMPLETIONS) == scores
+        with pytest.raises(RewardError, match="no source"):
+            call_in_sandbox(read_source(function), ROWS, COMPLETIONS)
