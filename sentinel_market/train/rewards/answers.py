@@ -1,0 +1,55 @@
+"""Splits a completion into its reasoning and its final answer, for rewards, metrics and `sentinel generate`."""
+
+from __future__ import annotations
+
+import re
+import string
+from typing import Final, NamedTuple
+
+_THINK_BLOCKS: Final = {"<think>": "</think>", "[THINK]": "[/THINK]", "<|channel>": "<channel|>"}
+"""The markers around a thought: Qwen's and DeepSeek's, Mistral's, and Gemma's."""
+_CHANNEL: Final = "<|channel|>"
+_MESSAGE: Final = "<|message|>"
+_END: Final = "<|end|>"
+MARKERS: Final = frozenset((*_THINK_BLOCKS, *_THINK_BLOCKS.values(), _CHANNEL, _MESSAGE, _END))
+"""The texts that `split_reasoning` reads. Decoding must keep them, even where they are special tokens."""
+
+PROMPT_END_TOKENS: Final = 64
+"""This many last tokens of a prompt show whether it has opened a thought."""
+_OPENED: Final = re.compile(r"(<think>|\[THINK\]|<\|channel>(thought)?|<\|channel\|>\w+<\|message\|>)\s*\Z", re.ASCII)
+
+
+class Response(NamedTuple):
+    """A model's reasoning and its final answer. Either may be empty."""
+
+    reasoning: str
+    answer: str
+
+
+def split_reasoning(completion: str, prompt: str = "") -> Response:
+    """Split a completion after its think block, or at gpt-oss's final channel. An unfinished thought has no answer.
+
+    Args:
+        completion: The text with its `MARKERS`, and without other special tokens.
+        prompt: The prompt or its end, decoded in the same way. Some chat templates open the thought themselves.
+    """
+    opened = _OPENED.search(prompt)
+    text = (opened[0] if opened else "") + completion
+    if _CHANNEL in text:
+        messages = [message.partition(_MESSAGE) for message in text.split(_CHANNEL)[1:]]
+        *thoughts, last = (content.partition(_END)[0] for _, _, content in messages)
+        if messages[-1][0].startswith("final"):
+            return _stripped("\n".join(thoughts), last)
+        return _stripped("\n".join([*thoughts, last]), "")
+    text = text.removesuffix(_END)
+    for start, end in _THINK_BLOCKS.items():
+        if start in text or end in text:
+            reasoning, _, answer = text.rpartition(end)
+            if start in answer:
+                reasoning, answer = text, ""
+            return _stripped(reasoning.replace(start, "").replace(end, ""), answer)
+    return Response("", text)
+
+
+def _stripped(reasoning: str, answer: str) -> Response:
+    return Response(reasoning.strip(string.whitespace), answer.strip(string.whitespace))

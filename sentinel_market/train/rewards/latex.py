@@ -1,0 +1,176 @@
+r"""Finds the `\boxed{}` answer of a solution, and compares two answers in LaTeX.
+
+Answers are normalized, and then evaluated with a fixed pseudorandom value for each variable, so equivalent expressions
+agree without a computer algebra system. The arithmetic is decimal, and so the same on every machine. Anything that
+cannot be evaluated, such as `\sin x` or `10^{100}`, is compared as normalized text.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections import deque
+from decimal import Context, Decimal, DivisionByZero, InvalidOperation, Overflow, Subnormal, localcontext
+from typing import Final
+
+_MAX_CHARACTERS: Final = 1000
+"""Longer answers are not normalized."""
+_MAX_TOKENS: Final = 120
+"""Longer answers are not evaluated, which bounds the time and the depth of the recursion."""
+# Values stay between 1e-40 and 1e40, and are compared to 60 places. The other digits absorb rounding errors.
+_ARITHMETIC: Final = Context(prec=120, Emin=-40, Emax=40, traps=[DivisionByZero, InvalidOperation, Overflow, Subnormal])
+_PLACES: Final = Decimal("1e-60")
+
+_REWRITES: Final = tuple(
+    (re.compile(pattern, re.ASCII), replacement)
+    for pattern, replacement in (
+        (r"\\\\", ", "),  # The rows of a matrix are a tuple.
+        (r"\\begin\{[pb]matrix\}", "("),
+        (r"(,\s*)?\\end\{[pb]matrix\}", ")"),
+        (r"(?<=\d)(,\\!\s*|\{,\}|\\,)(?=\d{3})", ""),
+        (r"\\(left|right|displaystyle|q?quad)(?![a-z])|\\[ !,;:()\[\]]|\\?[$%]|~|\^\s*\{\\circ\}|\^\s*\\circ|°", " "),
+        (r"\\[dt]frac", r"\\frac"),
+        (r"\\(mbox|textbf|textrm)", r"\\text"),
+        (r"\\text\{\s*(and|or)\s*\}", ", "),
+        (r"\\(cdot|times)(?![a-z])|\u00d7", "*"),
+        (r"\u2212", "-"),
+        (r"π", r"\\pi "),
+        (r"(?<=\d) +(\d+)/(\d+)", r"\\frac{\1}{\2}"),
+        (r"^\s+|[\s.]+$", ""),
+    )
+)
+_VARIABLE: Final = re.compile(r"(?:^|(?<=,))\s*[a-zA-Z]\s*(=|\\in(?![a-z]))", re.ASCII)
+_UNIT: Final = re.compile(r"(?<=\S)\s*\\text\{(?![^}]*(illion|thousand|\bor\b))[a-zA-Z ./]+\}(\^\{?\d\}?)?$", re.ASCII)
+_THOUSANDS: Final = re.compile(r"\s*-?[1-9]\d{0,2}(,\d{3})+(\.\d+)?\s*", re.ASCII)
+_FONT: Final = re.compile(r"\\(?:text|mathrm|mathbf)\s*\{([^{}]*)\}", re.ASCII)
+_TOKEN: Final = re.compile(r"\\[a-zA-Z]+|\\?\S", re.ASCII)
+_BRACED_TOKEN: Final = re.compile(r"(?<!\\)\{\s*(\\[a-zA-Z]+|\w)\s*\}", re.ASCII)
+_NUMBER: Final = re.compile(r"-?([\d.]+(/\d+)?|\d*\\frac(\d|\{-?\d+\}){2})", re.ASCII)
+_MIXED_NUMBER: Final = re.compile(r"(-?)(\d+)(\\frac(?:\d|\{\d+\}){2})", re.ASCII)
+_SYMBOL: Final = re.compile(r"[a-zA-Z]|\\(pi|alpha|beta|theta)")
+_DIGITS: Final = frozenset("0123456789.")
+_OPENING: Final = frozenset(("(", "[", "{", r"\{"))
+_CLOSING: Final = frozenset((")", "]", "}", r"\}"))
+
+
+def inside_braces(text: str) -> str:
+    """Return the text up to the brace that closes one opened just before it, or "" if there is none."""
+    depth = 1
+    for match in re.finditer(r"\\.|[{}]", text):
+        depth += (match[0] == "{") - (match[0] == "}")
+        if not depth:
+            return text[: match.start()]
+    return ""
+
+
+def unbox(text: str) -> str:
+    r"""Return the content of the last `\boxed{}`, "" if it is not closed, or the whole text if it has no box."""
+    _, box, rest = re.sub(r"\\(boxed|fbox) ?\{", r"\\boxed{", text).rpartition(r"\boxed{")
+    return inside_braces(rest) if box else text
+
+
+def are_equivalent(answer: str, reference: str) -> bool:
+    """Return whether two answers in LaTeX have the same value. It never raises."""
+    if max(len(answer), len(reference)) > _MAX_CHARACTERS:
+        return answer == reference
+    texts = [answer, reference]
+    for pattern, replacement in _REWRITES:
+        texts = [pattern.sub(replacement, text) for text in texts]
+    for optional in (_VARIABLE, _UNIT):  # "x = 5" is "5", but not "y = 5".
+        if not all(map(optional.search, texts)):
+            texts = [optional.sub("", text) for text in texts]
+    given, expected = map(_tokenize, texts)
+    if not given or not expected or max(len(given), len(expected)) > _MAX_TOKENS:
+        return bool(given) and given == expected
+    if _NUMBER.fullmatch("".join(expected)) and not _NUMBER.fullmatch("".join(given)):
+        return False  # Otherwise a copy of the question, such as "6 * 7", would be right.
+    with localcontext(_ARITHMETIC):
+        return _canonical(given) == _canonical(expected)
+
+
+def _tokenize(text: str) -> list[str]:
+    """Split an answer into TeX's tokens: commands and single characters."""
+    if _THOUSANDS.fullmatch(text):
+        text = text.replace(",", "")
+    return _TOKEN.findall(_BRACED_TOKEN.sub(r" \1 ", _FONT.sub(r" \1 ", text)))
+
+
+def _canonical(tokens: list[str]) -> str:
+    """Return a text that equivalent answers share. Order matters in tuples and intervals, but not in lists and sets."""
+    for separator, arrange in ((",", sorted), (r"\cup", sorted), ("=", list), ("&", list)):
+        if len(parts := _split(tokens, separator)) > 1:
+            return "<" + separator.join(arrange(map(_canonical, parts))) + ">"
+    if tokens[:1] == [r"\{"] and tokens[-1] == r"\}":
+        return _canonical(tokens[1:-1])
+    if tokens and tokens[0] in _OPENING and tokens[-1] in _CLOSING and len(parts := _split(tokens[1:-1], ",")) > 1:
+        return tokens[0] + ",".join(map(_canonical, parts)) + tokens[-1]
+    text = "".join(tokens)
+    if re.fullmatch("[a-zA-Z]{2,}", text):  # A word is no product: "east" is not "seat".
+        return text.lower()
+    if mixed := _MIXED_NUMBER.fullmatch(text):
+        tokens = _TOKEN.findall(mixed.expand(r"\1(\2+\3)"))
+    try:
+        return str(_sum(deque([*tokens, ""]), end="").quantize(_PLACES) + 0)  # Adding 0 removes the sign of -0.
+    except (ArithmeticError, IndexError, ValueError):
+        return " ".join(tokens)
+
+
+def _split(tokens: list[str], separator: str) -> list[list[str]]:
+    """Split tokens at each separator that is outside all brackets."""
+    parts: list[list[str]] = [[]]
+    depth = 0
+    for token in tokens:
+        depth += (token in _OPENING) - (token in _CLOSING)
+        if token == separator and not depth:
+            parts.append([])
+        else:
+            parts[-1].append(token)
+    return parts
+
+
+# ---- A recursive descent parser. Each function consumes tokens, and raises if it cannot evaluate them.
+
+
+def _sum(tokens: deque[str], *, end: str) -> Decimal:
+    value = Decimal(0) if tokens[0] in ("+", "-") else _product(tokens)
+    while (operator := tokens.popleft()) in ("+", "-"):
+        value += _product(tokens) * (1 if operator == "+" else -1)
+    if operator != end:
+        raise ValueError(operator)
+    return value
+
+
+def _product(tokens: deque[str]) -> Decimal:
+    value = _power(tokens)
+    while tokens[0] in ("*", "/", "(", r"\sqrt") or _SYMBOL.fullmatch(tokens[0]):
+        operator = tokens.popleft() if tokens[0] in ("*", "/") else "*"
+        value = value / _power(tokens) if operator == "/" else value * _power(tokens)
+    return value
+
+
+def _power(tokens: deque[str]) -> Decimal:
+    digits = ""
+    while tokens[0] in _DIGITS:
+        digits += tokens.popleft()
+    value = +Decimal(digits) if digits else _argument(tokens)
+    if tokens[0] != "^":
+        return value
+    tokens.popleft()
+    if (exponent := _argument(tokens)) % 1:  # Only an integer power is fast.
+        raise ValueError(exponent)
+    return value**exponent
+
+
+def _argument(tokens: deque[str]) -> Decimal:
+    token = tokens.popleft()
+    if token in ("(", "{"):
+        return _sum(tokens, end=")" if token == "(" else "}")
+    if token == r"\frac":
+        return _argument(tokens) / _argument(tokens)
+    if token == r"\sqrt":
+        return _argument(tokens).sqrt()
+    if _SYMBOL.fullmatch(token):
+        return 1 + Decimal(int.from_bytes(hashlib.sha256(token.encode()).digest()[:16])) / 2**128
+    if token not in _DIGITS:
+        raise ValueError(token)
+    return Decimal(token)
