@@ -10,14 +10,14 @@ from __future__ import annotations
 import gzip
 import json
 import logging
-import secrets
 import shutil
+import socket
 import sys
 import threading
 import time
 import zlib
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -74,6 +74,21 @@ def compact_state(state: dict[str, Any]) -> dict[str, Any]:
     return state | {"blocks": blocks, "transactions": transactions}
 
 
+def _reserve_port() -> tuple[int, socket.socket]:
+    """Return a free one of `BLOCKED_PORTS`, and a socket that reserves it until it is closed. Raises ConfigError.
+
+    The TCP port is unused while Anvil starts or restarts. So test chains on one machine hold its UDP twin as a lock.
+    """
+    for port in BLOCKED_PORTS:
+        reservation = socket.socket(type=socket.SOCK_DGRAM)
+        with suppress(OSError):
+            reservation.bind((HOST, port))
+            if not port_error(HOST, port):
+                return port, reservation
+        reservation.close()
+    raise ConfigError(f"the test chain needs one of the ports {BLOCKED_PORTS}; stop a program that uses one")
+
+
 class Anvil:
     """A chain without any funded account. Call `start`, then `tick` several times a second, and `stop` at the end.
 
@@ -85,10 +100,7 @@ class Anvil:
     """
 
     def __init__(self, state_file: Path, *, chain_id: int, log_file: Path) -> None:
-        free_ports = [port for port in BLOCKED_PORTS if not port_error(HOST, port)]
-        if not free_ports:
-            raise ConfigError(f"the test chain needs one of the ports {BLOCKED_PORTS}; stop a program that uses one")
-        self._port = secrets.choice(free_ports)
+        self._port, self._reservation = _reserve_port()
         self.node_url = f"http://{HOST}:{self._port}"
         self._state_file = state_file
         self._chain_id = chain_id
@@ -160,6 +172,7 @@ class Anvil:
         with self._lock:
             self._end_process()
             self._http.close()
+            self._reservation.close()
 
     def _answer(self, request: bytes) -> bytes:
         """Pass a client's request on to the node. If it changes the chain, return only when that is saved."""

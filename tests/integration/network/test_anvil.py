@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import closing, suppress
+from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 from types import SimpleNamespace
@@ -20,6 +21,7 @@ from sentinel_market.coordinator.history import indexer as indexer_module
 from sentinel_market.coordinator.history.queries import History
 from sentinel_market.network.testnet import anvil as anvil_module
 from sentinel_market.network.testnet.anvil import Anvil
+from sentinel_market.network.testnet.process import find_free_port
 from sentinel_market.utils.errors import ChainUnavailableError, ConfigError
 from sentinel_market.utils.settings import host_of
 from tests.support.jobs_on_chain import close_round, post_job
@@ -53,6 +55,16 @@ def crash_and_start_again(anvil: Anvil) -> None:
             anvil.tick()
             LocalChain([anvil.url])
             return
+
+
+def test_chains_that_start_together_get_different_ports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(anvil_module, "BLOCKED_PORTS", (find_free_port(),))
+    make_chain = partial(Anvil, tmp_path / "chain.json.gz", chain_id=1, log_file=tmp_path / "chain.log")
+    first = make_chain()
+    with pytest.raises(ConfigError, match="ports"):
+        make_chain()
+    first.stop()
+    make_chain().stop()
 
 
 def test_no_well_known_account_has_money_and_no_web_page_can_give_it_any(anvil: Anvil) -> None:
