@@ -29,9 +29,9 @@ from sentinel_market.utils.errors import ConfigError
 NATIVE: Final = "native"
 PORTABLE: Final = "portable"
 
-# The digest of the tokenized data covers the first three, and the others concern the machine or the metrics.
+# The digest of the tokenized data covers the first five, and the others concern the machine or the metrics.
 _NOT_IN_RESULT: Final = (
-    *("held_out", "map", "chat_template"),
+    *("held_out", "map", "prompt", "completion", "chat_template"),
     *("microbatch_size", "compute_class", "device", "metrics", "metric_examples"),
 )
 
@@ -72,6 +72,20 @@ class TrainOptions(spec.Hyperparameters):
         inherit="fixed",
         metavar="ROLE=COLUMN",
         comma_separated=True,
+    )
+    prompt: str = option(
+        "",
+        r"Template that builds the prompt from any columns, such as '{story}\n{question}'.",
+        group=DATA,
+        inherit="fixed",
+        metavar="TEMPLATE",
+    )
+    completion: str = option(
+        "",
+        "Template that builds the completion, or the reference answer in GRPO, such as '{reward_model.ground_truth}'.",
+        group=DATA,
+        inherit="fixed",
+        metavar="TEMPLATE",
     )
     held_out: Any = option(
         "",

@@ -81,6 +81,8 @@ def prepare(
     tokenizer: PreTrainedTokenizerBase,
     *,
     mapping: str = "",
+    prompt: str = "",
+    completion: str = "",
     seq_len: int = 0,
     max_seq_len: int,
     held_out: Data | float = "",
@@ -94,6 +96,8 @@ def prepare(
     Args:
         data: A file, a folder, a pattern such as `part-*.jsonl`, a data set of the hub, or rows in memory.
         mapping: The `--map` option, which assigns columns to fields, as in `prompt=question,completion=answer`.
+        prompt: The template of `--prompt`, such as `{story} {question}`.
+        completion: The template of `--completion`.
         seq_len: The tokens of a sequence; 0 chooses it from the data.
         max_seq_len: The model's context length.
         held_out: The validation data, or the share of the tokens to split off for it, which may be 0. By default it
@@ -110,7 +114,7 @@ def prepare(
     share = parse_share(held_out)
     encoder = Encoder(tokenizer)
     report = DataReport()
-    column_map = ColumnMap.parse(mapping, pairs=pairs, prompts=task is not None)
+    column_map = ColumnMap.parse(mapping, prompt=prompt, completion=completion, pairs=pairs, prompts=task is not None)
 
     # Steps 1 to 3: load, parse and tokenize.
     train_rows, held_out_rows = _read_splits(

@@ -31,6 +31,8 @@ class RunSources:
         model: The model's folder, or its name on the Hub.
         data: The path or Hub name of the examples.
         map: The column mapping.
+        prompt: The template that has built the prompts from columns, if any.
+        completion: The same for the completions.
         held_out: The path of separate held-out examples, or the share that was held out.
         chat: Whether the examples went through the chat template.
         chat_template: The Jinja text that has replaced the model's chat template, if any.
@@ -42,6 +44,8 @@ class RunSources:
     model: str = ""
     data: str = ""
     map: str = ""
+    prompt: str = ""
+    completion: str = ""
     held_out: str = ""
     chat: bool = False
     chat_template: str = ""

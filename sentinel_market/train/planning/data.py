@@ -39,6 +39,8 @@ def prepare_data(
     *,
     held_out: Data | float,
     mapping: str,
+    prompt: str = "",
+    completion: str = "",
     seed: int,
     objective: ObjectiveName,
     sampling: SamplingSection | None = None,
@@ -48,6 +50,8 @@ def prepare_data(
     Args:
         held_out: Separate examples for the held-out loss, or their share of the data.
         mapping: The meaning of the data's columns, as `--map` gives it.
+        prompt: The template of `--prompt`.
+        completion: The template of `--completion`.
 
     Raises:
         ConfigError: The data or the tokenizer cannot be used.
@@ -60,6 +64,8 @@ def prepare_data(
         data,
         tokenizer,
         mapping=mapping,
+        prompt=prompt,
+        completion=completion,
         seq_len=model.seq_len,
         max_seq_len=max_seq_len(model),
         held_out=held_out,
@@ -106,6 +112,8 @@ def prepare_again(spec: TrainSpec, source: RunSources, *, reference_adapter: Ten
             source.data,
             held_out=source.held_out,
             mapping=source.map,
+            prompt=source.prompt,
+            completion=source.completion,
             seed=spec.seed,
             objective=spec.training.objective,
             sampling=spec.training.sampling,

@@ -68,6 +68,17 @@ def test_the_data_is_rebuilt_with_its_share_and_its_template_which_the_result_ke
     assert load_tokenizer(tmp_path / "result").chat_template == text
 
 
+def test_the_data_is_rebuilt_with_the_templates_of_its_fields(tmp_path: Path) -> None:
+    (tmp_path / "job.toml").write_text(r"prompt = '{a}\n{b}'" + "\ncompletion = '{sum.value}'")
+    templates = read_config(tmp_path / "job.toml", Options)
+    rows = write_rows(tmp_path / "rows.jsonl", [{"a": a, "b": 1, "sum": {"value": a + 1}} for a in range(40)])
+    first = quote(rows=rows, **templates)
+    assert {sample.prompt.partition("\n")[2] for sample in first.samples} == {"1"}
+    assert continue_from(continue_from(first), metrics=["exact"], **templates).samples == first.samples
+    with pytest.raises(ConfigError, match="prompt cannot become"):
+        continue_from(first, prompt="{a}")
+
+
 def test_a_continued_job_keeps_what_the_user_gave_but_not_the_defaults() -> None:
     given = quote(steps=400, eval_steps=7, num_audits=90, microbatch_size=2, num_verifiers=3, keep_history=True)
     second = continue_from(continue_from(given, eval_steps=9))

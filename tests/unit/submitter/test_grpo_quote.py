@@ -94,7 +94,7 @@ def test_a_row_that_cannot_earn_a_reward_is_dropped(base: Path) -> None:
         ({"graders": ["format start=<|user|>"]}, "<|user|>"),
         ({"data": [{"prompt": "Q", "answer": "seven"}]}, "'seven'"),
         ({"data": [{"prompt": "Q"}]}, "--map completion="),
-        ({"data": [{"text": "Q"}]}, "--map prompt="),
+        ({"data": [{"text": "Q"}]}, "--prompt"),
     ],
 )
 def test_what_cannot_learn_is_refused(base: Path, options: dict[str, Any], named: str) -> None:

@@ -11,6 +11,7 @@ import json
 import math
 import re
 import warnings
+from collections.abc import Iterator
 from typing import Any, Final
 
 from sentinel_market.train.data.errors import DropRowError
@@ -60,15 +61,21 @@ def read_text(cell: Any) -> str:
 
 def require_valid_characters(cell: Any) -> None:
     """Raise DropRowError if a text anywhere in the cell has characters that no tokenizer takes."""
+    if any(isinstance(value, str) and _NUL_OR_SURROGATE.search(value) for value in leaves(cell, with_keys=True)):
+        raise DropRowError("the text contains NUL or invalid characters")
+
+
+def leaves(cell: Any, *, with_keys: bool = False) -> Iterator[Any]:
+    """Yield the values at any depth of a cell that are neither lists nor objects."""
     pending = [cell]
     while pending:
         value = pending.pop()
         if isinstance(value, dict):
-            pending += [*value, *value.values()]
+            pending += [*value, *value.values()] if with_keys else value.values()
         elif isinstance(value, list):
             pending += value
-        elif isinstance(value, str) and _NUL_OR_SURROGATE.search(value):
-            raise DropRowError("the text contains NUL or invalid characters")
+        else:
+            yield value
 
 
 def read_any_as_text(cell: Any) -> str:
@@ -76,6 +83,13 @@ def read_any_as_text(cell: Any) -> str:
     if isinstance(cell, list | dict):
         cell = json.dumps(cell, ensure_ascii=False, default=str)
     return read_text(cell)
+
+
+def read_lines(cell: Any) -> str:
+    """Like `read_any_as_text`, but a list of texts has one on each line."""
+    if isinstance(cell, list) and all(isinstance(item, str) for item in cell):
+        return read_text("\n".join(cell))
+    return read_any_as_text(cell)
 
 
 def read_flag(cell: Any) -> bool | None:
@@ -128,6 +142,11 @@ def is_boolean(cell: Any) -> bool:
 def by_lower_name(row: dict[str, Any]) -> dict[str, str]:
     """Map the lower-case name of each column to its own spelling. Of two such columns, the first one counts."""
     return {column.lower(): column for column in reversed(row)}
+
+
+def list_columns(row: dict[str, Any]) -> str:
+    """Return the first names of a row's columns, for an error message."""
+    return ", ".join(column[:40] for column in list(row)[:20])
 
 
 def get_role(raw_message: Any) -> str:

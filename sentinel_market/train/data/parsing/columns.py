@@ -7,6 +7,9 @@ the loss mask. `ColumnMap.get_layout` finds the layout of each row, and `example
 
 from __future__ import annotations
 
+import re
+import shlex
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal, cast
 
@@ -19,7 +22,10 @@ from sentinel_market.train.data.parsing.cells import (
     by_lower_name,
     is_boolean,
     is_empty,
+    leaves,
+    parse_stored,
 )
+from sentinel_market.train.data.parsing.field_templates import FieldTemplate
 from sentinel_market.utils.errors import ConfigError
 
 Field = Literal[
@@ -36,6 +42,7 @@ Field = Literal[
     # The companions add context, or change the loss mask.
     "system",
     "input",
+    "context",
     "history",
     "tools",
     "reasoning",
@@ -64,10 +71,16 @@ _KNOWN_LAYOUTS: Final[tuple[Layout, ...]] = (
 )
 """The main columns of each format. A row is read by the first that it has."""
 
+CHAT_COLUMNS: Final = ("messages", "conversations")
+PROMPT_COLUMNS: Final = ("prompt", *CHAT_COLUMNS, "instruction", "question", "problem")
+COMPLETION_COLUMNS: Final = ("completion", "output", "response")
+CHOICE_COLUMN: Final = re.compile(r"[A-E]|(?i:op[a-e]|(option|choice|answer|ending|sol)[ _]?[a-e\d])")
+"""This matches the columns of a multiple-choice question. The last character is the choice's label."""
 CONTEXT_COLUMNS: Final = (
     *("input", "context", "contexts", "sql_context", "passage", "passages", "paragraph"),
-    *("document", "documents", "article", "story", "choices", "options"),
+    *("document", "documents", "article", "story", "choices", "options", "endings"),
 )
+"""An answer usually depends on these columns, so the data is refused if the model would not see them."""
 CHOSEN_COLUMNS: Final = (
     *("chosen", "chosen_response", "chosen_messages", "response_chosen", "preferred", "accepted"),
     *("preferred_output", "preferred_completion", "response_j"),
@@ -90,11 +103,13 @@ _CHAT_COMPANIONS: Final[Layout] = {
     **dict.fromkeys(("system", "system_prompt", "system_message", "system_instruction", "systeminstruction"), "system"),
     **dict.fromkeys(("tools", "functions", "available_tools"), "tools"),
     **dict.fromkeys((*REASONING_KEYS, "rationale", "cot", "complex_cot", "chain_of_thought"), "reasoning"),
-    **dict.fromkeys(CONTEXT_COLUMNS, "input"),
+    **dict.fromkeys(CONTEXT_COLUMNS, "context"),
     "history": "history",
     "chat_template_kwargs": "chat_template_kwargs",
 }
-_PROMPT_COMPANIONS: Final[Layout] = dict.fromkeys(("instruction", "question", "inputs", "input_text", "text"), "input")
+_PROMPT_COMPANIONS: Final[Layout] = dict.fromkeys(
+    ("instruction", "question", "inputs", "input_text", "text"), "context"
+)
 _TOKEN_COMPANIONS: Final[Layout] = {
     **dict.fromkeys(_MASKS, "loss_mask"),
     **dict.fromkeys(("labels", "attention_mask", "position_ids", "seq_lengths"), "token_lists"),
@@ -107,21 +122,23 @@ _COMPANIONS: Final[dict[Field, Layout]] = {
     "input_ids": _COMMON_COMPANIONS | _TOKEN_COMPANIONS,
 }
 """The companion columns that each main field accepts. They apply with and without a `--map`."""
+_ALPACA_INPUTS: Final[Layout] = {"input": "input", "context": "input"}
+"""Alpaca and Dolly define these as the second part of the prompt in `instruction`."""
 
-_MAIN_FIELD_SETS: Final = [set(layout.values()) for layout in _KNOWN_LAYOUTS]
 _PAIR_FIELDS: Final = {"prompt", "chosen", "rejected"}
-_MAPPABLE_COMPANIONS: Final = ("system", "input", "reasoning", "tools", "history", "label")
-_TAKE_SEVERAL_COLUMNS: Final = ("input", "label", "ignore")
+_MAPPABLE_COMPANIONS: Final = ("system", "reasoning", "tools", "history", "label")
+_TAKE_SEVERAL_COLUMNS: Final = ("label", "ignore")
 
 
 @dataclass(frozen=True)
 class ColumnMap:
-    """The parsed `--map` option, which assigns fields to columns with unusual names.
+    """The parsed options `--map`, `--prompt` and `--completion`, which assign columns to fields.
 
     Attributes:
         main: The columns that the user has named for main fields. If it is empty, the usual names decide.
         companions: The columns that the user has named for companions.
         ignored: The columns, and the reasoning or media in messages, that are not read.
+        templates: The templates of the prompt and the completion. `main` has their flags as columns.
         pairs: Whether each row is a preference pair.
         prompts: Whether each row is a prompt. Its completion is then a reference answer, which may be missing.
     """
@@ -129,64 +146,120 @@ class ColumnMap:
     main: Layout = field(default_factory=dict)
     companions: Layout = field(default_factory=dict)
     ignored: frozenset[str] = frozenset()
+    templates: tuple[FieldTemplate, ...] = ()
     pairs: bool = False
     prompts: bool = False
 
     @classmethod
-    def parse(cls, text: str, *, pairs: bool = False, prompts: bool = False) -> ColumnMap:
-        """Read a map such as `prompt=question,completion=answer,input=title+body,ignore=label`.
+    def parse(
+        cls, text: str, *, prompt: str = "", completion: str = "", pairs: bool = False, prompts: bool = False
+    ) -> ColumnMap:
+        """Read a map such as `prompt=question,completion=answer,ignore=id+label`, and the templates that override it.
 
         Raises:
-            ConfigError: The text is no such map, or it names the rejected answers of preference data.
+            ConfigError: The map or a template is not valid, or it names the rejected answers of preference data.
         """
         forms = "chosen=COLUMN,rejected=COLUMN" if pairs else "completion=COLUMN or messages=COLUMN or text=COLUMN"
         if prompts:
             forms = "completion=COLUMN or messages=COLUMN"
         usage = (
             f"--map {text} is not valid; write prompt=COLUMN,{forms}, "
-            f"and add {'=, '.join(_MAPPABLE_COMPANIONS)}= or ignore= as needed"
+            f"and add {'=, '.join(_MAPPABLE_COMPANIONS)}= or ignore= as needed; --prompt joins several columns"
         )
         keywords = _parse_map_items(text, usage)
         ignored = frozenset(column for column, keyword in keywords.items() if keyword == "ignore")
         layout = cast(Layout, {column: keyword for column, keyword in keywords.items() if column not in ignored})
         companions = {column: meaning for column, meaning in layout.items() if meaning in _MAPPABLE_COMPANIONS}
         main = {column: meaning for column, meaning in layout.items() if column not in companions}
+        if pairs and completion:
+            raise ConfigError("preference pairs have no --completion; use --map chosen=COLUMN,rejected=COLUMN")
+        templates = []
+        for name, template in (("prompt", prompt), ("completion", completion)):
+            if template:
+                templates.append(FieldTemplate.parse(f"--{name}", template))
+                main = {column: meaning for column, meaning in main.items() if meaning != name}
+                main[f"--{name}"] = cast(Field, name)
         fields = set(main.values())
         if not pairs and fields & {"chosen", "rejected"}:
             raise ConfigError(f"--map {text} selects preference pairs; add --objective dpo")
-        is_known_layout = fields <= _PAIR_FIELDS if pairs else fields in _MAIN_FIELD_SETS
-        if prompts:
-            is_known_layout = fields <= {"prompt", "completion"} or fields == {"messages"}
-        if main and not is_known_layout:
+        whole_examples = [{"messages"}] if prompts else [{"messages"}, {"text"}, {"segments"}, {"input_ids"}]
+        if not (fields <= _PAIR_FIELDS if pairs else fields <= {"prompt", "completion"} or fields in whole_examples):
             raise ConfigError(usage)
         learned_columns = [column.lower() for column, meaning in main.items() if meaning != "prompt"]
         if not pairs and any(column in REJECTED_COLUMNS for column in learned_columns):
             raise ConfigError(f"--map {text} would train on the rejected answers; map the chosen ones instead")
-        return cls(main, cast(Layout, companions), ignored, pairs, prompts)
+        return cls(main, cast(Layout, companions), ignored, tuple(templates), pairs, prompts)
+
+    def select(self, row: Row) -> Row:
+        """Return a row without its ignored columns, and with the cells of the templates in place of their columns.
+
+        Raises:
+            DropRowError: A template cannot be filled.
+        """
+        consumed = {column for template in self.templates for column in template.get_columns(row)}
+        hidden = self.ignored | (consumed - self.main.keys() - self.companions.keys())
+        built = {template.flag: template.fill(row) for template in self.templates}
+        return {column: cell for column, cell in row.items() if column not in hidden} | built
 
     def get_layout(self, row: Row) -> Layout:
         """Return the used columns of a row, or nothing if it lacks the main columns."""
         main = self.main or _known_layout(row)
-        if not main or not main.keys() <= row.keys():
-            return {}
+        if list(main.values()) in (["prompt"], ["completion"]):
+            main = _with_other_half(main, row)
+        return self.with_companions(main, row) if main and main.keys() <= row.keys() else {}
+
+    def with_companions(self, main: Layout, row: Row) -> Layout:
+        """Return the layout of a row that has these main columns."""
         # A column of text can hold a chat as JSON.
         main = {
             column: "messages" if meaning == "text" and as_message_list(row[column]) else meaning
             for column, meaning in main.items()
         }
         allowed_companions = next(_COMPANIONS[meaning] for meaning in main.values() if meaning in _COMPANIONS)
+        if any((column.lower(), meaning) == ("instruction", "prompt") for column, meaning in main.items()):
+            allowed_companions = allowed_companions | _ALPACA_INPUTS
         # A column in `--map` replaces the column with the usual name, unless the field takes several columns.
         replaced = set(self.companions.values()).difference(_TAKE_SEVERAL_COLUMNS)
+        if "--prompt" in main:
+            replaced.add("context")
         layout: Layout = {}
         for column, cell in row.items():
             is_verdict = column.lower() in VERDICT_COLUMNS and is_boolean(cell)
             meaning = "label" if is_verdict else allowed_companions.get(column.lower())
+            if CHOICE_COLUMN.fullmatch(column) and "context" in allowed_companions.values():
+                meaning = "context"
             if meaning and meaning not in replaced and column not in self.companions:
                 layout[column] = meaning
         for column, meaning in self.companions.items():
             if column in row and meaning in allowed_companions.values():
                 layout[column] = meaning
         return layout | main
+
+
+def find_unseen_context(row: Row, layout: Layout, chat: str) -> list[str]:
+    """Return the context columns that have a value which the text of a chat lacks."""
+    prompt = next((row[column] for column, meaning in layout.items() if meaning == "prompt"), None)
+    unseen = []
+    for column, cell in row.items():
+        # A column `text` is often the whole example, formatted.
+        is_copy = column.lower() == "text" and isinstance(prompt, str) and prompt.strip() in str(cell)
+        if layout.get(column) == "context" and not is_copy:
+            values = (str(value).strip() for value in leaves(parse_stored(cell)) if not is_empty(value))
+            unseen += [] if all(value in chat for value in values) else [column]
+    return unseen
+
+
+def propose_prompt(layout: Layout, unseen: Sequence[str]) -> str:
+    """Return the `--prompt` option that appends unseen context to the prompt of a layout."""
+    # One of the choices can be in the question by chance.
+    has_choices = any(map(CHOICE_COLUMN.fullmatch, unseen))
+    lines = [f"{{{column}}}" for name in ("prompt", "input") for column in layout if layout[column] == name]
+    for column in (column for column, meaning in layout.items() if meaning == "context"):
+        if has_choices and CHOICE_COLUMN.fullmatch(column):
+            lines.append(f"{column[-1].upper()}. {{{column}}}")
+        elif column in unseen:
+            lines.append(f"{{{column}}}")
+    return "--prompt " + shlex.quote(r"\n".join(lines))
 
 
 def flatten_openai_input(row: Row) -> Row:
@@ -214,6 +287,15 @@ def _parse_map_items(text: str, usage: str) -> dict[str, str]:
                 raise ConfigError(f"--map {text} has {twice} twice; remove one of them")
             keywords[column] = keyword
     return keywords
+
+
+def _with_other_half(main: Layout, row: Row) -> Layout:
+    """Add the completion to a prompt, or the prompt to a completion, by its usual name. Return {} if that fails."""
+    spelling = {name: column for name, column in by_lower_name(row).items() if column not in main}
+    if "completion" in main.values():
+        return next(({spelling[name]: "prompt", **main} for name in PROMPT_COLUMNS if name in spelling), {})
+    answers = [spelling[name] for name in (*COMPLETION_COLUMNS, "answer", "solution") if name in spelling]
+    return {**main, answers[0]: "completion"} if len(answers) == 1 else {}
 
 
 def _known_layout(row: Row) -> Layout:

@@ -26,10 +26,20 @@ from sentinel_market.train.data.parsing.cells import (
     parse_stored,
     read_any_as_text,
     read_flag,
+    read_lines,
     read_text,
 )
-from sentinel_market.train.data.parsing.columns import REJECTED_COLUMNS, VERDICT_COLUMNS, ColumnMap, Field, Layout
+from sentinel_market.train.data.parsing.columns import (
+    REJECTED_COLUMNS,
+    VERDICT_COLUMNS,
+    ColumnMap,
+    Field,
+    Layout,
+    find_unseen_context,
+    propose_prompt,
+)
 from sentinel_market.train.data.parsing.messages import (
+    TEXT_PARTS,
     Message,
     MessageReader,
     link_tool_results,
@@ -37,8 +47,6 @@ from sentinel_market.train.data.parsing.messages import (
     with_reasoning,
 )
 
-_MIN_REPEATED_CHARACTERS: Final = 20
-"""A shorter context can be in the prompt by chance."""
 _SWITCHES: Final = ("on", "off", "true", "false", "low", "medium", "high")
 """Some data sets have a column `reasoning` that only says whether the answer has any."""
 
@@ -50,8 +58,6 @@ class ChatExample:
     messages: tuple[Message, ...]
     tools: tuple[dict[str, Any], ...] = ()
     template_kwargs: dict[str, Any] = field(default_factory=dict)
-    has_added_context: bool = False
-    """Whether further columns were appended to the prompt."""
 
 
 @dataclass(frozen=True)
@@ -87,7 +93,6 @@ class RowReader:
         self.unused_columns = row.keys() - layout.keys()
         self.unused_keys = self._messages.unused_keys
         self.notes: set[str] = set()
-        self._has_added_context = False
 
     @property
     def used_columns(self) -> set[str]:
@@ -101,21 +106,8 @@ class RowReader:
             DropRowError: The row is faulty, or is marked as one not to learn.
             RefuseDataError: The row asks for something that training does not support.
         """
-        if unsupported := self._filled_columns("unsupported"):
-            raise RefuseDataError(
-                f'has the column {unsupported[0]}, which is not supported; mark messages with "weight": 0 instead, '
-                f"or add --map ignore={unsupported[0]} to train on the answers only"
-            )
-        for column in self._filled_columns("label"):
-            self._check_label(column)
-        for column, meaning in self._layout.items():
-            if meaning == "label" and is_empty(self._row[column]):
-                self.notes.add(f"the column {column} is empty, so the row is kept")
+        self._check_marks()
         fields = self._layout.values()
-        if media := self._filled_columns("media"):
-            # An answer depends on its image, but a text can stand alone.
-            advice = f"; --map ignore={media[0]} trains on the text alone" if "text" in fields else ""
-            raise DropRowError(f"its column {media[0]} contains an image or audio, and only text is supported{advice}")
         if "input_ids" in fields:
             return self._read_token_ids()
         if "segments" in fields:
@@ -123,6 +115,24 @@ class RowReader:
         if "text" in fields:
             return TextExample(((self._read_plain("text"), True),))
         return self._read_chat()
+
+    def read_prompt(self) -> tuple[ChatExample, Message | None]:
+        """Return the prompt of a row whose completions are sampled. It raises as `read` does.
+
+        The second item is the last answer of a column of messages, which is no part of the prompt. In a column of
+        prompts, such a message stays, because it is a prefill.
+        """
+        self._check_marks()
+        answer = None
+        if "prompt" in self._layout.values():
+            messages = self._read_prompt()
+        else:
+            messages = self._messages.read_messages(self._required_cell("messages"))
+            answer = messages.pop() if messages and messages[-1].role == "assistant" else None
+        messages = as_context(self._with_system_and_history(messages))
+        if all(message.role == "assistant" for message in messages):
+            raise DropRowError("the conversation has no prompt")
+        return self._make_chat(messages), answer
 
     def read_split(self) -> Split | None:
         """Return the split that the row's own column `split` names."""
@@ -152,6 +162,24 @@ class RowReader:
         if is_empty(cell):
             raise DropRowError(f"the column {self._main_column(name)} is empty")
         return cell
+
+    def _check_marks(self) -> None:
+        """Honour the columns that exclude a row from training, or refuse them."""
+        if unsupported := self._filled_columns("unsupported"):
+            raise RefuseDataError(
+                f'has the column {unsupported[0]}, which is not supported; mark messages with "weight": 0 instead, '
+                f"or add --map ignore={unsupported[0]} to train on the answers only"
+            )
+        for column in self._filled_columns("label"):
+            self._check_label(column)
+        for column, meaning in self._layout.items():
+            if meaning == "label" and is_empty(self._row[column]):
+                self.notes.add(f"the column {column} is empty, so the row is kept")
+        if media := self._filled_columns("media"):
+            # An answer depends on its image, but a text can stand alone.
+            is_text = "text" in self._layout.values()
+            advice = f"; --map ignore={media[0]} trains on the text alone" if is_text else ""
+            raise DropRowError(f"its column {media[0]} contains an image or audio, and only text is supported{advice}")
 
     def _check_label(self, column: str) -> None:
         """Drop a row that a true-or-false column marks as bad. Refuse a column `label` that may hold a class."""
@@ -197,7 +225,11 @@ class RowReader:
             raise DropRowError("all its answers are masked")
         if answers[-1] < len(messages) - 1:
             self.notes.add("messages after the last answer are not used")
+        return self._make_chat(messages)
 
+    def _make_chat(self, messages: list[Message]) -> ChatExample:
+        """Add the row's tools and template arguments to its messages."""
+        self._require_context_in(messages)
         tools_column, tools_cell = self._first_cell("tools")
         tools = read_tools(tools_cell)
         if tools and messages[0].role == "system" and _describes_tools(messages[0].content, tools):
@@ -207,12 +239,11 @@ class RowReader:
         kwargs = parse_stored(kwargs) if kwargs_column else {}
         if not isinstance(kwargs, dict):
             raise DropRowError(f"the column {kwargs_column} is not an object")
-        return ChatExample(tuple(link_tool_results(messages)), tools, kwargs, self._has_added_context)
+        return ChatExample(tuple(link_tool_results(messages)), tools, kwargs)
 
     def _read_conversation(self) -> list[Message]:
         """Read a column of messages. In preference data, the prefix shared with the rejected chat is masked."""
         messages = self._read_answers(self._required_cell("messages"))
-        self._require_context_in(messages)
         shared = self._count_shared_with_rejected(messages)
         if any(message.learned for message in messages[:shared]):
             self.notes.add("answers shared with the rejected conversation are masked")
@@ -238,79 +269,67 @@ class RowReader:
 
     def _read_prompt_and_completion(self) -> list[Message]:
         """Read a prompt and a completion. Each is a text or messages, and only the completion is learned."""
-        raw_prompt = as_message_list(self._row[self._main_column("prompt")])
-        if raw_prompt:
-            context = as_context(self._messages.read_messages(raw_prompt))
-            self._require_context_in(context)
-        else:
-            context = [Message("user", self._read_prompt_with_context())]
-        completion = self._required_cell("completion")
+        context = self._read_prompt()
+        is_chat = as_message_list(self._row[self._main_column("prompt")]) is not None
+        completion = self._row[self._main_column("completion")]
         # After a plain prompt, a string is the answer itself, even if it is a chat in JSON.
-        raw_answers = as_message_list(completion) if raw_prompt or not isinstance(completion, str) else None
-        if not raw_answers:
-            return [*context, Message("assistant", self._read_plain("completion"), learned=True)]
-        answers = self._read_answers(raw_answers)
-        # In some preference data, the completion repeats the prompt.
-        repeats_prompt = as_context(answers[: len(context)]) == context
-        return context + (answers[len(context) :] if repeats_prompt else answers)
+        if raw_answers := as_message_list(completion) if is_chat or not isinstance(completion, str) else None:
+            answers = self._read_answers(raw_answers)
+            # In some preference data, the completion repeats the prompt.
+            answers = answers[len(context) :] if as_context(answers[: len(context)]) == context else answers
+        else:
+            answers = [Message("assistant", self._read_completion(may_be_empty=not is_chat), learned=True)]
+        if [message.role for message in context[-1:] + answers[:1]] == ["assistant", "assistant"]:
+            raise DropRowError(
+                "its prompt ends with an assistant message, which only GRPO continues; move that text to the start of "
+                "the completion"
+            )
+        return context + answers
+
+    def _read_prompt(self) -> list[Message]:
+        """Read a prompt that is a list of messages, or a text followed by its Alpaca input."""
+        cell, inputs = self._row[self._main_column("prompt")], self._filled_columns("input")
+        texts = [read_lines(self._row[column]) for column in inputs]
+        if raw_messages := as_message_list(cell):
+            self.unused_columns.update(inputs)
+            return as_context(self._messages.read_messages(raw_messages))
+        prompt = [] if inputs and is_empty(cell) else [self._read_plain("prompt")]
+        return [Message("user", "\n\n".join(prompt + texts))]
+
+    def _read_completion(self, *, may_be_empty: bool) -> str:
+        """Read an answer that is a text, a list of parts, or any other JSON. `may_be_empty` allows `[]` and `{}`."""
+        column = self._main_column("completion")
+        cell = self._row[column]
+        is_json = isinstance(cell, list | dict) and not is_text_parts(cell)
+        if not is_json or not (cell or (may_be_empty and not self._column_map.pairs)):
+            return self._read_plain("completion")
+        kind = "a list" if isinstance(cell, list) else "an object"
+        self.notes.add(f"the column {column} contains {kind}, which is learned as JSON; --completion can select a part")
+        return read_any_as_text(cell)
 
     def _read_plain(self, name: Field) -> str:
-        """Read a main column that holds a text or a list of parts. An answer may also be any other JSON."""
+        """Read a main column that holds a text or a list of parts."""
         column, cell = self._main_column(name), self._required_cell(name)
         if looks_like_messages(cell):
             raise DropRowError(
                 f"the column {column} contains the Python repr of a list of messages; save the table as JSONL"
             )
-        if name == "completion" and isinstance(cell, dict):
-            self.notes.add(f"the column {column} contains an object, which is serialized as JSON")
-            return read_any_as_text(cell)
-        if isinstance(cell, list | dict) and not _is_typed_parts(cell):
+        if isinstance(cell, list | dict) and not is_text_parts(cell):
             raise DropRowError(f"the column {column} holds a {type(cell).__name__}, not a string")
         if not (text := self._messages.read_content(cell)):
             raise DropRowError(f"the column {column} is empty")
         return text
 
-    def _read_prompt_with_context(self) -> str:
-        """Read the prompt, and append the columns that the answer depends on."""
-        prompt_column = self._main_column("prompt")
-        is_alpaca = prompt_column.lower() == "instruction"
-        may_be_empty = is_alpaca and any(column.lower() == "input" for column in self._filled_columns("input"))
-        prompt = "" if may_be_empty and is_empty(self._row[prompt_column]) else self._read_plain("prompt")
-        parts = [prompt]
-        for column in self._filled_columns("input"):
-            text = _context_text(self._row[column])
-            is_alpaca_input = is_alpaca and column.lower() == "input"
-            if (
-                not is_alpaca_input
-                and column not in self._column_map.companions
-                and self._repeats_other_columns(column, text, prompt)
-            ):
-                self.notes.add(f"the column {column} only repeats other columns, and is not used")
-                continue
-            parts.append(text)
-            self._has_added_context = True
-            if not is_alpaca_input:
-                self.notes.add(f"the column {column} is added to the prompt")
-        return "\n\n".join(filter(None, parts))
-
-    def _repeats_other_columns(self, column: str, text: str, prompt: str) -> bool:
-        """Return whether the prompt was made from this column, or a column `text` from the prompt and its answer."""
-        if column.lower() == "text" and (prompt.strip() in text or text == self._row[self._main_column("completion")]):
-            return True
-        return len(text) >= _MIN_REPEATED_CHARACTERS and text.strip() in prompt
-
     def _require_context_in(self, messages: list[Message]) -> None:
-        """Refuse a row with a context column, such as `passage`, whose text the model would not see in the messages."""
-        for column in self._filled_columns("input"):
-            text = _context_text(self._row[column]).strip()
-            last_message = messages[-1].content if messages else ""
-            is_in_messages = any(text in message.content for message in messages)
-            if not is_in_messages and not self._repeats_other_columns(column, text, last_message):
-                raise RefuseDataError(
-                    f"has the column {column} next to its messages, where the model would not see it; put it into a "
-                    f"message, or add --map ignore={column} if the answers do not depend on it"
-                )
-            self.unused_columns.add(column)
+        """Refuse a row with a context column, such as `passage`, whose text the model would not see."""
+        if unseen := find_unseen_context(self._row, self._layout, "\n".join(message.content for message in messages)):
+            is_plain = isinstance(self._first_cell("prompt")[1], str)
+            way_out = f"add {propose_prompt(self._layout, unseen)}" if is_plain else "put it in a message"
+            raise RefuseDataError(
+                f"has text in {', '.join(unseen)} that the model would not see; {way_out}, or if the answers do not "
+                f"depend on it, add --map ignore={'+'.join(unseen)}"
+            )
+        self.unused_columns.update(self._filled_columns("context"))
 
     def _with_system_and_history(self, messages: list[Message]) -> list[Message]:
         has_system = bool(messages) and messages[0].role == "system"
@@ -335,8 +354,8 @@ class RowReader:
             return as_context(self._messages.read_messages(raw_messages))
         if not isinstance(history, list) or not all(isinstance(pair, list) and len(pair) == 2 for pair in history):
             raise RefuseDataError(
-                f"has a column {column} that is not a list of [prompt, answer] pairs; convert it, or add --map "
-                f"input={column} to put it into the prompt"
+                f"has a column {column} that is not a list of [prompt, answer] pairs; convert it, or put it into "
+                "the prompt with --prompt"
             )
         roles = ("user", "assistant")
         messages = self._messages.read_messages(
@@ -349,7 +368,7 @@ class RowReader:
         column, cell = self._first_cell("reasoning")
         if not column:
             return answer
-        text = _context_text(cell)
+        text = read_lines(cell)
         if answer.reasoning or text.strip().lower() in _SWITCHES or text.strip() in answer.content:
             self.unused_columns.add(column)
             return answer
@@ -434,12 +453,6 @@ def as_context(messages: Sequence[Message]) -> list[Message]:
     return [replace(message, learned=False) for message in messages]
 
 
-def _is_typed_parts(cell: Any) -> bool:
-    return isinstance(cell, list) and all(isinstance(part, dict) and "type" in part for part in cell)
-
-
-def _context_text(cell: Any) -> str:
-    """Write a list of texts one on each line, and other structures as JSON."""
-    if isinstance(cell, list) and all(isinstance(item, str) for item in cell):
-        return read_text("\n".join(cell))
-    return read_any_as_text(cell)
+def is_text_parts(cell: Any) -> bool:
+    """Return whether a cell is the content of a message in parts. Other lists can have a key "type" too."""
+    return isinstance(cell, list) and any(isinstance(part, dict) and part.get("type") in TEXT_PARTS for part in cell)

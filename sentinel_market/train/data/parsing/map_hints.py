@@ -1,4 +1,4 @@
-"""Detect ambiguous dataset formats, and propose a `--map`.
+"""Detect ambiguous dataset formats, and propose a `--map` or a `--prompt`.
 
 `--map` is the option with which the user names the columns, such as `prompt=question,completion=answer`. A row's
 *layout* is the meaning of its columns as far as it is known. `tokenization.rows` builds its errors with these
@@ -16,13 +16,22 @@ from typing import Final
 
 from sentinel_market.train.data.errors import ColumnsError
 from sentinel_market.train.data.loading.files import Row
-from sentinel_market.train.data.parsing.cells import as_message_list, by_lower_name, get_role, is_boolean, is_empty
+from sentinel_market.train.data.parsing.cells import (
+    as_message_list,
+    by_lower_name,
+    get_role,
+    is_boolean,
+    is_empty,
+    list_columns,
+)
 from sentinel_market.train.data.parsing.columns import (
     CHOSEN_COLUMNS,
     CONTEXT_COLUMNS,
     REJECTED_COLUMNS,
     ColumnMap,
     Layout,
+    find_unseen_context,
+    propose_prompt,
 )
 from sentinel_market.train.data.parsing.messages import ROLES
 
@@ -54,7 +63,7 @@ def explain_ambiguous_row(row: Row, layout: Layout) -> str:
     if chosen and not is_boolean(row[chosen]) and (rejected := _first_filled(row, REJECTED_COLUMNS)):
         return (
             f"is preference data ({chosen} and {rejected}); to train on the pairs, add --objective dpo, and for SFT "
-            f"on the chosen answers, try --map {shlex.quote(_preference_map(row, chosen))}"
+            f"on the chosen answers, try {_preference_map(row, chosen)}"
         )
     main = next((column for column, meaning in layout.items() if meaning in ("text", "messages")), "")
     if not main or is_empty(row[main]):
@@ -63,7 +72,7 @@ def explain_ambiguous_row(row: Row, layout: Layout) -> str:
     if "messages" in fields:
         if answer and _last_role(row[main]) in ("user", "tool"):
             proposal = _prompt_completion_map(row, answer)
-            return f"has its last answer in the column {answer}, not in {main}; try --map {proposal}"
+            return f"has its last answer in the column {answer}, not in {main}; try {proposal}"
         return ""
     if get_role(row) in ROLES:
         return 'has single messages as rows; put each whole chat into one row, as {"messages": [...]}'
@@ -71,10 +80,10 @@ def explain_ambiguous_row(row: Row, layout: Layout) -> str:
     answer = answer or _first_filled(row, _CLASS_COLUMNS)
     for other in (answer, _first_filled(row, ("prompt", "instruction", "question"))):
         if other and str(row[other]).strip() not in str(row[main]):
-            proposal = shlex.quote(_prompt_completion_map(row, answer or main))
+            proposal = _prompt_completion_map(row, answer or main)
             return (
                 f"has the columns {main} and {other}; for language modeling, use --map text={main}, and for "
-                f"prompt-completion training, try --map {proposal}"
+                f"prompt-completion training, try {proposal}"
             )
     return ""
 
@@ -86,14 +95,16 @@ def make_columns_error(name: str, row: Row, column_map: ColumnMap) -> ColumnsErr
     problem, proposal = "matches no known dataset format", _propose_map(row)
     if column_map.pairs:
         problem = "has no preference pairs, which --objective dpo needs"
-        proposal = f"prompt={_PLACEHOLDER},chosen={_PLACEHOLDER},rejected={_PLACEHOLDER}"
+        proposal = f"--map prompt={_PLACEHOLDER},chosen={_PLACEHOLDER},rejected={_PLACEHOLDER}"
     elif column_map.prompts:
-        problem, proposal = "has no prompt column", f"prompt={_PLACEHOLDER},completion={_PLACEHOLDER}"
+        problem, proposal = "has no prompt column", f"--prompt '{{{_PLACEHOLDER}}}'"
+    elif list(column_map.main.values()) in (["prompt"], ["completion"]):
+        other = "completion" if "prompt" in column_map.main.values() else "prompt"
+        problem, proposal = f"has no clear {other} column", f"--{other} '{{{_PLACEHOLDER}}}'"
     if missing := [column for column in column_map.main if column not in row]:
         problem = f"has no column {missing[0]}"
-    columns = ", ".join(column[:40] for column in list(row)[:20])
     advice = f"name yours in place of {_PLACEHOLDER} in" if _PLACEHOLDER in proposal else "try"
-    return ColumnsError(f"{name} {problem} (it has: {columns}); {advice} --map {shlex.quote(proposal)}")
+    return ColumnsError(f"{name} {problem} (it has: {list_columns(row)}); {advice} {proposal}")
 
 
 def _propose_map(row: Row) -> str:
@@ -105,29 +116,29 @@ def _propose_map(row: Row) -> str:
     answer = _first_filled(usable, _ANSWER_COLUMNS)
     if len(chats) == 1 and answer not in chats:
         if _last_role(row[chats[0]]) == "user":
-            return f"prompt={chats[0]},completion={answer or _PLACEHOLDER}"
-        return f"messages={chats[0]}"
+            return _map(f"prompt={chats[0]},completion={answer or _PLACEHOLDER}")
+        return _map(f"messages={chats[0]}")
     only_context = [column for column in CONTEXT_COLUMNS if column != "input"]  # "input" can also be a prompt.
     if answer or _first_filled(usable, _PROMPT_COLUMNS) not in ("", *only_context):
         return _prompt_completion_map(
             usable, answer or _first_filled(usable, (*_CLASS_COLUMNS, "label")) or _PLACEHOLDER
         )
     if chats:
-        return f"messages={_PLACEHOLDER}"
+        return _map(f"messages={_PLACEHOLDER}")
     texts = [column for column, cell in usable.items() if isinstance(cell, str) and not cell.isdigit()]
     if len(texts) == 1 and len(usable) == len(row):
-        return f"text={texts[0]}"
-    return f"prompt={_PLACEHOLDER},completion={_PLACEHOLDER}"
+        return _map(f"text={texts[0]}")
+    return _map(f"prompt={_PLACEHOLDER},completion={_PLACEHOLDER}")
 
 
 def _preference_map(row: Row, chosen: str) -> str:
     """Return the `--map` that learns only the chosen answers of preference data."""
     messages = as_message_list(row[chosen])
     if messages and any(ROLES.get(get_role(message)) == "user" for message in messages):
-        return f"messages={chosen}"
+        return _map(f"messages={chosen}")
     others = [column for column in row if column != chosen and column.lower() not in REJECTED_COLUMNS]
     if not messages and not any(isinstance(row[column], str | list) for column in others):
-        return f"text={chosen}"
+        return _map(f"text={chosen}")
     return _prompt_completion_map(row, chosen)
 
 
@@ -135,7 +146,16 @@ def _prompt_completion_map(row: Row, answer: str) -> str:
     # Beside the name of a class, `label` is its number, and does not say whether to learn the row.
     label = _first_filled(row, ("label",)) if answer.lower() in _CLASS_COLUMNS else ""
     ignored = f",ignore={label}" if label else ""
-    return f"prompt={_first_filled(row, _PROMPT_COLUMNS) or _PLACEHOLDER},completion={answer}{ignored}"
+    prompt = _first_filled(row, _PROMPT_COLUMNS) or _PLACEHOLDER
+    if isinstance(row.get(prompt), str) and answer in row:
+        layout = ColumnMap().with_companions({prompt: "prompt", answer: "completion"}, row)
+        if context := find_unseen_context(row, layout, f"{row[prompt]}\n{row[answer]}"):
+            return f"{_map(f'completion={answer}{ignored}')} {propose_prompt(layout, context)}"
+    return _map(f"prompt={prompt},completion={answer}{ignored}")
+
+
+def _map(text: str) -> str:
+    return f"--map {shlex.quote(text)}"
 
 
 def _first_filled(row: Row, names: Iterable[str]) -> str:

@@ -41,7 +41,7 @@ _CALL_ROLES: Final = ("function_call", "tool_call")
 _CONTENT_KEYS: Final = ("content", "value", "text", "parts", "refusal")
 _UNSUPPORTED_FLAGS: Final = ("train_detail", "training_detail", "train_details", "mask")
 _WHOLE_MESSAGES: Final = 'mark whole messages with "weight": 0, or write the row as "segments"'
-_TEXT_PARTS: Final = ("text", "input_text", "output_text", "refusal")
+TEXT_PARTS: Final = ("text", "input_text", "output_text", "refusal")
 _MEDIA_PART: Final = re.compile("image|audio|video|file|inline_?data|document", re.IGNORECASE)
 _INLINE_REASONING: Final = re.compile(r"\s*<think>(.*?)</think>(.*)", re.DOTALL)
 _PORTABLE_CALL_ID: Final = re.compile("[A-Za-z0-9]{9}")
@@ -305,7 +305,7 @@ def _with_portable_id(call: ToolCall, place: tuple[int, int]) -> ToolCall:
 
 
 def _text_of_part(kind: str, value: Any) -> str:
-    if kind in _TEXT_PARTS:
+    if kind in TEXT_PARTS:
         # `read_text` turns white space into "", but between two parts it must be kept.
         return read_text(value) or (value if isinstance(value, str) else "")
     if re.search("tool|function", kind, re.IGNORECASE):
@@ -354,7 +354,7 @@ def _is_parts(content: Any) -> bool:
     if not isinstance(content, list) or not content:
         return False
     kinds = [str(part.get("type")) if isinstance(part, dict) else "" for part in content]
-    return all(kind in (*_TEXT_PARTS, "image", "image_url") for kind in kinds)
+    return all(kind in (*TEXT_PARTS, "image", "image_url") for kind in kinds)
 
 
 def _as_list(cell: Any) -> list[Any]:

@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 # A tokenizer needs over 100 bytes of memory per character. So it gets a long text in chunks, cut after a word.
 _TEXT_CHUNK: Final = re.compile(r".{1,50000}\Z|.{1,50000}(?<=\S)(?= )|.{50000}", re.DOTALL)
 _TOOL_RESPONSE: Final = re.compile(r"\A\s*<tool_response>\s*(.*\S)\s*</tool_response>\s*\Z", re.DOTALL)
+_PREFILL: Final = "\ue000"
+_EMPTY_THOUGHT: Final = re.compile(r"<think>\s*(</think>\s*)?\Z")
 _NOTHING_TO_LEARN: Final = "all its tokens are masked"
 _KNOWN_MARKERS: Final = (*KNOWN_END_TOKENS, "<|im_start|>", "<|start_header_id|>", "<start_of_turn>", "[INST]")
 """These show that a text was formatted for a certain family of models."""
@@ -81,6 +83,8 @@ class Encoder:
         self._vocab_size = max(tokenizer.get_vocab().values()) + 1
         # "(?!)" matches nothing. It is for a tokenizer without special tokens.
         self._special_token = re.compile("|".join(map(re.escape, sorted(self.template.special_tokens))) or "(?!)")
+        turn_starts = self._special_token.findall(self.template.prompt_suffix)
+        self._turn_tokens = sorted(self.template.end_tokens.union(turn_starts) - {"<think>", "</think>"})
         self._foreign_markers = [marker for marker in _KNOWN_MARKERS if not self._is_own_marker(marker)]
         self._template_notes = self._describe_template()
 
@@ -109,7 +113,16 @@ class Encoder:
         return self._encode_chat(example)
 
     def encode_prompt(self, chat: ChatExample) -> list[int]:
-        """Return the tokens up to where the next answer begins. Raises DropRowError or RefuseDataError."""
+        """Return the tokens up to where the model continues. Raises DropRowError or RefuseDataError.
+
+        A last message of the assistant is a prefill, whose turn stays open.
+        """
+        *earlier, last = chat.messages
+        if last.role == "assistant" and not last.tool_calls:
+            # Some templates trim an answer or move its reasoning, so a placeholder is rendered in its place.
+            opened = replace(chat, messages=(*earlier, replace(last, content=_PREFILL, learned=True)))
+            start = self.template.render_answers(opened)[-1].text.rpartition(_PREFILL)[0]
+            return self.tokenize((_EMPTY_THOUGHT.sub("", start) if "<think>" in last.content else start) + last.content)
         if len(chat.messages) == 1 and self._is_formatted_prompt(chat.messages[0].content):
             tokens = self.tokenize(chat.messages[0].content)
             return tokens if tokens[:1] == self.start_ids else self.start_ids + tokens
@@ -118,9 +131,9 @@ class Encoder:
     def _encode_formatted_prompt(self, chat: ChatExample) -> EncodedExample:
         """Encode a prompt and its answer as plain text, because the prompt already has the template's tokens."""
         prompt, answer = chat.messages[0], chat.messages[-1]
-        if len(chat.messages) > 2 or chat.tools or chat.has_added_context or answer.tool_calls or answer.reasoning:
+        if len(chat.messages) > 2 or chat.tools or answer.tool_calls or answer.reasoning:
             raise RefuseDataError(
-                "has an already formatted prompt as well as further messages, tools or context; remove the "
+                "has an already formatted prompt as well as further messages or tools; remove the "
                 "template's tokens from the prompt, or skip the other columns with --map ignore="
             )
         encoded = self._encode_text(TextExample(((prompt.content, False), (answer.content, True))))
@@ -136,6 +149,8 @@ class Encoder:
         if messages != chat.messages:
             notes.add("a token or a tag around a message is removed, because the chat template writes its own")
         for message in messages:
+            if message.learned:
+                self._require_single_turn(message)
             if special := self._special_token.search(message.content):
                 notes.add(f"a message contains {special[0]}, which the model reads as a special token")
             if message.learned and "</think>" in message.content and "<think>" not in message.content:
@@ -155,6 +170,15 @@ class Encoder:
             ids, learned = tokenize(text.text, text.answers)
             documents.append(Document(ids, learned, is_chat=True, system=system, question=text.question))
         return EncodedExample(documents, notes)
+
+    def _require_single_turn(self, answer: Message) -> None:
+        """Drop an answer with a token that ends or begins a turn, because the model would learn to break off there."""
+        text = f"{answer.reasoning} {answer.content} {answer.tool_calls}"
+        if token := next((token for token in self._turn_tokens if token in text), ""):
+            raise DropRowError(
+                f"an answer contains {token}, which the model reads as the border of a turn; remove that token, or "
+                'write the row as "segments" if you mean it'
+            )
 
     def _encode_text(self, example: TextExample) -> EncodedExample:
         """Tokenize a text without the chat template. It gets one end token, and the tokenizer's start token if any."""

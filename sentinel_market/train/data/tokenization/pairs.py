@@ -17,14 +17,20 @@ import numpy as np
 from sentinel_market.train.data.errors import DropRowError, RefuseDataError
 from sentinel_market.train.data.loading.files import Row
 from sentinel_market.train.data.parsing.cells import as_message_list, by_lower_name, get_role, is_empty
-from sentinel_market.train.data.parsing.columns import CHOSEN_COLUMNS, REJECTED_COLUMNS, ColumnMap, Field, Layout
+from sentinel_market.train.data.parsing.columns import (
+    CHAT_COLUMNS,
+    CHOSEN_COLUMNS,
+    REJECTED_COLUMNS,
+    ColumnMap,
+    Field,
+    Layout,
+)
 from sentinel_market.train.data.parsing.examples import ChatExample, RowReader, TextExample, as_context
 from sentinel_market.train.data.parsing.messages import ROLES
 from sentinel_market.train.data.tokenization.documents import Document, EncodedExample
 from sentinel_market.train.data.tokenization.encoder import Encoder
 
-_CHAT_COLUMNS: Final = ("messages", "conversations")
-_PROMPT_COLUMNS: Final = ("prompt", *_CHAT_COLUMNS, "instruction", "question", "query", "problem", "input")
+_PROMPT_COLUMNS: Final = ("prompt", *CHAT_COLUMNS, "instruction", "question", "query", "problem", "input")
 _SAME_ANSWERS: Final = "the chosen and the rejected answer are the same"
 
 
@@ -34,7 +40,7 @@ def pair_layout(row: Row, column_map: ColumnMap) -> Layout:
         return {}
     # A chat that ends with an answer is no prompt. In the data of ms-swift it is the chosen side.
     spelled = by_lower_name(row)
-    answered = [name for name in _CHAT_COLUMNS if name in spelled and _roles(row[spelled[name]])[-1:] == ["assistant"]]
+    answered = [name for name in CHAT_COLUMNS if name in spelled and _roles(row[spelled[name]])[-1:] == ["assistant"]]
     usual_names: dict[Field, Sequence[str]] = {
         "rejected": REJECTED_COLUMNS,
         "chosen": (*CHOSEN_COLUMNS, *answered, "response"),
@@ -84,6 +90,8 @@ def _side_reader(row: Row, columns: dict[Field, str], side: Field, *, column_map
     if prompt and (as_message_list(row[prompt]) or not has_own_prompt):
         side_row[prompt] = row[prompt]
         main = {prompt: "prompt", column: "completion"}
+    elif column_map.templates:
+        raise RefuseDataError(f"has its own prompt in the column {column}; remove --prompt")
     elif has_own_prompt:
         main = {column: "messages"}
     elif _begins_with_prompt(row[columns["chosen"]]):
@@ -92,7 +100,7 @@ def _side_reader(row: Row, columns: dict[Field, str], side: Field, *, column_map
         main = {columns["chosen"]: "prompt", column: "completion"}
     else:
         main = {column: "text"}
-    layout = replace(column_map, main=main).get_layout(side_row)
+    layout = column_map.with_companions(main, side_row)
     # Nothing says to which of the two answers a column of reasoning belongs.
     return RowReader(side_row, {name: field for name, field in layout.items() if field != "reasoning"}, column_map)
 

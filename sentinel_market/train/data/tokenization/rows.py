@@ -22,6 +22,7 @@ from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenization.pairs import encode_pair, pair_layout, side_readers
 from sentinel_market.train.data.tokenization.prompts import encode_prompt, prompt_layout, with_stand_in
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.text import escape_controls
 
 
 @dataclass(frozen=True)
@@ -85,11 +86,17 @@ def _encode_file(file: DataFile, column_map: ColumnMap, encoder: Encoder) -> tup
     report = DataReport(files=1)
     first_row: Row = {}
     has_layout = False
+    template_problem = ""
     may_be_ambiguous = not (column_map.main or column_map.pairs or column_map.prompts)
     for number, full_row in enumerate(map(flatten_openai_input, file.rows), 1):
         report.rows += 1
         location = file.name if file.is_plain_file else f"row {number} of {file.name}"
-        row = {column: cell for column, cell in full_row.items() if column not in column_map.ignored}
+        try:
+            row = column_map.select(full_row)
+        except DropRowError as error:
+            report.drop(str(error), location)
+            template_problem = template_problem or f"in {location}, {error}; correct the template"
+            continue
         first_row = first_row or row
         layout = _find_layout(row, column_map)
         if may_be_ambiguous and (problem := explain_ambiguous_row(row, layout)):
@@ -111,6 +118,10 @@ def _encode_file(file: DataFile, column_map: ColumnMap, encoder: Encoder) -> tup
             report.drop("it is nested too deeply", location)
             continue
         report.unused_columns |= full_row.keys() & column_map.ignored
+        for template in column_map.templates:
+            report.notes.update(f"{{{name}}} is empty in {template.flag}" for name in template.find_empty(full_row))
+    if template_problem and not first_row:
+        raise ColumnsError(escape_controls(template_problem))
     if not has_layout:
         raise make_columns_error(file.name, first_row, column_map)
     return [replace(row, is_plain_file=file.is_plain_file) for row in rows], report

@@ -251,13 +251,10 @@ def test_the_rejected_answers_cannot_be_mapped() -> None:
 @pytest.mark.parametrize(
     ("row", "wanted"),
     [
-        ({"question": "q", "context": "c", "answer": "a", "wrong_answer": "WRONG"}, "U:q\n\nc$ A:«a$»"),
-        ({"passage": "c", "question": "q", "answer": True}, "U:q\n\nc$ A:«true$»"),
-        ({"question": "q", "choices": ["x", "y"], "answer": "y"}, "U:q\n\nx\ny$ A:«y$»"),
+        ({"question": "q", "answer": "a", "wrong_answer": "WRONG"}, "U:q$ A:«a$»"),
         ({"query": "q", "response": "a", "system_prompt": "s"}, "S:s$ U:q$ A:«a$»"),
         ({"article": "q", "summary": "a"}, "U:q$ A:«a$»"),
         ({"text": "q", "summary": "a"}, "U:q$ A:«a$»"),
-        ({"question": "q", "answer": "a", "text": "c"}, "U:q\n\nc$ A:«a$»"),
         ({"prompt": "q", "text": "a"}, "U:q$ A:«a$»"),
         ({"sentence": "q", "label": "good"}, "U:q$ A:«good$»"),
         ({"messages": CONTEXT, "answer": "a"}, "U:q$ A:WRONG$ U:r$ A:«a$»"),
@@ -290,21 +287,18 @@ def test_no_answer_is_guessed_from_an_unknown_name(row: dict[str, Any]) -> None:
     assert re.search(r"name yours in place of COLUMN in --map \S*(completion|messages)=COLUMN$", get_refusal([row]))
 
 
-def test_context_is_part_of_the_prompt_and_the_rest_is_named() -> None:
+def test_the_context_of_dolly_is_part_of_the_prompt_and_the_rest_is_named() -> None:
     row = {"instruction": "q", "context": "c", "response": "a", "category": "x", "score": 1}
     prepared = prepare_rows([row])
     assert taught(prepared) == ["U:q\n\nc$ A:«a$»"]
-    assert report_text(prepared).endswith(
-        "In 1 row, the column context is added to the prompt. Columns not used: category, score."
-    )
-    assert teach(row, mapping="ignore=context,input=category") == ["U:q\n\nx$ A:«a$»"]
-    assert "no row of a.jsonl has a column categroy" in get_refusal([row], mapping="input=categroy")
+    assert report_text(prepared).endswith("Columns not used: category, score.")
+    assert "no row of a.jsonl has a column categroy" in get_refusal([row], mapping="system=categroy")
+    assert "--prompt" in get_refusal([row], mapping="input=category")
 
 
 @pytest.mark.parametrize(
     ("row", "wanted"),
     [
-        ({"instruction": "q", "text": "c", "output": "a"}, "U:q\n\nc$ A:«a$»"),
         ({"instruction": "q", "text": "### q ### a", "output": "a"}, "U:q$ A:«a$»"),
         ({"instruction": "", "input": "q", "output": "a"}, "U:q$ A:«a$»"),
         ({"prompt": "q", "completion": {"a": [1]}}, 'U:q$ A:«{"a": [1]}$»'),
@@ -313,7 +307,6 @@ def test_context_is_part_of_the_prompt_and_the_rest_is_named() -> None:
         ({"messages": [user("q"), assistant("a"), user("")]}, "U:q$ A:«a$»"),
     ],
     ids=[
-        "text as input",
         "formatted copy",
         "only input",
         "object",
@@ -350,10 +343,7 @@ def test_rows_that_would_teach_something_else(row: dict[str, Any], sentence: str
 def test_context_is_not_repeated_and_not_lost() -> None:
     passage = "The shop closes at two."
     prepared = prepare_rows([{"prompt": f"{passage} q", "context": passage, "completion": "a"}])
-    assert taught(prepared) == [f"U:{passage} q$ A:«a$»"] and "context only repeats other columns" in report_text(
-        prepared
-    )
-    assert teach({"prompt": "Is 12 even?", "context": "2", "completion": "a"}) == ["U:Is 12 even?\n\n2$ A:«a$»"]
+    assert taught(prepared) == [f"U:{passage} q$ A:«a$»"] and "not used: context" in report_text(prepared)
     row = {"messages": [user("q"), assistant("a")], "documents": [{"text": "c"}]}
     assert "--map ignore=documents" in get_refusal([row])
     assert "Columns not used: documents." in report_text(with_advised_map(row)[1])
@@ -508,7 +498,7 @@ def test_parts_of_a_message(key: str) -> None:
 def test_the_answers_of_a_history_are_learned() -> None:
     row = {"system": "s", "history": [["q", "a"]], "instruction": "r", "input": "", "output": "b"}
     assert teach(row) == ["S:s$ U:q$ A:«a$» U:r$ A:«b$»"]
-    assert "--map input=history" in get_refusal([row | {"history": "Long ago"}])
+    assert "--prompt" in get_refusal([row | {"history": "Long ago"}])
 
 
 @pytest.mark.parametrize(

@@ -173,7 +173,10 @@ def test_unknown_columns_get_a_mapping_that_works() -> None:
 @pytest.mark.parametrize(
     ("settings", "sentence"),
     [
-        ({"mapping": "prompt=q"}, "--map prompt=q is not valid; write prompt=COLUMN,completion=COLUMN or"),
+        (
+            {"mapping": "prompt=q,text=a"},
+            "--map prompt=q,text=a is not valid; write prompt=COLUMN,",
+        ),
         ({"mapping": "text"}, "--map text is not valid"),
         ({"mapping": "text=a,text=b"}, "--map text=a,text=b has text= twice"),
         ({"mapping": "prompt=a,completion=a"}, "--map prompt=a,completion=a has the column a twice"),
@@ -199,7 +202,7 @@ def test_a_setting_that_cannot_be_used(settings: dict[str, Any], sentence: str) 
         ({"messages": "hello"}, "the chat is not a list of messages with role and content"),
         (chat("q"), "the conversation has no assistant turn"),
         (chat("q", None), "a message is empty"),
-        (pair("q", ["a"]), "the column completion holds a list, not a string"),
+        (pair(["q"], "a"), "the column prompt holds a list, not a string"),
         ([{"role": "Customer"}], "the role 'customer' is not system, user, assistant or tool"),
     ],
 )
