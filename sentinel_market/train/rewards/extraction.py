@@ -104,17 +104,19 @@ def _render(text: str, selected: dict[ast.stmt, set[str]]) -> str:
     """Put each statement on its original line. An import keeps only the names that are needed."""
     lines = text.split("\n")
     output = [""] * len(lines)
-    previous_indent = ""
+    indent = ""
     for node in sorted(selected, key=lambda node: (node.lineno, node.col_offset)):
         first, line = _first_line(node) - 1, lines[node.lineno - 1]
         if isinstance(node, _IMPORTS):
             node.names = [a for a in node.names if (a.asname or a.name.partition(".")[0]) in selected[node]]
         segment = ast.unparse(node) if isinstance(node, _IMPORTS) else ast.get_source_segment(text, node) or ""
-        indent = line[: len(line) - len(line.lstrip())]
-        if indent and indent != previous_indent:
-            output[first - 1] = "if True:"  # In place of the block that the statement is in.
-        previous_indent = indent
-        start = f"{output[first]}; " if output[first] else indent
+        if output[first]:
+            start = f"{output[first]}; "
+        else:
+            start = line[: len(line) - len(line.lstrip())]
+            if start and start != indent:
+                output[first - 1] = "if True:"  # In place of the block that the statement is in.
+            indent = start
         parts = [*lines[first : node.lineno - 1], *(start + segment).split("\n")]
         output[first : first + len(parts)] = parts
     return "\n".join(output).rstrip() + "\n" if selected else ""

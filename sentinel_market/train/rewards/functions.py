@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import cache, partial
+from itertools import takewhile
 from pathlib import Path
 from types import FrameType, ModuleType
 from typing import Any, Final
@@ -80,7 +81,10 @@ def _import_file(path: Path, content: bytes) -> ModuleType:
     module = ModuleType(f"_reward_file_{len(_modules)}")  # Under its own name it could hide a library.
     module.__file__ = str(path)
     sys.modules[module.__name__] = module
-    sys.path.insert(0, str(path.parent))
+    packages = list(takewhile(lambda folder: (folder / "__init__.py").is_file(), path.parents))
+    module.__package__ = ".".join(folder.name for folder in reversed(packages))
+    folders = list(dict.fromkeys([str(path.parent), str(path.parents[len(packages)])]))
+    sys.path[:0] = folders
     try:
         exec(compile(content, path, "exec", dont_inherit=True), vars(module))
     except (Exception, SystemExit) as error:
@@ -88,17 +92,16 @@ def _import_file(path: Path, content: bytes) -> ModuleType:
         reason, way_out = _describe_error(error), "correct that line"
         if isinstance(error, SyntaxError) and line is None:
             line, reason = error.lineno, f"SyntaxError: {error.msg}"
-        elif isinstance(error, ImportError):
+        elif isinstance(error, ModuleNotFoundError):
             way_out = f"install the package with `{sys.executable} -m pip install`"
         elif isinstance(error, SystemExit):
             way_out = 'put the code of the script under `if __name__ == "__main__":`'
         raise RewardError(f"cannot import {path.name}, line {line or 1} ({reason}): {way_out}") from error
     finally:
-        # The folder stays for imports inside functions, but last, so that it hides none of our libraries.
-        with suppress(ValueError):
-            sys.path.remove(str(path.parent))
-        if str(path.parent) not in sys.path:
-            sys.path.append(str(path.parent))
+        # The folders stay for imports inside functions, but last, so that they hide none of our libraries.
+        for folder in set(folders).intersection(sys.path):
+            sys.path.remove(folder)
+        sys.path += [folder for folder in folders if folder not in sys.path]
     return module
 
 
@@ -127,7 +130,7 @@ def _find_global(function: Callable[..., Any]) -> tuple[dict[str, Any], str | No
     own = getattr(inner, "__globals__", None) or getattr(inspect.getmodule(inner), "__dict__", {})
     for namespace in (own, *map(vars, _modules.values()), vars(sys.modules["__main__"])):
         if names := [name for name, value in namespace.items() if value is function]:
-            return namespace, names[0]
+            return namespace, min(names, key=lambda name: name.startswith("_"))  # IPython's outputs come last.
     return own, None
 
 
@@ -207,7 +210,7 @@ def _when_slow(report: Callable[[FrameType | None], None]) -> Iterator[None]:
     with ExitStack() as stack:
         if threading.current_thread() is threading.main_thread():
             # A regular expression holds the GIL, but a signal handler lets the timer run. SIGALRM is left to the user.
-            stack.callback(signal.signal, signal.SIGVTALRM, signal.signal(signal.SIGVTALRM, lambda *_: timer.join(0.1)))
+            stack.callback(signal.signal, signal.SIGVTALRM, signal.signal(signal.SIGVTALRM, lambda *_: timer.join(1)))
             stack.callback(signal.setitimer, signal.ITIMER_VIRTUAL, 0)
             signal.setitimer(signal.ITIMER_VIRTUAL, _SLOW_SECONDS, _SLOW_SECONDS)
         stack.callback(timer.cancel)

@@ -30,7 +30,7 @@ _GRACE_SECONDS: Final = 0.5
 """The time after which a process is killed that has not noticed its limit, as in one long operation."""
 _WALL_FACTOR: Final = 10
 """The limit on wall-clock time, as a multiple of that on CPU time."""
-_MEMORY_BYTES: Final = 256 << 20
+_MEMORY_BYTES: Final = 128 << 20
 _RECURSION_DEPTH: Final = 500
 _POLICY: Final[monty.OSPolicy] = {
     "datetime": datetime(2026, 1, 1, tzinfo=UTC),

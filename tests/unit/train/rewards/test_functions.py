@@ -196,6 +196,16 @@ def test_a_file_is_imported_once_with_its_siblings(load, tmp_path):
         call_in_sandbox(read_source(load(text)), ROWS, COMPLETIONS)
 
 
+def test_a_file_in_a_package_has_relative_imports(tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "path", sys.path.copy())
+    folder = tmp_path / "users_recipe" / "tasks"
+    folder.mkdir(parents=True)
+    (folder.parent / "__init__.py").write_text("A = 1")
+    (folder / "__init__.py").write_text("")
+    (folder / "rewards.py").write_text("from .. import A\ndef f(**kwargs): return [A] * 3")
+    assert call_function(load_function(folder / "rewards.py", "f"), ROWS, COMPLETIONS) == [1, 1, 1]
+
+
 SCRIPT = """\
 import os, re, torch  # secret
 from math import (floor,
@@ -241,8 +251,9 @@ def test_the_source_of_a_function_in_the_main_block_of_a_script(tmp_path):
 
 def test_the_source_of_a_function_in_a_notebook():
     cells = ["import numpy\nN = numpy.e", "def f(**kwargs): return [N] * 3", "not python!", "N = 4"]
-    namespace = {"__name__": "__main__", "_ih": cells}
+    namespace = {"__name__": "__main__", "_ih": cells, "_": None}
     exec("\n".join(cells[:2] + cells[3:]), namespace)
+    namespace["_"] = namespace["f"]  # The last output.
     assert call_in_sandbox(read_source(namespace["f"]), ROWS, COMPLETIONS) == [4, 4, 4]
 
 
