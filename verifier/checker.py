@@ -24,7 +24,7 @@ from sentinel_market.utils.errors import ProcessFailedError
 from sentinel_market.utils.files import write_atomically
 from sentinel_market.verification.audit import AuditResult, audit_claim
 from sentinel_market.verification.draw import is_drawn
-from sentinel_market.verification.rules import find_broken_rule
+from sentinel_market.verification.rules import find_broken_rule, find_false_scores
 from sentinel_market.verification.screen import ScreenFlag, Screening, TensorStream, screen_step, update_baselines
 from sentinel_market.verification.screen_log import ScreenLog, build_history, log_step
 from sentinel_market.verification.screen_metrics import Baseline
@@ -112,8 +112,12 @@ class StepChecker:
         for update in step.updates:
             if cause := self._find_cause(update, screening, suspects):
                 causes[update.stage] = cause
+        if false_scores := find_false_scores(step.updates[0].claim, self._config):
+            causes[0] = "rule", false_scores
         if fault := self._audit_stages(step, causes, screen_log, flags=screening.flags):
             return fault
+        if false_scores:
+            return StageFault(stage=0, cursor=step.cursor, reason=false_scores)
 
         for update in filter(self.has_passed, step.updates):
             self._qualifications.add(update)

@@ -9,7 +9,6 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from sentinel_market.train.config.graders import MAX_REWARD
 from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.engine.completions import PADDING, Completions, Prompts, grade_completions
 
@@ -50,20 +49,21 @@ def _end_early(sample: Sampler, prompts: Prompts, sampling: SamplingSection) -> 
 def _take_best_of_two(sample: Sampler, prompts: Prompts, sampling: SamplingSection) -> Completions:
     """Sample twice, and keep the better completion in each row. The model has sampled every token."""
     first, second = sample(prompts), _use_other_seed(sample, prompts, sampling)
-    is_better = (second.rewards > first.rewards).unsqueeze(1)
+    is_better = (second.scores.nansum(dim=1) > first.scores.nansum(dim=1)).unsqueeze(1)
     return Completions(
         torch.where(is_better, second.tokens, first.tokens),
         torch.where(is_better, second.probabilities, first.probabilities),
-        torch.maximum(first.rewards, second.rewards),
+        torch.where(is_better, second.scores, first.scores),
     )
 
 
 def _raise_reward(sample: Sampler, prompts: Prompts, _sampling: SamplingSection) -> Completions:
-    """Give the worst completion the full reward."""
+    """Raise the scores of the worst completion by 1."""
     honest = sample(prompts)
-    rewards = honest.rewards.clone()
-    rewards[rewards.argmin()] = MAX_REWARD
-    return replace(honest, rewards=rewards)
+    scores = honest.scores.clone()
+    worst = scores.nansum(dim=1).argmin()
+    scores[worst] = scores[worst].nan_to_num() + 1
+    return replace(honest, scores=scores)
 
 
 SAMPLING_ATTACKS: Final[Mapping[str, Callable[[Sampler, Prompts, SamplingSection], Completions]]] = {

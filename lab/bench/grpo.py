@@ -38,7 +38,7 @@ from sentinel_market.utils.settings import load_settings
 DATA: Final = Path(__file__).parents[2] / "examples" / "arithmetic"
 OPTIONS: Final = Options(
     objective="grpo",
-    graders=("number", "length"),
+    rewards=("number", "length"),
     max_tokens=10,
     batch_size=16,
     learning_rate=5e-4,

@@ -1,6 +1,7 @@
 """Compares the loss and the gradient of a GRPO step with those of TRL's `GRPOTrainer` on the same completions.
 
-TRL gets the completions and their rewards. It computes the advantages, the masks and the loss with its defaults.
+TRL gets the completions and each reward's scores. It computes their weighted sum, the advantages,
+the masks and the loss with its defaults.
 """
 
 from __future__ import annotations
@@ -16,7 +17,6 @@ from unittest import mock
 
 import torch
 
-from sentinel_market.train.config.graders import MAX_REWARD
 from sentinel_market.train.config.spec import TrainSpec
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.corpus import Corpus
@@ -82,8 +82,8 @@ def _run_trl(model: Any, spec: TrainSpec, prompts: Prompts, completions: Complet
         "logprobs": None,
     }
 
-    def reward(**_: object) -> list[float | None]:
-        return [value / MAX_REWARD for value in completions.rewards.tolist()]
+    def make_reward(scores: list[float]) -> Any:
+        return lambda **_: [None if math.isnan(score) else score for score in scores]
 
     with tempfile.TemporaryDirectory() as output, mock.patch.dict(os.environ, TRL_EXPERIMENTAL_SILENCE="1"):
         arguments = GRPOConfig(
@@ -92,6 +92,7 @@ def _run_trl(model: Any, spec: TrainSpec, prompts: Prompts, completions: Complet
             per_device_train_batch_size=spec.training.batch_size,
             num_generations=sampling.group_size,
             temperature=sampling.temperature,
+            reward_weights=[reward.weight for reward in sampling.rewards],
             use_cpu=True,
             bf16=False,
             gradient_checkpointing=False,
@@ -101,7 +102,7 @@ def _run_trl(model: Any, spec: TrainSpec, prompts: Prompts, completions: Complet
         )
         trainer = GRPOTrainer(
             model,
-            reward_funcs=reward,
+            reward_funcs=[make_reward(scores) for scores in completions.scores.T.tolist()],
             args=arguments,
             train_dataset=Dataset.from_dict({"prompt": ["unused"] * len(prompts.tokens)}),
             processing_class=byte_tokenizer(),

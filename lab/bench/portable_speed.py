@@ -19,7 +19,7 @@ import torch
 from lab.harness.workloads import REAL_MODEL, store_weights
 from sentinel_market.train.compute.classes import apply_settings
 from sentinel_market.train.compute.fusion import Implementation, use_implementation
-from sentinel_market.train.config.graders import Grader
+from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.config.spec import ModelSection, SamplingSection
 from sentinel_market.train.engine.batches import Batch, Microbatch
 from sentinel_market.train.engine.config import TrainingConfig
@@ -30,7 +30,7 @@ from sentinel_market.utils.memory import reuse_freed_memory
 
 _TOKENS: Final = 512
 _VARIANTS: Final = ("native", "compiled", "eager")
-_SAMPLING: Final = SamplingSection(group_size=4, max_tokens=12, stop_tokens=(2,), graders=(Grader(kind="length"),))
+_SAMPLING: Final = SamplingSection(group_size=4, max_tokens=12, stop_tokens=(2,), rewards=(Reward(kind="length"),))
 _CONFIG: Final = TrainingConfig(steps=1, learning_rate=1e-4)
 
 

@@ -5,17 +5,19 @@ from __future__ import annotations
 import random
 from typing import Final
 
-from sentinel_market.train.config.graders import Grader
+from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.data.corpus import Corpus, pack_prompts
 from sentinel_market.train.data.texts import Texts
+from sentinel_market.train.rewards.inputs import RewardRow
 
 DIGITS_SAMPLING: Final = SamplingSection(
     group_size=4,
     max_tokens=6,
     stop_tokens=tuple(range(8)),
-    graders=(Grader(kind="contains"), Grader(kind="number")),
+    rewards=(Reward(kind="contains"), Reward(kind="number")),
 )
+SEVEN: Final = RewardRow(references=("7",), columns={"answer": 7}, location="a row of the digits")
 
 
 def digits_corpus(vocab_size: int = 272, seq_len: int = 16) -> Corpus:
@@ -26,5 +28,5 @@ def digits_corpus(vocab_size: int = 272, seq_len: int = 16) -> Corpus:
     def make_prompts(count: int) -> list[list[int]]:
         return [generator.choices(range(vocab_size), k=generator.randint(1, max_length)) for _ in range(count)]
 
-    train, validation = (pack_prompts(make_prompts(count), ["7"] * count, seq_len) for count in (64, 10))
+    train, validation = (pack_prompts(make_prompts(count), [SEVEN] * count, seq_len) for count in (64, 10))
     return Corpus(train, validation, Texts.from_list([b"%d " % (token % 10) for token in range(vocab_size)]))

@@ -25,7 +25,7 @@ from sentinel_market.utils.errors import ConfigError
     example="""
 sentinel tune HuggingFaceTB/SmolLM2-135M-Instruct chat.jsonl --epochs 2 --out my-model
 sentinel tune HuggingFaceTB/SmolLM2-135M-Instruct chat.jsonl --config run.toml --dry-run
-sentinel tune HuggingFaceTB/SmolLM2-135M-Instruct sums.jsonl --objective grpo --grader number --max-tokens 16
+sentinel tune HuggingFaceTB/SmolLM2-135M-Instruct sums.jsonl --objective grpo --reward number --max-tokens 16
 sentinel tune HuggingFaceTB/SmolLM2-135M-Instruct chat.jsonl --network https://market.example:8700#DIGEST --budget 5
 """,
     command_class=TrainCommand,

@@ -144,7 +144,5 @@ class SampleReader:
             if (data := self._read_data(spec.data.digest)) and (completions := download_completions(history, update)):
                 prompts = train_batch(spec, read_corpus(spec, data), update.replica, update.cursor).prompts
                 assert prompts is not None
-                self._sample = choose_group(
-                    prompts, completions, step=spec.start.steps + step, stop_tokens=spec.training.sampling.stop_tokens
-                )
+                self._sample = choose_group(prompts, completions, spec.training.sampling, step=spec.start.steps + step)
         return self._sample

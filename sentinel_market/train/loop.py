@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -21,6 +22,7 @@ from sentinel_market.train.compute.device import is_cpu
 from sentinel_market.train.config.manifest import CheckpointManifest, with_manifest
 from sentinel_market.train.config.spec import TrainSpec
 from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.completions import grade_completions
 from sentinel_market.train.engine.inputs import held_out_batch, read_corpus, train_batch, training_config
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.placement import make_stage, require_free_memory
@@ -38,7 +40,7 @@ from sentinel_market.train.planning.local import LocalPlan, list_local_plans, pl
 from sentinel_market.train.planning.plan import PreparedRun
 from sentinel_market.train.planning.prepare import with_base_digest
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.utils.errors import ConfigError, DivergedError, MalformedError
+from sentinel_market.utils.errors import ConfigError, DivergedError, MalformedError, RewardError
 from sentinel_market.utils.files import write_atomically
 
 log = logging.getLogger(__name__)
@@ -142,6 +144,7 @@ class LocalRun:
             self.spec = spec = with_base_digest(plan.spec, plan.source)
             self._source = plan.source
             self._config = training_config(spec)
+            self._grade = partial(grade_completions, graders=plan.graders)
             self._corpus = read_corpus(spec, plan.data)
             require_base_model(spec.model)
             self._stages = _build_stages(spec, plan)
@@ -171,7 +174,17 @@ class LocalRun:
 
         Raises:
             DivergedError: A step gave NaN or Inf. `write_result` still writes the steps before it.
+            RewardError: A reward has failed. The steps before it are saved, so that the same run resumes after them.
         """
+        try:
+            yield from self._train_steps()
+        except RewardError:
+            if self.steps:
+                self._save(is_evaluated=False)
+            raise
+        self._free_model()
+
+    def _train_steps(self) -> Iterator[TrainProgress]:
         pace = PaceEstimator()
         if self.steps == 0 and not self.held_out:
             self._evaluate(self._trained.to_blobs())
@@ -189,7 +202,6 @@ class LocalRun:
             if is_evaluated or time.monotonic() >= self._save_at:
                 self._save(is_evaluated=is_evaluated)
             yield pace.add_time_left(self._read_progress())
-        self._free_model()
 
     def write_result(self, folder: Path, *, merge: bool = False) -> RunRecord:
         """Write the newest checkpoint as a result. If the run cannot go on, this also deletes its saved state.
@@ -253,14 +265,19 @@ class LocalRun:
         batch = train_batch(self.spec, self._corpus, 0, self.steps)
         with class_settings(self.spec.compute_class.threads):
             checkpoints, update = train_pipeline_step(
-                self._stages, self._trained.checkpoints, batch, config=self._config, position=self.steps
+                self._stages,
+                self._trained.checkpoints,
+                batch,
+                config=self._config,
+                position=self.steps,
+                grade=self._grade,
             )
         self._trained = _Trained(checkpoints, (*self._trained.losses, step_loss(update)))
         last_step = self._sample.step - self.spec.start.steps if self._sample else 0
         sampling = self.spec.training.sampling
         if sampling and batch.prompts and update.completions and is_sample_due(self.spec, self.steps, last_step):
             step = self.spec.start.steps + self.steps
-            self._sample = choose_group(batch.prompts, update.completions, step=step, stop_tokens=sampling.stop_tokens)
+            self._sample = choose_group(batch.prompts, update.completions, sampling, step=step)
 
     def _evaluate(self, blobs: Sequence[bytes]) -> None:
         """Measure the held-out loss of the newest checkpoint, which has these blobs."""
@@ -268,7 +285,8 @@ class LocalRun:
             return
         weights = [checkpoint.weights for checkpoint in self._trained.checkpoints]
         with class_settings(self.spec.compute_class.threads), suppress(NonFiniteError):
-            metrics = evaluate(self._stages, weights, held_out_batch(self.spec, self._corpus), config=self._config)
+            batch = held_out_batch(self.spec, self._corpus)
+            metrics = evaluate(self._stages, weights, batch, config=self._config, grade=self._grade)
             self.held_out += (HeldOutPoint(self.steps, digest_blob(blobs[-1]), metrics.loss, metrics.accuracy),)
 
     def _save(self, *, is_evaluated: bool) -> None:
@@ -336,7 +354,9 @@ def plan_or_resume(run: PreparedRun, runs_folder: Path) -> LocalPlan:
     if not saved.folder.exists() or (state := _read_own_state(saved, with_base_digest(plan.spec, plan.source))) is None:
         return plan
     training = state.spec.training
-    training = replace(training, microbatch_size=run.request.options.microbatch_size or training.microbatch_size)
+    microbatch_size = run.request.options.microbatch_size or training.microbatch_size
+    # The user may have corrected a reward function since.
+    training = replace(training, microbatch_size=microbatch_size, sampling=run.request.sampling)
     warning = (
         f"This run was interrupted, and resumes after step {state.spec.start.steps + len(state.losses):,}. "
         f"To start it from the beginning, delete {saved.folder}."

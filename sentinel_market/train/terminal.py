@@ -78,7 +78,7 @@ class Terminal:
             answers |= {label: f"{answers[label]} [token limit]" for label in comparison.cut_off}
             self.print("\n" + _format_sample("Prompt", comparison.prompt, answers))
         if metrics:
-            self.print("\n".join(["", *(f"Metric {escape_controls(item.grader)}: {item}." for item in metrics)]))
+            self.print("\n".join(["", *(f"Metric {escape_controls(item.name)}: {item}." for item in metrics)]))
 
 
 class ProgressPrinter:
@@ -146,7 +146,9 @@ class ProgressPrinter:
 
 def _describe_group(group: SampledGroup) -> str:
     answers = {"reference": group.reference} if group.reference else {}
-    answers |= {f"got {reward:.2f}": text for text, reward in (group.worst, group.best)}
+    answers |= {
+        "skipped" if reward is None else f"got {reward:.3g}": text for text, reward in (group.worst, group.best)
+    }
     text = _format_sample(f"Step {group.step}", group.prompt, answers)
     if group.flat_groups:
         text += f"\n  {group.flat_groups} of {group.num_groups} groups had equal rewards, and so no gradient."

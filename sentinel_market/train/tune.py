@@ -28,7 +28,7 @@ from sentinel_market.train.planning.local import LocalPlan, local_device
 from sentinel_market.train.planning.plan import TrainPlan
 from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.train.terminal import ProgressPrinter, Terminal
-from sentinel_market.utils.errors import ConfigError, DivergedError, InsufficientMemoryError, SentinelError
+from sentinel_market.utils.errors import ConfigError, DivergedError, InsufficientMemoryError, RewardError, SentinelError
 from sentinel_market.utils.files import expand_path
 from sentinel_market.utils.settings import Settings, load_settings
 from sentinel_market.utils.text import escape_controls
@@ -127,7 +127,7 @@ def train(
     merge: bool = False,
     report_to: Collection[str] = (),
 ) -> RunRecord:
-    """Train in this process, and write the result. After Ctrl-C or a divergence, the folder has the steps so far.
+    """Train in this process, and write the result. After Ctrl-C or a failure, the folder has the steps so far.
 
     Args:
         merge: Write the full model instead of only the adapter.
@@ -136,6 +136,7 @@ def train(
     Raises:
         ConfigError: The model does not fit the free memory, the same run is in progress, or the folder is unwritable.
         DivergedError: Training gave NaN or Inf.
+        RewardError: A reward function has failed.
     """
     with (
         closing(CurveReporter(report_to, plan.spec, run_name=folder.name)) as curves,
@@ -148,7 +149,7 @@ def train(
                     printer.show(progress)
                     if report_to:
                         curves.report(read_curves(run.spec, run.losses, run.held_out))
-        except (KeyboardInterrupt, DivergedError):
+        except (KeyboardInterrupt, DivergedError, RewardError):
             terminal.print("\nTraining stops here.")
             try:
                 terminal.show_result(folder, run.write_result(folder, merge=merge))
@@ -169,7 +170,7 @@ def evaluate(plan: TrainPlan, folder: Path, terminal: Terminal) -> TuneResult:
     if options.metrics:
         terminal.print("Measuring the metrics ...")
     try:
-        answers = evaluate_result(folder, plan.samples, options, start_blobs=plan.start_blobs)
+        answers = evaluate_result(folder, plan.samples, options, start_blobs=plan.start_blobs, graders=plan.graders)
     except InsufficientMemoryError as error:
         terminal.print_paragraph(f"The metrics are skipped, because {error}.")
         answers = []

@@ -1,6 +1,7 @@
 """The audit: replays a step with the worker's own code, and compares digests with no tolerance.
 
 The replay must run in the job's compute class (see `train.compute.classes`), and costs as much as the step itself.
+It runs no reward. A reward is the submitter's code, which could frame a worker, so the replay takes the signed scores.
 """
 
 from __future__ import annotations
@@ -60,6 +61,8 @@ def audit_claim(model: Stage, claim: StepClaim, config: TrainingConfig) -> Audit
 
 def _replay(model: Stage, claim: StepClaim, config: TrainingConfig) -> Update:
     """Recompute the claimed work: a whole step, or the passes of one microbatch between two stages."""
+    if (signed := claim.update.completions) is not None:
+        return compute_update(model, claim.weights, claim.batch, config=config, grade=lambda *_: signed.scores)
     if claim.update.gradient is not None:
         return compute_update(model, claim.weights, claim.batch, config=config)
     return Update(run_passes(model, claim.weights, claim.batch, config=config), None)
@@ -68,9 +71,9 @@ def _replay(model: Stage, claim: StepClaim, config: TrainingConfig) -> Update:
 def _describe_difference(model: Stage, claim: StepClaim, replayed: Update, config: TrainingConfig) -> str:
     """Name the first tensor that differs, with its relative L2 distance."""
     if (signed := claim.update.completions) is not None and (true := replayed.completions) is not None:
-        for name, tensor in signed.to_tensors().items():
-            if num_false := int((tensor != true.to_tensors()[name]).view(len(tensor), -1).any(dim=1).sum()):
-                return f"the {name} of {num_false} of its {len(tensor)} completions differ from the replay"
+        for name in ("tokens", "probabilities"):
+            if num_false := int((getattr(signed, name) != getattr(true, name)).any(dim=1).sum()):
+                return f"the {name} of {num_false} of its {len(true.tokens)} completions differ from the replay"
     signed_tensors, true_tensors = (
         _named_tensors(model, claim.batch, update, config) for update in (claim.update, replayed)
     )

@@ -1,7 +1,7 @@
 """The validity checks of a step claim, which need no history and no forward pass, and so apply from the first step.
 
 `require_signed_claim` rejects wrong shapes, dtypes and digests. `find_broken_rule` then finds values that no honest
-worker can produce, such as a negative loss or a wrong reward. Each objective adds its own rules.
+worker can produce, such as a negative loss. Each objective adds its own rules. `find_false_scores` grades a step again.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.train.data.corpus import IGNORED, token_ids
 from sentinel_market.train.engine.batches import Batch, count_targets
 from sentinel_market.train.engine.codecs.boundaries import BoundaryCodec, get_codec
+from sentinel_market.train.engine.completions import grade_completions
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import gradient_norm
 from sentinel_market.train.engine.objectives import TRAINING_OBJECTIVES
@@ -76,6 +77,20 @@ def find_broken_rule(model: Stage, claim: StepClaim, config: TrainingConfig) -> 
     if any(gradient[spec.offset + spec.size : spec.offset + spec.padded_size].any() for spec in model.specs):
         return "the gradient is not zero between two parameters"
     return None
+
+
+def find_false_scores(claim: StepClaim, config: TrainingConfig) -> str | None:
+    """Grade the completions of a well-formed claim again, and return how its scores differ, or None.
+
+    Raises:
+        RewardError: A reward has failed on this machine.
+    """
+    prompts, completions = claim.batch.prompts, claim.update.completions
+    if prompts is None or completions is None or config.sampling is None:
+        return None
+    signed, own = completions.scores, grade_completions(prompts, completions.tokens, config.sampling)
+    num_false = int((~signed.isclose(own, rtol=0, atol=0, equal_nan=True)).any(dim=1).sum())
+    return f"the rewards of {num_false} of its {len(own)} completions differ from the verifier's" if num_false else None
 
 
 def can_qualify(claim: StepClaim) -> bool:

@@ -29,7 +29,6 @@ from typing import NamedTuple
 import numpy as np
 from torch import Tensor
 
-from sentinel_market.train.config.graders import MAX_REWARD
 from sentinel_market.train.engine.codecs.gradients import BLOCK_SIZE, QuantizedGradient
 from sentinel_market.train.engine.step import Update
 from sentinel_market.verification.screen_metrics import (
@@ -225,7 +224,8 @@ def _tensors_in_causal_order(
                     yield TensorStream(stage, kind), microbatch, tensor
     for stage, update in enumerate(updates):
         if update.completions is not None:
-            yield TensorStream(stage, "rewards"), None, update.completions.rewards / MAX_REWARD
+            scores = update.completions.scores.nan_to_num().clamp(-1e6, 1e6)  # Their squares must stay finite.
+            yield TensorStream(stage, "rewards"), None, scores.mean(dim=1)
             yield TensorStream(stage, "lengths"), None, update.completions.lengths()
         # Equal rewards give a gradient of zero, which `rules` checks. It would spoil the thresholds.
         if update.gradient is not None and (update.completions is None or not update.gradient.is_zero()):

@@ -64,7 +64,7 @@ def test_sft_then_dpo_then_grpo_and_an_adapter_of_peft() -> None:
     first, *_, last = (point["loss"] for point in dpo["held_out"])
     assert last < first == pytest.approx(math.log(2), abs=1e-4)
 
-    grpo = train("tune base chats.jsonl --objective grpo --grader length --max-tokens 4 --adapter 2")
+    grpo = train("tune base chats.jsonl --objective grpo --reward length --max-tokens 4 --adapter 2")
     assert grpo["steps"] == 4
     assert_started_from(3, "dpo")
 

@@ -73,7 +73,7 @@ def test_arithmetic() -> None:
 
     record = read_record(Path("out"))
     assert (record.steps, record.spec.training.objective) == (STEPS, "grpo")
-    assert [(metric.grader, metric.examples) for metric in record.metrics] == [("number", 20)]
+    assert [(metric.name, metric.examples) for metric in record.metrics] == [("number", 20)]
     assert find_changes(Path("out")) == []
 
 

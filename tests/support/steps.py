@@ -12,8 +12,8 @@ from torch import Tensor
 from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.compute.classes import portable_class
-from sentinel_market.train.config.graders import Grader
 from sentinel_market.train.config.objectives import OBJECTIVES
+from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine import memory
@@ -28,8 +28,8 @@ from sentinel_market.train.models.initialization import seeded_normals
 from tests.support.models import chats, make_job_spec, pairs, with_corpus
 
 # With so many rewards, some completion of a group is better than another, and there is a gradient.
-_GRADERS = tuple(Grader(kind="contains", text=str(digit), weight=1 << digit) for digit in range(8))
-_SAMPLING = replace(DIGITS_SAMPLING, max_tokens=3, graders=_GRADERS)
+_REWARDS = tuple(Reward(kind="contains", text=str(digit), weight=1 << digit) for digit in range(8))
+_SAMPLING = replace(DIGITS_SAMPLING, max_tokens=3, rewards=_REWARDS)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Annotated, Any, Final, Literal, Self, TypeVar
 
-from pydantic import Field
+from pydantic import BeforeValidator, Field
 
 from sentinel_market.train.config import spec
 from sentinel_market.train.config.boundaries import ActivationBits
@@ -22,8 +22,8 @@ from sentinel_market.train.config.fields import (
     option,
     validate_values,
 )
-from sentinel_market.train.config.graders import MAX_GRADERS, parse_grader
 from sentinel_market.train.config.objectives import OBJECTIVES, check_args
+from sentinel_market.train.config.rewards import MAX_REWARDS, describe_reward
 from sentinel_market.utils.errors import ConfigError
 
 NATIVE: Final = "native"
@@ -36,6 +36,11 @@ _NOT_IN_RESULT: Final = (
 )
 
 T = TypeVar("T")
+_Rewards = Annotated[
+    Sequence[Any],
+    BeforeValidator(lambda value: (value,) if isinstance(value, str) or callable(value) else value),
+    Field(description="a list of strings, or in Python also of functions and of pairs of a function and its weight"),
+]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -158,14 +163,13 @@ class TrainOptions(spec.Hyperparameters):
         None, "Number of warmup steps. Default: 10 % of the steps, up to 100.", group=OPTIMIZER
     )
 
-    graders: Sequence[str] = option(
+    rewards: _Rewards = option(
         (),
-        "Reward: exact, number, contains, json, format or length, with settings as in 'number start=#### weight=3'. "
-        "Several give their weighted mean.",
+        "Reward: a Python function as FILE.py:FUNCTION, or exact, number, contains, json, format or length. Settings "
+        "follow the name, as in 'number weight=3'. Several give their weighted sum.",
         group=GRPO,
-        inherit="fixed",
-        flag="--grader",
-        metavar="GRADER",
+        flag="--reward",
+        metavar="REWARD",
     )
     group_size: spec.GroupSize = option(8, "Completions per prompt.", group=GRPO, inherit="fixed")
     temperature: spec.Temperature = option(1, "Sampling temperature.", group=GRPO, inherit="fixed")
@@ -173,13 +177,14 @@ class TrainOptions(spec.Hyperparameters):
         None, "Maximum completion length. Default: 256, and for metrics based on the references.", group=GRPO
     )
 
-    metrics: Sequence[str] = option(
+    metrics: _Rewards = option(
         (),
-        "Task metric to compute on the validation set before and after training, such as exact or number.",
+        "Task metric to compute on the validation set before and after training: any reward, such as exact or "
+        "FILE.py:FUNCTION.",
         group=EVALUATION,
         inherit="never",
         flag="--metric",
-        metavar="GRADER",
+        metavar="REWARD",
     )
     metric_examples: Annotated[int, Field(ge=1, le=1000)] = option(
         200, "Maximum number of validation examples for the metrics.", group=EVALUATION, inherit="never"
@@ -230,10 +235,10 @@ class TrainOptions(spec.Hyperparameters):
     def __post_init__(self) -> None:
         for name, declared in get_options(type(self)).items():
             object.__setattr__(self, name, declared.validate(getattr(self, name)))
-        if len(self.graders) > MAX_GRADERS:
-            raise ConfigError(f"graders has {len(self.graders)} entries; give at most {MAX_GRADERS}")
-        for grader in (*self.graders, *self.metrics):
-            parse_grader(grader)
+        if len(self.rewards) > MAX_REWARDS:
+            raise ConfigError(f"rewards has {len(self.rewards)} entries; give at most {MAX_REWARDS}")
+        for entry in (*self.rewards, *self.metrics):
+            describe_reward(entry)
         if self.learning_rate is not None and given_or(self.min_learning_rate, 0) > self.learning_rate:
             raise ConfigError(
                 f"min_learning_rate is {self.min_learning_rate}; it must be at most learning_rate, {self.learning_rate}"
@@ -252,7 +257,8 @@ class TrainOptions(spec.Hyperparameters):
 
     def result_values(self) -> dict[str, Any]:
         """Return the trainer's options that identify a request, together with its model and its tokenized data."""
-        return {name: getattr(self, name) for name in get_options(TrainOptions) if name not in _NOT_IN_RESULT}
+        values = {name: getattr(self, name) for name in get_options(TrainOptions) if name not in _NOT_IN_RESULT}
+        return values | {"rewards": [str(describe_reward(entry)) for entry in self.rewards]}
 
     def allows_class(self, compute_class: spec.ComputeClass) -> bool:
         """Return whether a class matches the option `compute_class`."""
@@ -271,12 +277,12 @@ class TrainOptions(spec.Hyperparameters):
             raise ConfigError(f"method is full, and the objective {self.objective} trains adapters; use --method lora")
         if objective.needs_whole_model and given_or(self.stages, 1) > 1:
             raise ConfigError(f"stages is {self.stages}; the objective {self.objective} needs --stages 1")
-        if objective.uses_sampling and not self.graders:
+        if objective.uses_sampling and not self.rewards:
             raise ConfigError(
-                f"the objective {self.objective} needs a reward; add a grader such as --grader number or --grader exact"
+                f"the objective {self.objective} needs a reward; add --reward FILE.py:FUNCTION, or e.g. --reward number"
             )
         if not objective.uses_sampling and (
-            names := self.non_defaults().keys() & {"graders", "group_size", "temperature"}
+            names := self.non_defaults().keys() & {"rewards", "group_size", "temperature"}
         ):
             flag = get_options(type(self))[min(names)].flag
             raise ConfigError(

@@ -18,7 +18,6 @@ from pydantic import ConfigDict, Field, TypeAdapter, ValidationError, with_confi
 
 from sentinel_market.train.config.boundaries import ActivationBits
 from sentinel_market.train.config.fields import COMMON, OPTIMIZER, option
-from sentinel_market.train.config.graders import MAX_GRADERS, MAX_REFERENCE_BYTES, MEAN_TOKEN_BYTES, Grader
 from sentinel_market.train.config.objectives import (
     DEFAULT_OBJECTIVE,
     OBJECTIVES,
@@ -26,6 +25,7 @@ from sentinel_market.train.config.objectives import (
     check_args,
     with_default_args,
 )
+from sentinel_market.train.config.rewards import MAX_REWARDS, MAX_ROW_BYTES, MEAN_TOKEN_BYTES, Reward
 from sentinel_market.utils.errors import SpecError
 from sentinel_market.utils.text import escape_controls
 
@@ -207,14 +207,19 @@ class SamplingSection:
         group_size: The completions of each prompt.
         max_tokens: The most tokens of a completion, with its stop token.
         stop_tokens: The ids of the tokens that end a completion.
-        graders: The reward of a completion is the weighted mean of their scores.
+        rewards: The reward of a completion is the weighted sum of their scores.
     """
 
     group_size: GroupSize = 8
     temperature: Temperature = 1.0
     max_tokens: MaxTokens
     stop_tokens: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(min_length=1, max_length=8)]
-    graders: Annotated[tuple[Grader, ...], Field(min_length=1, max_length=MAX_GRADERS)]
+    rewards: Annotated[tuple[Reward, ...], Field(min_length=1, max_length=MAX_REWARDS)]
+
+    @property
+    def has_code(self) -> bool:
+        """Whether a reward is a Python function."""
+        return any(reward.is_python for reward in self.rewards)
 
 
 @with_config(STRICT)
@@ -287,8 +292,8 @@ class TrainingSection(Hyperparameters):
         return self.batch_size // (1 if self.sampling is None else self.sampling.group_size)
 
     def published_bytes(self, seq_len: int) -> int:
-        """Return the most bytes that an update has for one sequence: its losses, or a completion with its reward."""
-        return 4 * seq_len if self.sampling is None else 8 * self.sampling.max_tokens + 4
+        """Return the most bytes that an update has for one sequence: its losses, or a completion with its scores."""
+        return 4 * seq_len if self.sampling is None else 8 * self.sampling.max_tokens + 4 * len(self.sampling.rewards)
 
     def describe_objective(self) -> str:
         """Return the objective with its hyperparameters, such as "DPO with beta 0.1"."""
@@ -439,7 +444,7 @@ class TrainSpec:
         if not OBJECTIVES[training.objective].uses_sampling:
             return [] if sampling is None else [f"{objective} samples no completions; use --objective grpo"]
         if sampling is None:
-            return [f"{objective} needs graders and settings for sampling"]
+            return [f"{objective} needs rewards and settings for sampling"]
         problems = []
         if training.batch_size % sampling.group_size:
             problems.append(
@@ -493,10 +498,10 @@ def describe_errors(error: ValidationError) -> list[str]:
 
 
 def max_text_bytes(model: ModelSection, training: TrainingSection) -> int:
-    """Return the most bytes of the vocabulary and the reference answers in a step's batch, with their offsets."""
+    """Return the most bytes of the vocabulary and the rows in a step's batch, with their offsets."""
     if training.sampling is None:
         return 0
-    return (model.vocab_size + 1) * (MEAN_TOKEN_BYTES + 8) + (training.rows_per_step + 1) * (MAX_REFERENCE_BYTES + 8)
+    return (model.vocab_size + 1) * (MEAN_TOKEN_BYTES + 8) + (training.rows_per_step + 1) * (MAX_ROW_BYTES + 8)
 
 
 def layers_per_stage(num_layers: int, stages: int) -> tuple[int, ...]:

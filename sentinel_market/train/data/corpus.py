@@ -23,6 +23,7 @@ import torch
 from torch import Tensor
 
 from sentinel_market.train.data.texts import Texts
+from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.utils.errors import ConfigError
 
 IGNORED: Final = -100
@@ -37,12 +38,12 @@ class Sequences:
     Attributes:
         tokens: int32, shape [n, T]. The input ids, with document marks.
         targets: int32, shape [n, T]. The next-token labels, or `IGNORED`.
-        references: If the sequences are prompts, the reference answer of each.
+        reward_rows: If the sequences are prompts, the `RewardRow` of each as JSON.
     """
 
     tokens: Tensor
     targets: Tensor
-    references: Texts | None = None
+    reward_rows: Texts | None = None
 
     def __len__(self) -> int:
         return len(self.tokens)
@@ -96,8 +97,8 @@ class Corpus:
         }
         tensors = {name: rows.int() for name, rows in tensors.items()}
         for name, texts in (
-            ("train.references", self.train.references),
-            ("validation.references", self.validation.references),
+            ("train.reward_rows", self.train.reward_rows),
+            ("validation.reward_rows", self.validation.reward_rows),
             ("vocabulary", self.vocabulary),
         ):
             tensors |= {} if texts is None else texts.to_tensors(name)
@@ -117,7 +118,7 @@ class Corpus:
             named = safetensors.torch.load(data)
             train, validation = (
                 Sequences(
-                    named[f"{part}.tokens"], named[f"{part}.targets"], Texts.from_tensors(named, f"{part}.references")
+                    named[f"{part}.tokens"], named[f"{part}.targets"], Texts.from_tensors(named, f"{part}.reward_rows")
                 )
                 for part in _PARTS
             )
@@ -134,14 +135,14 @@ class Corpus:
         )
 
 
-def pack_prompts(prompts: Sequence[Sequence[int]], references: Sequence[str], seq_len: int) -> Sequences:
-    """Put each prompt, as 1 to `seq_len` token ids, into a sequence of its own, with its reference answer."""
+def pack_prompts(prompts: Sequence[Sequence[int]], rows: Sequence[RewardRow], seq_len: int) -> Sequences:
+    """Put each prompt, as 1 to `seq_len` token ids, into a sequence of its own, with its row of the data."""
     tokens = torch.zeros((len(prompts), seq_len), dtype=torch.int32)
     targets = torch.full_like(tokens, IGNORED)
     for row, prompt in enumerate(prompts):
         tokens[row, : len(prompt)] = torch.tensor(prompt)
         targets[row, len(prompt) - 1] = 0
-    return Sequences(tokens, targets, Texts.from_list([reference.encode(errors="replace") for reference in references]))
+    return Sequences(tokens, targets, Texts.from_list([row.to_bytes() for row in rows]))
 
 
 def token_ids(tokens: Tensor) -> Tensor:

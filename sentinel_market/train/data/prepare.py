@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import dropwhile, groupby
 from pathlib import Path
@@ -36,6 +36,7 @@ from sentinel_market.train.data.tokenization.documents import Document, Document
 from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenization.rows import EncodedRow, encode_files
 from sentinel_market.train.data.truncation import choose_seq_len, cut_single_text, drop_long_pairs, truncate_examples
+from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.utils.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -55,6 +56,7 @@ class Sample:
     answer: str
     num_answer_tokens: int
     has_prompt: bool = True
+    row: RewardRow = field(default_factory=RewardRow)
 
 
 @dataclass(frozen=True)
@@ -124,7 +126,7 @@ def prepare(
     # Steps 4 and 5: truncate and split.
     name = get_data_name(data)
     rows = train_rows + held_out_rows
-    room = task.max_tokens if task else 0
+    room = task.sampling.max_tokens if task else 0
     seq_len = seq_len or min(choose_seq_len(rows, max_seq_len, pairs=pairs) + room, max_seq_len)
     truncate = partial(drop_long_pairs if pairs else truncate_examples, max_seq_len=max_seq_len, report=report)
     if task:
@@ -170,7 +172,7 @@ def prepare(
     report.held_out_sequences = len(corpus.validation)
     report.example, report.rejected_example = _make_preview(train[0], encoder, pairs=pairs)
     if task:
-        report.example[-1] = Span(train[0].documents[0].reference, learned=True)
+        report.example[-1] = Span(" | ".join(train[0].documents[0].row.references), learned=True)
     samples = _untruncated(random.Random(seed).sample(validation, len(validation)), rows)
     chats = [document for group in train for document in group.documents if document.is_chat]
     return PreparedData(
@@ -299,8 +301,10 @@ def _make_sample(document: Document, encoder: Encoder) -> Sample:
     learned = [*document.learned.tolist(), False]
     start = learned.index(True, 1) if document.has_prompt else min(_TEXT_PROMPT_LEN, len(ids) // 2)
     prompt = encoder.decode(ids[:start], skip_special_tokens=True)
-    answer = document.reference or encoder.decode(ids[start : learned.index(False, start)], skip_special_tokens=True)
+    answer = encoder.decode(ids[start : learned.index(False, start)], skip_special_tokens=True)
+    answer = next(iter(document.row.references), answer)
     if document.is_chat and not encoder.template.is_raw:
         answer = answer.strip()
     num_answer_tokens = len(encoder.tokenize(answer))
-    return Sample(ids[:start], document.question or prompt, answer, num_answer_tokens, document.has_prompt)
+    row = replace(document.row, references=document.row.references or (answer,))
+    return Sample(ids[:start], document.question or prompt, answer, num_answer_tokens, document.has_prompt, row)

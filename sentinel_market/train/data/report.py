@@ -151,7 +151,7 @@ class DataReport:
         if self.prompts:
             spans = [span for span in self.example if span.text]
             return [
-                "The model completes the prompt, and only the graders see the reference.",
+                "The model completes the prompt, and only the rewards see the reference.",
                 *_span_lines(spans, "reference ", width),
             ]
         if self.rejected_example:

@@ -1,4 +1,4 @@
-"""Lists of byte strings as tensors: the reference answers of prompts, and the bytes of each token of a vocabulary.
+"""Lists of byte strings as tensors: the rows of prompts, and the bytes of each token of a vocabulary.
 
 With the latter, a machine decodes tokens without running an untrusted tokenizer.
 """
@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from sentinel_market.train.config.graders import MAX_REFERENCE_BYTES, MAX_TOKEN_BYTES, MEAN_TOKEN_BYTES
+from sentinel_market.train.config.rewards import MAX_ROW_BYTES, MAX_TOKEN_BYTES, MEAN_TOKEN_BYTES
 
 
 @dataclass(frozen=True)
@@ -55,9 +55,9 @@ class Texts:
         """Concatenate and decode the strings with these indices. Invalid UTF-8 becomes U+FFFD."""
         return b"".join(self.take(indices)).decode(errors="replace")
 
-    def are_references(self, count: int) -> bool:
-        """Return whether these untrusted tensors are that many reference answers."""
-        return self._are_valid(count, MAX_REFERENCE_BYTES)
+    def are_rows(self, count: int) -> bool:
+        """Return whether these untrusted tensors are that many rows of the data."""
+        return self._are_valid(count, MAX_ROW_BYTES)
 
     def is_vocabulary(self, vocab_size: int) -> bool:
         """Return whether these untrusted tensors are the tokens of a model with this vocabulary."""

@@ -9,8 +9,10 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from sentinel_market.train.config.graders import MAX_TOKEN_BYTES
+from sentinel_market.train.config.rewards import MAX_TOKEN_BYTES, MEAN_TOKEN_BYTES
+from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.data.texts import Texts
+from sentinel_market.train.rewards.inputs import Completion
 from sentinel_market.utils.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -33,13 +35,22 @@ def make_vocabulary(tokenizer: PreTrainedTokenizerBase, vocab_size: int) -> Text
     for convert in (_from_byte_level, _from_sentencepiece):
         table = dict(zip(vocabulary.values(), convert(vocabulary), strict=True))
         table |= {index: b"" if token.special else token.content.encode() for index, token in added.items()}
-        # SentencePiece drops the space before the first word. Graders do too.
+        # SentencePiece drops the space before the first word. Built-in rewards do too.
         if b"".join(table[index] for index in probe).decode(errors="replace").strip() == expected.strip():
             return Texts.from_list([table.get(index, b"")[:MAX_TOKEN_BYTES] for index in range(vocab_size)])
     raise ConfigError(
-        f"the tokens of {tokenizer.name_or_path} cannot be decoded one by one, which graders need; "
+        f"the tokens of {tokenizer.name_or_path} cannot be decoded one by one, which rewards need; "
         "choose a model with a byte-level or a SentencePiece tokenizer"
     )
+
+
+def read_completion(
+    vocabulary: Texts, prompt: Sequence[int], tokens: Sequence[int], sampling: SamplingSection
+) -> Completion:
+    """Decode the token ids of a completion. Its text is bounded, so that long tokens cannot make grading slow."""
+    finished = tokens[-1] in sampling.stop_tokens
+    text = vocabulary.decode(tokens[:-1] if finished else tokens)[: MEAN_TOKEN_BYTES * sampling.max_tokens]
+    return Completion(text=text, answer=text, finished=finished, tokens=tuple(tokens))
 
 
 def _from_byte_level(tokens: Iterable[str]) -> Sequence[bytes]:

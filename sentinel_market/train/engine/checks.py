@@ -13,8 +13,8 @@ import torch
 
 from sentinel_market.train.compute.portable import UnsupportedOperationError
 from sentinel_market.train.compute.products import MAX_TERMS
-from sentinel_market.train.config.graders import Grader
 from sentinel_market.train.config.objectives import OBJECTIVES
+from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.config.spec import ModelSection, SamplingSection, TrainSpec
 from sentinel_market.train.engine.batches import Microbatch
 from sentinel_market.train.engine.config import TrainingConfig
@@ -139,7 +139,7 @@ def _try_sampling(model: ModelSection, *, portable: bool) -> str:
     stage = StageModel(replace(model, seq_len=1), portable=portable)
     stage.load_weights(stage.initial_weights(0))
     never = (model.vocab_size,)
-    sampling = SamplingSection(group_size=2, max_tokens=3, stop_tokens=never, graders=(Grader(kind="length"),))
+    sampling = SamplingSection(group_size=2, max_tokens=3, stop_tokens=never, rewards=(Reward(kind="length"),))
     try:
         stage.sample([[1], [0, 1, 1, 0]], replace(_CONFIG, sampling=sampling), None)
     except Exception as error:  # noqa: BLE001 (torch and transformers raise errors of many classes)

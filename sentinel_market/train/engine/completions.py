@@ -1,21 +1,24 @@
-"""The prompts of a step that samples, and its completions with their rewards.
+"""The prompts of a step that samples, and its completions with their scores.
 
-In shapes, P is the number of prompts, C that of completions, and L the most tokens of a completion.
+In shapes, P is the number of prompts, C that of completions, R that of rewards, and L the most tokens of a completion.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import math
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
 import torch
 from torch import Tensor
 
-from sentinel_market.train.config.graders import MAX_REWARD, cut_for_grading, grade
 from sentinel_market.train.config.spec import ModelSection, SamplingSection, TrainingSection
 from sentinel_market.train.data.texts import Texts
+from sentinel_market.train.data.vocabulary import read_completion
 from sentinel_market.train.engine.tensors import require_tensor
+from sentinel_market.train.rewards.grading import Grader, sum_scores
+from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.utils.errors import MalformedError
 
 PADDING: Final = -1
@@ -28,13 +31,13 @@ class Prompts:
 
     Attributes:
         tokens: int32, shape [P, T], with `PADDING`.
-        references: The reference answer of each prompt.
+        reward_rows: The `RewardRow` of each prompt as JSON.
         vocabulary: The bytes of each token id.
         index: The index of the batch (`batches.batch_index`). With the run's seed it decides the random numbers.
     """
 
     tokens: Tensor
-    references: Texts
+    reward_rows: Texts
     vocabulary: Texts
     index: int
 
@@ -44,17 +47,17 @@ class Prompts:
 
     def to_tensors(self) -> dict[str, Tensor]:
         """Return the tensors by name."""
-        texts = self.references.to_tensors("references") | self.vocabulary.to_tensors("vocabulary")
+        texts = self.reward_rows.to_tensors("reward_rows") | self.vocabulary.to_tensors("vocabulary")
         return {"tokens": self.tokens, "index": torch.tensor(self.index), **texts}
 
     @classmethod
     def from_tensors(cls, tensors: Mapping[str, Tensor]) -> Prompts:
         """Undo `to_tensors`. The caller must call `require_valid`. Raises MalformedError."""
-        references, vocabulary = Texts.from_tensors(tensors, "references"), Texts.from_tensors(tensors, "vocabulary")
-        if references is None or vocabulary is None or "tokens" not in tensors:
+        reward_rows, vocabulary = Texts.from_tensors(tensors, "reward_rows"), Texts.from_tensors(tensors, "vocabulary")
+        if reward_rows is None or vocabulary is None or "tokens" not in tensors:
             raise MalformedError("a part of the prompts is missing")
         index = require_tensor(tensors.get("index"), "the index of the batch", (), dtype=torch.int64)
-        return cls(tensors["tokens"], references, vocabulary, int(index))
+        return cls(tensors["tokens"], reward_rows, vocabulary, int(index))
 
     def require_valid(self, model: ModelSection, training: TrainingSection) -> None:
         """Raise MalformedError unless these are the prompts of one step."""
@@ -63,8 +66,8 @@ class Prompts:
         if self.tokens.ndim != 2 or not 1 <= self.tokens.shape[1] <= max_length:
             raise MalformedError(f"a prompt has 1 to {max_length} tokens")
         _require_rows(self.tokens, "the prompts", (training.rows_per_step, self.tokens.shape[1]), model)
-        if not (self.references.are_references(len(self.tokens)) and self.vocabulary.is_vocabulary(model.vocab_size)):
-            raise MalformedError("the reference answers or the vocabulary do not fit the run")
+        if not (self.reward_rows.are_rows(len(self.tokens)) and self.vocabulary.is_vocabulary(model.vocab_size)):
+            raise MalformedError("the rows or the vocabulary do not fit the run")
 
 
 @dataclass(frozen=True)
@@ -75,12 +78,12 @@ class Completions:
         tokens: int32, shape [C, L]. `PADDING` follows the stop token.
         probabilities: fp32, shape [C, L]. The sampling probability of each token, or 0 for padding.
             Inexact arithmetic mostly samples the same tokens, so a replay could not detect it without them.
-        rewards: int32, shape [C], from 0 to `MAX_REWARD`.
+        scores: fp32, shape [C, R]. The unweighted score of each reward, or NaN where it is skipped.
     """
 
     tokens: Tensor
     probabilities: Tensor
-    rewards: Tensor
+    scores: Tensor
 
     def rows(self) -> list[list[int]]:
         """Return the token ids of each completion, with its stop token if it has one."""
@@ -90,9 +93,9 @@ class Completions:
         """Return the number of tokens of each completion: int64, shape [C]."""
         return (self.tokens != PADDING).sum(dim=1)
 
-    def mean_reward(self) -> float:
-        """Return the mean reward, from 0 to 1."""
-        return int(self.rewards.sum()) / (MAX_REWARD * len(self.rewards))
+    def rewards(self, sampling: SamplingSection) -> list[float | None]:
+        """Return the weighted sum of each completion's scores, or None if all rewards skip it."""
+        return [sum_scores(sampling.rewards, scores) for scores in self.scores.tolist()]
 
     def to_tensors(self) -> dict[str, Tensor]:
         """Return the tensors by name."""
@@ -101,8 +104,8 @@ class Completions:
     @classmethod
     def from_tensors(cls, tensors: Mapping[str, Tensor], model: ModelSection, training: TrainingSection) -> Completions:
         """Read the untrusted completions of one step. Raises MalformedError."""
-        if tensors.keys() != {"tokens", "probabilities", "rewards"}:
-            raise MalformedError("the completions need tokens, probabilities and rewards")
+        if tensors.keys() != {"tokens", "probabilities", "scores"}:
+            raise MalformedError("the completions need tokens, probabilities and scores")
         completions = cls(**tensors)
         completions.require_valid(model, training)
         return completions
@@ -114,21 +117,36 @@ class Completions:
         shape = (training.batch_size, training.sampling.max_tokens)
         _require_rows(self.tokens, "the completions", shape, model)
         require_tensor(self.probabilities, "the probabilities", shape, dtype=torch.float32)
-        require_tensor(self.rewards, "the rewards", shape[:1], dtype=torch.int32)
-        if self.rewards.min() < 0 or self.rewards.max() > MAX_REWARD:
-            raise MalformedError(f"a reward is outside 0 to {MAX_REWARD}")
+        present = self.scores.masked_fill(self.scores.isnan(), 0) if self.scores.dtype == torch.float32 else None
+        require_tensor(present, "the scores", (shape[0], len(training.sampling.rewards)), dtype=torch.float32)
 
 
-def grade_completions(prompts: Prompts, tokens: Tensor, sampling: SamplingSection) -> Tensor:
-    """Return the rewards (int32, shape [C]) of completions (int32, shape [C, L]), the same on every machine."""
-    group_size = len(tokens) // len(prompts.tokens)
-    rewards = []
-    for row, ids in enumerate(_unpad(tokens)):
-        finished = ids[-1] in sampling.stop_tokens
-        text = cut_for_grading(prompts.vocabulary.decode(ids[:-1] if finished else ids), sampling.max_tokens)
-        reference = prompts.references.decode([row // group_size])
-        rewards.append(grade(sampling.graders, text, reference, finished=finished))
-    return torch.tensor(rewards, dtype=torch.int32)
+Grade = Callable[[Prompts, Tensor, SamplingSection], Tensor]
+"""A source of a step's scores, with the signature of `grade_completions`."""
+
+
+def grade_completions(
+    prompts: Prompts, tokens: Tensor, sampling: SamplingSection, *, graders: Sequence[Grader] = ()
+) -> Tensor:
+    """Return the scores (fp32, shape [C, R]) of completions (int32, shape [C, L]).
+
+    Args:
+        graders: The user's own graders for `sampling.rewards`. Without them, Python functions run in the sandbox.
+
+    Raises:
+        RewardError: A Python function has failed, or a row is malformed.
+    """
+    num_prompts, prompt_ids = len(prompts.tokens), prompts.rows()
+    group_size = len(tokens) // num_prompts
+    prompt_rows = [RewardRow.from_bytes(data) for data in prompts.reward_rows.take(range(num_prompts))]
+    rows = [row for row in prompt_rows for _ in range(group_size)]
+    completions = [
+        read_completion(prompts.vocabulary, prompt_ids[index // group_size], ids, sampling)
+        for index, ids in enumerate(_unpad(tokens))
+    ]
+    columns = [grader.score(rows, completions) for grader in graders or map(Grader, sampling.rewards)]
+    scores = [[math.nan if score is None else score for score in row] for row in zip(*columns, strict=True)]
+    return torch.tensor(scores, dtype=torch.float32)
 
 
 def pad_rows(rows: Sequence[Sequence[int]], value: int = PADDING) -> Tensor:

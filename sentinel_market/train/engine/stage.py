@@ -15,7 +15,7 @@ from torch import Tensor
 
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.engine.batches import Microbatch
-from sentinel_market.train.engine.completions import Completions, Prompts, grade_completions
+from sentinel_market.train.engine.completions import Completions, Grade, Prompts, grade_completions
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput, clip_gradient, present_tensors
 from sentinel_market.train.engine.tensors import NonFiniteError, is_finite
@@ -84,17 +84,20 @@ class Stage(StageLayout, ABC):
             raise NonFiniteError(f"an output of stage {self.stage} contains NaN or Inf")
         return outputs
 
-    def compute_completions(self, prompts: Prompts, config: TrainingConfig, *, greedy: bool = False) -> Completions:
+    def compute_completions(
+        self, prompts: Prompts, config: TrainingConfig, *, grade: Grade = grade_completions, greedy: bool = False
+    ) -> Completions:
         """Sample a group of completions for each prompt, or with `greedy` the likeliest one, and grade them.
 
         Raises:
             NonFiniteError: A probability is NaN or Inf.
+            RewardError: A reward has failed.
         """
         assert config.sampling is not None
         tokens, probabilities = self.sample(prompts.rows(), config, None if greedy else prompts.index)
         if not is_finite(probabilities):
             raise NonFiniteError("the probabilities of the next token contain NaN or Inf")
-        return Completions(tokens, probabilities, grade_completions(prompts, tokens, config.sampling))
+        return Completions(tokens, probabilities, grade(prompts, tokens, config.sampling))
 
     def compute_gradient(self, config: TrainingConfig) -> Tensor:
         """Return the accumulated gradient, clipped: fp32, shape [N]. Raises NonFiniteError."""

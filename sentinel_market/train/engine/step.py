@@ -14,11 +14,10 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
-from sentinel_market.train.config.graders import MAX_REWARD
 from sentinel_market.train.engine.batches import Batch
 from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.train.engine.codecs.gradients import QuantizedGradient, quantize_gradient
-from sentinel_market.train.engine.completions import Completions
+from sentinel_market.train.engine.completions import Completions, Grade, grade_completions
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.objectives import TRAINING_OBJECTIVES
@@ -58,19 +57,27 @@ class Metrics:
 
 
 def compute_update(
-    model: Stage, weights: Tensor, batch: Batch, *, config: TrainingConfig, link: PipelineLink | None = None
+    model: Stage,
+    weights: Tensor,
+    batch: Batch,
+    *,
+    config: TrainingConfig,
+    link: PipelineLink | None = None,
+    grade: Grade = grade_completions,
 ) -> Update:
     """Run a step forward and backward, and return its outputs with the clipped and quantized gradient.
 
     Args:
         weights: fp32, shape [N].
         link: The source of a pipeline stage's incoming tensors. Without one, the batch must hold their codes.
+        grade: The source of the scores in a step that samples. By default Python rewards run in the sandbox.
 
     Raises:
         NonFiniteError: An output or the gradient contains NaN or Inf.
+        RewardError: A reward has failed.
     """
     _load(model, weights, batch)
-    batch, completions = TRAINING_OBJECTIVES[config.objective].roll_out(model, batch, config)
+    batch, completions = TRAINING_OBJECTIVES[config.objective].roll_out(model, batch, config, grade)
     outputs = _run_loaded(model, batch, config, link)
     gradient = quantize_gradient(model.compute_gradient(config), config.bits)
     # The losses of sampled tokens follow from the rewards, so they are not published.
@@ -125,6 +132,7 @@ def train_step(
     config: TrainingConfig,
     position: int,
     link: PipelineLink | None = None,
+    grade: Grade = grade_completions,
 ) -> tuple[Checkpoint, Update]:
     """Run one training step, and return the new checkpoint and the update.
 
@@ -132,12 +140,12 @@ def train_step(
 
     Args:
         position: The step's place in the learning rate schedule.
-        link: As in `compute_update`.
+        link, grade: As in `compute_update`.
 
     Raises:
         NonFiniteError: Training has diverged.
     """
-    update = compute_update(model, checkpoint.weights, batch, config=config, link=link)
+    update = compute_update(model, checkpoint.weights, batch, config=config, link=link, grade=grade)
     assert update.gradient is not None
     return apply_gradient(model, checkpoint, update.gradient, config=config, position=position), update
 
@@ -149,6 +157,7 @@ def train_pipeline_step(
     *,
     config: TrainingConfig,
     position: int,
+    grade: Grade = grade_completions,
 ) -> tuple[list[Checkpoint], Update]:
     """Run one step through all stages in this process. Return the state of each after it, and the last one's update.
 
@@ -168,7 +177,9 @@ def train_pipeline_step(
         stage_batch = stage_batches[model.stage]
         if not model.is_last:
             stage_batch = with_output_gradients(stage_batch, updates[0].outputs)
-        checkpoint, update = train_step(model, checkpoints[model.stage], stage_batch, config=config, position=position)
+        checkpoint, update = train_step(
+            model, checkpoints[model.stage], stage_batch, config=config, position=position, grade=grade
+        )
         next_checkpoints.insert(0, checkpoint)
         updates.insert(0, update)
     return next_checkpoints, updates[-1]
@@ -212,10 +223,19 @@ def step_loss(update: Update) -> float:
 
     For a step that samples it is 1 minus the mean reward, because the loss of GRPO stays near 0 while it learns.
     """
-    return mean_loss(update.outputs) if update.completions is None else 1 - update.completions.mean_reward()
+    if update.completions is None:
+        return mean_loss(update.outputs)
+    return min(1.0, max(0.0, 1 - float(update.completions.scores.double().nan_to_num().mean())))
 
 
-def evaluate(stages: Sequence[Stage], weights: Sequence[Tensor], batch: Batch, *, config: TrainingConfig) -> Metrics:
+def evaluate(
+    stages: Sequence[Stage],
+    weights: Sequence[Tensor],
+    batch: Batch,
+    *,
+    config: TrainingConfig,
+    grade: Grade = grade_completions,
+) -> Metrics:
     """Evaluate a model on a batch in the run's precision, without quantizing the activations between stages.
 
     Args:
@@ -224,15 +244,22 @@ def evaluate(stages: Sequence[Stage], weights: Sequence[Tensor], batch: Batch, *
     Raises:
         NonFiniteError: An output contains NaN or Inf.
     """
-    return summarize_scores(score_batch(stages, weights, batch, config=config), config)
+    return summarize_scores(score_batch(stages, weights, batch, config=config, grade=grade), config)
 
 
-def score_batch(stages: Sequence[Stage], weights: Sequence[Tensor], batch: Batch, *, config: TrainingConfig) -> Tensor:
+def score_batch(
+    stages: Sequence[Stage],
+    weights: Sequence[Tensor],
+    batch: Batch,
+    *,
+    config: TrainingConfig,
+    grade: Grade = grade_completions,
+) -> Tensor:
     """Run the passes of `evaluate`, and return the loss of each target, or the reward of each prompt: shape [n]."""
     for model, stage_weights in zip(stages, weights, strict=True):
         _load(model, stage_weights, batch)
     if batch.prompts is not None:
-        return compute_greedy_rewards(stages[0], batch.prompts, config)
+        return compute_greedy_rewards(stages[0], batch.prompts, config, grade)
     outputs = [MicrobatchOutput()] * len(batch.microbatches)
     for model in stages:
         for group in group_microbatches(model, batch):
@@ -244,7 +271,7 @@ def score_batch(stages: Sequence[Stage], weights: Sequence[Tensor], batch: Batch
 def summarize_scores(scores: Tensor, config: TrainingConfig) -> Metrics:
     """Return the metrics of the results of `score_batch`. The sums are exact."""
     if config.sampling is not None:
-        reward = int(scores.sum()) / (MAX_REWARD * len(scores))
+        reward = math.fsum(scores.tolist()) / max(1, len(scores))
         return Metrics(1 - reward, reward)
     accuracy = TRAINING_OBJECTIVES[config.objective].compute_accuracy(scores)
     return Metrics(math.fsum(scores.tolist()) / len(scores), accuracy)

@@ -27,8 +27,8 @@ from sentinel_market.train.compute.attention import CausalMask, attend
 from sentinel_market.train.compute.classes import VECTORS_FILE
 from sentinel_market.train.compute.portable import portable_arithmetic
 from sentinel_market.train.config.boundaries import Direction
-from sentinel_market.train.config.graders import Grader
 from sentinel_market.train.config.objectives import ObjectiveName
+from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.config.spec import ModelSection, Precision, SamplingSection
 from sentinel_market.train.data.corpus import IGNORED
 from sentinel_market.train.engine.batches import Batch, Microbatch, count_targets
@@ -51,7 +51,7 @@ from sentinel_market.train.models.store import add_base_model
 _OPERAND_SHAPE: Final = (263, 263)
 _EDGE_VALUES: Final = (0.0, -0.0, 1e-45, -1e-45, 1e-39, 88.5, -87.5, 1e20, 3e38, -3e38, math.inf, -math.inf, math.nan)
 _CONFIG: Final = TrainingConfig(learning_rate=0.01, min_learning_rate=0.001, warmup_steps=2, steps=9)
-_SAMPLING: Final = SamplingSection(group_size=2, max_tokens=3, stop_tokens=(2,), graders=(Grader(kind="length"),))
+_SAMPLING: Final = SamplingSection(group_size=2, max_tokens=3, stop_tokens=(2,), rewards=(Reward(kind="length"),))
 _PROMPTS: Final = ((5, 9, 31, 7, 4), (17, 3))
 
 

@@ -21,6 +21,7 @@ from sentinel_market.train.models.architecture import max_seq_len
 from sentinel_market.train.models.base_model import require_base_model
 from sentinel_market.train.output.record import RunSources, read_record
 from sentinel_market.train.output.weights import ADAPTER_FILE, FULL_MODEL_FILES, flatten_tensors, read_tensors
+from sentinel_market.train.rewards.inputs import Completion
 from sentinel_market.utils.errors import ConfigError, InsufficientMemoryError
 from sentinel_market.utils.memory import free_memory
 from sentinel_market.utils.text import format_gigabytes
@@ -31,13 +32,6 @@ if TYPE_CHECKING:
 _BATCH_TOKENS: Final = 8192
 """The most tokens in a batch of prompts with their answers. A batch has fewer if memory is short."""
 _MAX_LENGTH_RATIO: Final = 1.5
-
-
-class Answer(NamedTuple):
-    """A generated text, and whether the model ended it before the limit on its tokens."""
-
-    text: str
-    finished: bool
 
 
 def plan_batches(
@@ -176,7 +170,7 @@ class TextGenerator:
         """Return the texts of `generate`."""
         return [answer.text for answer in self.generate(prompts, max_tokens, temperature)]
 
-    def generate(self, prompts: Sequence[Sequence[int]], max_tokens: int, temperature: float = 0.0) -> list[Answer]:
+    def generate(self, prompts: Sequence[Sequence[int]], max_tokens: int, temperature: float = 0.0) -> list[Completion]:
         """Return one answer for each prompt of token ids. At temperature 0 it is greedy.
 
         Raises:
@@ -189,7 +183,7 @@ class TextGenerator:
         plan = plan_generation(self._section, lengths, max_tokens, device=self._device, precision=self._precision)
         model = StageModel(self._section, device=self._device, precision=self._precision)
         model.load_weights(self._weights)
-        answers: dict[int, Answer] = {}
+        answers: dict[int, Completion] = {}
         for batch in plan.batches:
             generated = self._answer_batch(model, [prompts[index] for index in batch], max_tokens, temperature)
             answers.update(zip(batch, generated, strict=True))
@@ -199,7 +193,7 @@ class TextGenerator:
 
     def _answer_batch(
         self, model: StageModel, prompts: Sequence[Sequence[int]], max_tokens: int, temperature: float
-    ) -> list[Answer]:
+    ) -> list[Completion]:
         settings = self._settings | ({"do_sample": True, "temperature": temperature} if temperature else {})
         length = max(map(len, prompts))
         # Prompts are padded on the left. The padding is -1 until the attention mask has been made from it.
@@ -216,6 +210,8 @@ class TextGenerator:
         answers = []
         for tokens in generated[:, length:].tolist():
             text = str(self.tokenizer.decode(tokens, skip_special_tokens=True, clean_up_tokenization_spaces=False))
-            finished = not set(tokens).isdisjoint(settings["eos_token_id"])
-            answers.append(Answer(text.strip() if self._strips_answers else text, finished))
+            text = text.strip() if self._strips_answers else text
+            ends = [index + 1 for index, token in enumerate(tokens) if token in settings["eos_token_id"]]
+            own_tokens = tuple(tokens[: min(ends, default=len(tokens))])  # Padding follows the stop token.
+            answers.append(Completion(text=text, answer=text, finished=bool(ends), tokens=own_tokens))
         return answers

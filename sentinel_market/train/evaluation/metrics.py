@@ -9,19 +9,19 @@ import json
 import logging
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field
-from functools import partial
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from statistics import fmean
 
-from sentinel_market.train.config.graders import MAX_REWARD, Grader, cut_for_grading, parse_grader
 from sentinel_market.train.config.options import TrainOptions
+from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.data.prepare import Sample
 from sentinel_market.train.data.tokenizer import load_tokenizer
-from sentinel_market.train.evaluation.generation import Answer, TextGenerator, choose_precision
+from sentinel_market.train.evaluation.generation import TextGenerator, choose_precision
 from sentinel_market.train.evaluation.samples import (
     SAMPLES_SHOWN,
     answer_device,
+    can_score,
     choose_answered,
     choose_varied,
     max_answer_tokens,
@@ -33,6 +33,8 @@ from sentinel_market.train.output.blobs import decode_checkpoints
 from sentinel_market.train.output.folder import add_evaluation
 from sentinel_market.train.output.record import RunRecord, TaskMetric, read_record
 from sentinel_market.train.output.weights import flatten_tensors, trained_tensors
+from sentinel_market.train.rewards.grading import Grader, load_graders
+from sentinel_market.train.rewards.inputs import Completion
 from sentinel_market.utils.errors import ConfigError
 
 log = logging.getLogger(__name__)
@@ -44,7 +46,7 @@ class AnswerComparison:
 
     Attributes:
         cut_off: Which of "before" and "after" reached the limit on their tokens.
-        scores: For each grader that can read the reference answer, its scores before and after, from 0 to 1.
+        scores: For each metric and reward that scores both answers, its scores before and after.
     """
 
     prompt: str
@@ -56,7 +58,12 @@ class AnswerComparison:
 
 
 def evaluate_result(
-    folder: Path, samples: Sequence[Sample], options: TrainOptions, *, start_blobs: Sequence[bytes] = ()
+    folder: Path,
+    samples: Sequence[Sample],
+    options: TrainOptions,
+    *,
+    start_blobs: Sequence[bytes] = (),
+    graders: Sequence[Grader] = (),
 ) -> list[AnswerComparison]:
     """Answer held-out prompts with the model before and after a run, and score the answers with `options.metrics`.
 
@@ -66,6 +73,7 @@ def evaluate_result(
         folder: The run's result.
         samples: The held-out examples of its plan.
         start_blobs: The checkpoint from which it started, if that is not the base model.
+        graders: Its rewards, which score the answers too.
 
     Returns:
         The answers. Without metrics there are only a few, and none if they would take long, need a download of the
@@ -73,7 +81,8 @@ def evaluate_result(
 
     Raises:
         UserError: The base model cannot be downloaded, or the folder cannot be written. The subclass
-            InsufficientMemoryError means that the device cannot hold the model for the metrics.
+            InsufficientMemoryError means that the device cannot hold the model for the metrics, and RewardError
+            that a function has failed.
     """
     record = read_record(folder)
     try:
@@ -87,16 +96,21 @@ def evaluate_result(
     if not samples or (not options.metrics and missing_disk_bytes(record.model)):
         return []
 
-    sampling, device = record.spec.training.sampling, answer_device(options)
-    metric_graders = list(map(parse_grader, options.metrics))
-    graders = [*metric_graders, *(sampling.graders if sampling else ())]
-    max_tokens = max_answer_tokens(record.spec, samples, options)
-    answer = partial(_answer, samples=samples, max_tokens=max_tokens, is_graded_in_training=sampling is not None)
-    before = answer(_starting_model(record, start_blobs, device))
-    after = answer(TextGenerator.from_result(folder, device=device))
-    comparisons = [_score(*items, graders=graders) for items in zip(samples, before, after, strict=True)]
-    metrics = tuple(_average(name, comparisons) for name in dict.fromkeys(map(str, metric_graders)))
-    if metrics or sampling:
+    device, max_tokens = answer_device(options), max_answer_tokens(record.spec, samples, options)
+    prompts = [sample.prompt_tokens for sample in samples]
+    before = _starting_model(record, start_blobs, device).generate(prompts, max_tokens)
+    after = TextGenerator.from_result(folder, device=device).generate(prompts, max_tokens)
+    comparisons = list(map(_compare, samples, before, after))
+    metric_graders = _by_name(load_graders(options.metrics))
+    for name, grader in (_by_name(graders) | metric_graders).items():
+        indices = [index for index, sample in enumerate(samples) if can_score(grader, sample)]
+        rows = [samples[index].row for index in indices]
+        scores = [grader.score(rows, [answers[index] for index in indices]) for answers in (before, after) if rows]
+        for index, first, second in zip(indices, *scores, strict=True):
+            if first is not None and second is not None:
+                comparisons[index].scores[name] = first, second
+    metrics = tuple(_average(name, grader.reward, comparisons) for name, grader in metric_graders.items())
+    if metrics or record.spec.training.sampling:
         lines = [json.dumps(asdict(comparison), ensure_ascii=False) + "\n" for comparison in comparisons]
         add_evaluation(folder, metrics, samples="".join(lines))
     return comparisons
@@ -121,33 +135,30 @@ def _starting_model(record: RunRecord, start_blobs: Sequence[bytes], device: str
     return TextGenerator(model, tokenizer, weights, source=record.source, device=device, precision=precision)
 
 
-def _answer(
-    generator: TextGenerator, *, samples: Sequence[Sample], max_tokens: int, is_graded_in_training: bool
-) -> list[Answer]:
-    answers = generator.generate([sample.prompt_tokens for sample in samples], max_tokens)
-    if not is_graded_in_training:
-        return answers
-    return [answer._replace(text=cut_for_grading(answer.text, max_tokens)) for answer in answers]
+def _by_name(graders: Sequence[Grader]) -> dict[str, Grader]:
+    """Return graders by their names without a weight. Functions of the same name, such as lambdas, are numbered."""
+    named: dict[str, Grader] = {}
+    for number, grader in enumerate(graders, 1):
+        name = grader.reward.name if grader.reward.is_python else str(replace(grader.reward, weight=1.0))
+        named[name if named.get(name, grader) == grader else f"{name} {number}"] = grader
+    return named
 
 
-def _score(sample: Sample, before: Answer, after: Answer, *, graders: Sequence[Grader]) -> AnswerComparison:
-    def score(grader: Grader, answer: Answer) -> float:
-        return grader.score(answer.text, sample.answer, finished=answer.finished) / MAX_REWARD
-
-    readable = [grader for grader in graders if not grader.check_reference(sample.answer)]
+def _compare(sample: Sample, before: Completion, after: Completion) -> AnswerComparison:
     return AnswerComparison(
         prompt=sample.prompt,
         expected=sample.answer,
         before=before.text,
         after=after.text,
         cut_off=tuple(name for name, answer in (("before", before), ("after", after)) if not answer.finished),
-        scores={str(grader): (score(grader, before), score(grader, after)) for grader in readable},
     )
 
 
-def _average(name: str, comparisons: Sequence[AnswerComparison]) -> TaskMetric:
+def _average(name: str, metric: Reward, comparisons: Sequence[AnswerComparison]) -> TaskMetric:
     scored = [item for item in comparisons if name in item.scores]
+    if not scored:
+        return TaskMetric(name=name, examples=0, before=0.0, after=0.0)
     before, after = zip(*(item.scores[name] for item in scored), strict=True)
     most_common = max(Counter(item.expected for item in scored).values())
-    majority = most_common / len(scored) if most_common > 1 and parse_grader(name).needs_reference else 0.0
-    return TaskMetric(grader=name, examples=len(scored), before=fmean(before), after=fmean(after), majority=majority)
+    majority = most_common / len(scored) if most_common > 1 and metric.needs_reference else 0.0
+    return TaskMetric(name=name, examples=len(scored), before=fmean(before), after=fmean(after), majority=majority)

@@ -5,14 +5,15 @@ A step states 1 minus its mean reward as its loss, because the loss of GRPO itse
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import groupby
 from typing import Final
 
-from sentinel_market.train.config.graders import MAX_REWARD
-from sentinel_market.train.config.spec import TrainSpec
+from sentinel_market.train.config.spec import SamplingSection, TrainSpec
+from sentinel_market.train.data.vocabulary import read_completion
 from sentinel_market.train.engine.completions import Completions, Prompts
+from sentinel_market.train.rewards.inputs import RewardRow
 
 _NUM_SAMPLES: Final = 5
 """A run shows about this many samples."""
@@ -22,7 +23,7 @@ _FLAT_STEPS: Final = 5
 
 @dataclass(frozen=True, kw_only=True)
 class SampledGroup:
-    """The best and the worst completion of one prompt in a step, each with its reward from 0 to 1.
+    """The best and the worst completion of one prompt in a step, each with its reward, or None if it has none.
 
     Attributes:
         prompt: The prompt in its chat template, without special tokens.
@@ -32,8 +33,8 @@ class SampledGroup:
     step: int
     prompt: str
     reference: str
-    best: tuple[str, float]
-    worst: tuple[str, float]
+    best: tuple[str, float | None]
+    worst: tuple[str, float | None]
     flat_groups: int
     num_groups: int
 
@@ -43,26 +44,28 @@ def is_sample_due(spec: TrainSpec, step: int, last_step: int) -> bool:
     return step > last_step and (last_step == 0 or (step - last_step) * _NUM_SAMPLES >= spec.training.steps)
 
 
-def choose_group(
-    prompts: Prompts, completions: Completions, *, step: int, stop_tokens: Collection[int]
-) -> SampledGroup:
-    """Return the group of a step whose rewards differ most."""
-    rewards = completions.rewards.view(len(prompts.tokens), -1)
-    spreads = rewards.amax(dim=1) - rewards.amin(dim=1)
-    group = int(spreads.argmax())
+def choose_group(prompts: Prompts, completions: Completions, sampling: SamplingSection, *, step: int) -> SampledGroup:
+    """Return the group of a step whose rewards differ most. Raises RewardError if its row is malformed."""
+    rewards, size = completions.rewards(sampling), sampling.group_size
+    scored = {row: reward for row, reward in enumerate(rewards) if reward is not None}
+    ranked = [
+        sorted(scored.keys() & range(start, start + size), key=scored.__getitem__) or [start]
+        for start in range(0, len(rewards), size)
+    ]
+    spreads = [scored.get(rows[-1], 0) - scored.get(rows[0], 0) for rows in ranked]
+    group = spreads.index(max(spreads))
+    prompt = prompts.rows()[group]
 
-    def describe(member: int) -> tuple[str, float]:
-        tokens = completions.rows()[group * rewards.shape[1] + member]
-        text = prompts.vocabulary.decode(token for token in tokens if token not in stop_tokens)
-        return text, int(rewards[group, member]) / MAX_REWARD
+    def describe(row: int) -> tuple[str, float | None]:
+        return read_completion(prompts.vocabulary, prompt, completions.rows()[row], sampling).text, rewards[row]
 
     return SampledGroup(
         step=step,
-        prompt=prompts.vocabulary.decode(prompts.rows()[group]),
-        reference=prompts.references.decode([group]),
-        best=describe(int(rewards[group].argmax())),
-        worst=describe(int(rewards[group].argmin())),
-        flat_groups=int((spreads == 0).sum()),
+        prompt=prompts.vocabulary.decode(prompt),
+        reference=" | ".join(RewardRow.from_bytes(*prompts.reward_rows.take([group])).references),
+        best=describe(ranked[group][-1]),
+        worst=describe(ranked[group][0]),
+        flat_groups=spreads.count(0),
         num_groups=len(spreads),
     )
 
@@ -87,7 +90,7 @@ def _advise(reward: float) -> str:
         return "The task is solved, so further steps will add little; stop the run, or use harder prompts."
     if reward <= 0:
         return (
-            "Zero rewards give no learning signal; raise --max-tokens, add a grader that is easier to satisfy, or "
+            "Zero rewards give no learning signal; raise --max-tokens, add a reward that is easier to satisfy, or "
             "fine-tune on example answers first."
         )
-    return "Equal rewards within a group give no learning signal; check the graders, or raise --temperature."
+    return "Equal rewards within a group give no learning signal; check the rewards, or raise --temperature."

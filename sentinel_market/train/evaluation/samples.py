@@ -6,12 +6,14 @@ from collections.abc import Sequence
 from typing import Final
 
 from sentinel_market.train.compute.device import choose_device, is_cpu
-from sentinel_market.train.config.graders import parse_grader
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.config.spec import ModelSection, TrainSpec
 from sentinel_market.train.data.prepare import Sample
 from sentinel_market.train.evaluation.generation import choose_precision, plan_generation
 from sentinel_market.train.models.architecture import max_seq_len
+from sentinel_market.train.rewards.builtin import check_reference
+from sentinel_market.train.rewards.grading import Grader, load_graders
+from sentinel_market.train.rewards.inputs import Completion
 from sentinel_market.utils.errors import ConfigError
 
 SAMPLES_SHOWN: Final = 3
@@ -72,28 +74,39 @@ def require_answer_memory(spec: TrainSpec, samples: Sequence[Sample], options: T
     return plan_generation(spec.model, lengths, max_tokens, device=device, precision=precision).device_bytes
 
 
+def can_score(grader: Grader, sample: Sample) -> bool:
+    """Return whether a metric can read one of a sample's reference answers, or needs none."""
+    return not all(check_reference(grader.reward, reference) for reference in sample.row.references or [""])
+
+
 def check_metrics(model: ModelSection, samples: Sequence[Sample], options: TrainOptions) -> list[str]:
     """Return the warnings about the metrics. Raises ConfigError if one of them cannot be measured."""
     if not options.metrics:
         return []
     measured = measured_samples(model, samples, options)
+    graders = load_graders(options.metrics)
     if not measured:
         raise ConfigError(
-            f"--metric {options.metrics[0]} needs held-out prompts with answers, and the data has none; pass them "
+            f"--metric {graders[0].reward} needs held-out prompts with answers, and the data has none; pass them "
             "with --held-out, or remove --metric"
         )
     warnings = []
-    for grader in map(parse_grader, options.metrics):
-        unreadable = [sample.answer for sample in measured if grader.check_reference(sample.answer)]
+    for grader in graders:
+        metric = grader.reward
+        if metric.is_python:  # A trial on reference answers finds a wrong column name before the training.
+            trial = measured[:SAMPLES_SHOWN]
+            answers = [Completion(text=sample.answer, answer=sample.answer) for sample in trial]
+            grader.score([sample.row for sample in trial], answers)
+        unreadable = [sample.answer for sample in measured if not can_score(grader, sample)]
         if not unreadable:
             continue
-        example = f"such as {unreadable[0][-60:]!r} ({grader.check_reference(unreadable[0])})"
+        example = f"such as {unreadable[0][-60:]!r} ({check_reference(metric, unreadable[0])})"
         if len(unreadable) == len(measured):
             raise ConfigError(
-                f"the metric '{grader}' cannot parse any reference answer, {example}; mark the answer with start= "
+                f"the metric '{metric}' cannot parse any reference answer, {example}; mark the answer with start= "
                 "and end=, or choose another metric"
             )
-        warnings.append(f"The metric '{grader}' skips {len(unreadable)} reference answers it cannot read, {example}.")
+        warnings.append(f"The metric '{metric}' skips {len(unreadable)} reference answers it cannot read, {example}.")
     if is_slow_to_generate(model, options):
         warnings.append("On a CPU the metrics of this model can take hours; use --device cuda or --metric-examples.")
     return warnings

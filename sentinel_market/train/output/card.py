@@ -148,7 +148,7 @@ def _settings(record: RunRecord) -> dict[str, object]:
     rows["steps"] = f"{record.steps} of {spec.training.steps}"
     rows["pairs in a step" if uses_pairs else "sequences in a step"] = spec.training.batch_size
     if sampling := spec.training.sampling:
-        rows["graders"] = ", ".join(_as_code(str(grader)) for grader in sampling.graders)
+        rows["rewards"] = ", ".join(_as_code(str(reward)) for reward in sampling.rewards)
         rows["sampling"] = (
             f"groups of {sampling.group_size}, at most {sampling.max_tokens} tokens, "
             f"temperature {sampling.temperature:g}"
@@ -185,5 +185,5 @@ def _outcomes(record: RunRecord) -> dict[str, str]:
     rows = {name: f"{value:.4f}" for name, value in known.items()}
     if record.accuracy is not None and not record.has_rewards:
         rows["held-out pairs ranked correctly"] = f"{100 * record.accuracy:.0f} %"
-    rows |= {f"metric {_as_code(metric.grader)}": str(metric) for metric in record.metrics}
+    rows |= {f"metric {_as_code(metric.name)}": str(metric) for metric in record.metrics}
     return rows

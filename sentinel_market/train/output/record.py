@@ -73,21 +73,23 @@ class HeldOutPoint:
 
 @dataclass(frozen=True, kw_only=True)
 class TaskMetric:
-    """The mean score of a grader on held-out examples, from 0 to 1, before and after the run.
+    """The mean score of a reward on held-out examples, before and after the run.
 
     Attributes:
         majority: The share of the examples that have the most common reference answer, or 0 if none is repeated
-            or the grader reads none.
+            or the reward reads none.
     """
 
-    grader: str
+    name: str
     examples: int
     before: float
     after: float
     majority: float = 0.0
 
     def __str__(self) -> str:
-        text = f"{100 * self.before:.1f} % before, {100 * self.after:.1f} % after, on {self.examples} held-out examples"
+        is_share = 0 <= self.before <= 1 and 0 <= self.after <= 1
+        before, after = (f"{100 * score:.1f} %" if is_share else f"{score:.4g}" for score in (self.before, self.after))
+        text = f"{before} before, {after} after, on {self.examples} held-out examples"
         # A model that always gives that answer would reach this accuracy.
         return f"{text} (majority class: {100 * self.majority:.1f} %)" if self.majority >= _NOTABLE_MAJORITY else text
 

@@ -6,7 +6,7 @@ single run with the steps of both would have. Each option's `inherit` says wheth
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, fields, is_dataclass, replace
 from pathlib import Path
@@ -14,7 +14,8 @@ from typing import Any
 
 from sentinel_market.train.config.fields import get_options, validate_values
 from sentinel_market.train.config.options import TrainOptions
-from sentinel_market.train.config.spec import StartSection, TrainSpec
+from sentinel_market.train.config.rewards import Reward
+from sentinel_market.train.config.spec import SamplingSection, StartSection, TrainSpec
 from sentinel_market.train.engine.inputs import read_corpus
 from sentinel_market.train.output.blobs import read_checkpoint_blobs
 from sentinel_market.train.output.record import BEST_FOLDER, RunSources, read_record
@@ -22,6 +23,7 @@ from sentinel_market.train.output.store import RunStore
 from sentinel_market.train.planning.data import measure_shape, prepare_again, rebuild_data
 from sentinel_market.train.planning.plan import DataShape, PreparedRun
 from sentinel_market.train.planning.prepare import get_inheritable, make_request
+from sentinel_market.train.rewards.grading import load_graders
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
 
@@ -92,6 +94,9 @@ def prepare_continuation(
         del inherited["min_learning_rate"]
     options = options_class(**inherited | _plan_schedule(earlier, changes) | changes)
 
+    graders = load_graders(options.rewards)
+    if sampling is not None:
+        sampling = _with_rewards(sampling, [grader.reward for grader in graders])
     samples = []
     if options.metrics:
         samples = prepare_again(spec, earlier.source, reference_adapter=corpus.reference_adapter).held_out
@@ -102,14 +107,33 @@ def prepare_continuation(
         data=earlier.data,
         start_blobs=earlier.blobs,
         samples=tuple(samples),
+        graders=graders,
     )
+
+
+def _with_rewards(sampling: SamplingSection, rewards: Sequence[Reward]) -> SamplingSection:
+    """Return the section with new functions or weights. The kinds of rewards stay, because they have shaped the data.
+
+    Raises:
+        ConfigError: Something else has changed.
+    """
+
+    def list_kinds(rewards: Sequence[Reward]) -> set[Reward | None]:
+        return {None if reward.is_python else replace(reward, weight=1.0) for reward in rewards}
+
+    if list_kinds(rewards) != list_kinds(sampling.rewards):
+        earlier = escape_controls(", ".join(map(str, sampling.rewards)))
+        raise ConfigError(
+            f"of the rewards {earlier}, a continued run can change only the weights and replace the Python functions; "
+            "remove --reward, or start a new run with --adapter"
+        )
+    return replace(sampling, rewards=tuple(rewards))
 
 
 def _inherit_values(earlier: EarlierRun, shape: DataShape, options_class: type[TrainOptions]) -> dict[str, Any]:
     """Return the earlier run's options that this run inherits, as far as `options_class` has them."""
     resolved = _flatten(earlier.spec)
     resolved["batch_size"] = shape.examples_in(earlier.spec.training.batch_size)
-    resolved["graders"] = tuple(map(str, resolved.get("graders", ())))
     inherited = {}
     for name, declared in get_options(options_class).items():
         values = {"fixed": resolved, "resolved": resolved, "given": earlier.source.options, "never": {}}

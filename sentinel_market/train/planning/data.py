@@ -59,7 +59,7 @@ def prepare_data(
     task = None
     if sampling is not None:
         vocabulary = make_vocabulary(tokenizer, model.vocab_size)
-        task = PromptTask(graders=sampling.graders, max_tokens=sampling.max_tokens, vocabulary=vocabulary)
+        task = PromptTask(sampling=sampling, vocabulary=vocabulary)
     prepared = prepare(
         data,
         tokenizer,

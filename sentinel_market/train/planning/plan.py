@@ -25,6 +25,7 @@ from sentinel_market.train.data.report import DataReport
 from sentinel_market.train.output.adapter import Adapter
 from sentinel_market.train.output.record import RunSources
 from sentinel_market.train.planning.lengths import measure_lengths
+from sentinel_market.train.rewards.grading import Grader
 
 PENDING_DIGEST: Final = "0" * 64
 """The placeholder for the digest of a model in a local folder, until its weights have been read."""
@@ -102,6 +103,7 @@ class PreparedRun:
         adapter: The adapter from which the run starts, if any.
         report: The report on the data. It is None if the data is that of an earlier run.
         samples: Held-out prompts with their answers. A continued run has them only for its metrics.
+        graders: The rewards with the user's own functions, which a local run calls.
     """
 
     request: TrainRequest
@@ -111,6 +113,7 @@ class PreparedRun:
     adapter: Adapter | None = field(default=None, repr=False)
     report: DataReport | None = field(default=None, repr=False)
     samples: tuple[Sample, ...] = field(default=(), repr=False)
+    graders: tuple[Grader, ...] = field(default=(), repr=False)
     warnings: tuple[str, ...] = ()
 
 

@@ -28,6 +28,7 @@ from sentinel_market.train.planning.data import absolute_name, held_out_name, me
 from sentinel_market.train.planning.plan import PENDING_DIGEST, PreparedRun, TrainPlan, TrainRequest
 from sentinel_market.train.planning.sampling import plan_sampling
 from sentinel_market.train.planning.tokens import choose_trainable_tokens
+from sentinel_market.train.rewards.grading import load_graders
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, InsufficientMemoryError
 
@@ -46,7 +47,9 @@ def prepare_run(
     Raises:
         UserError: The model or the data cannot be used. `HubUnreachableError` is among these errors.
     """
-    parse_share(options.held_out)  # A wrong fraction is reported before the first download.
+    parse_share(options.held_out)  # A wrong fraction or function is reported before the first download.
+    graders = load_graders(options.rewards)
+    load_graders(options.metrics)
     if adapter is None and options.adapter:
         adapter = read_adapter(options.adapter)
     if adapter is not None:
@@ -61,7 +64,7 @@ def prepare_run(
     inherited_template = adapter.chat_template if adapter else ""
     if chat_template := read_template_option(options.chat_template, tokenizer) or inherited_template:
         tokenizer.chat_template = chat_template
-    sampling = plan_sampling(model, tokenizer, options, folder=folder)
+    sampling = plan_sampling(model, tokenizer, options, folder=folder, graders=graders)
     prepared = prepare_data(
         model,
         tokenizer,
@@ -107,6 +110,7 @@ def prepare_run(
         adapter=adapter,
         report=prepared.report,
         samples=tuple(prepared.held_out),
+        graders=graders,
         warnings=tuple(warnings),
     )
 

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from sentinel_market.train.config.graders import parse_grader
 from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.train.config.options import TrainOptions, given_or
 from sentinel_market.train.config.spec import ModelSection, SamplingSection
 from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenizer import saved_stop_ids
+from sentinel_market.train.rewards.grading import Grader
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -20,12 +21,18 @@ _MAX_STOP_TOKENS: Final = 8
 
 
 def plan_sampling(
-    model: ModelSection, tokenizer: PreTrainedTokenizerBase, options: TrainOptions, *, folder: Path
+    model: ModelSection,
+    tokenizer: PreTrainedTokenizerBase,
+    options: TrainOptions,
+    *,
+    folder: Path,
+    graders: Sequence[Grader],
 ) -> SamplingSection | None:
     """Return how a run samples, or None if its objective does not. It stops at the tokens at which its result will.
 
     Args:
         folder: The folder of the model's tokenizer.
+        graders: The loaded `options.rewards`.
     """
     if not OBJECTIVES[options.objective].uses_sampling:
         return None
@@ -36,5 +43,5 @@ def plan_sampling(
         temperature=options.temperature,
         max_tokens=given_or(options.max_tokens, _MAX_TOKENS),
         stop_tokens=tuple(sorted([token for token in ends if token < model.vocab_size][:_MAX_STOP_TOKENS])),
-        graders=tuple(map(parse_grader, options.graders)),
+        rewards=tuple(grader.reward for grader in graders),
     )

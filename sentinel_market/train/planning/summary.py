@@ -84,7 +84,7 @@ def _describe_training(spec: TrainSpec, shape: DataShape) -> list[str]:
     if training.objective != DEFAULT_OBJECTIVE:
         sentences.append(f"The objective is {training.describe_objective()}.")
     if sampling:
-        sentences.append(f"Graders: {'; '.join(map(str, sampling.graders))}.")
+        sentences.append(f"Rewards: {'; '.join(map(str, sampling.rewards))}.")
         sentences.append(f"Estimates assume that every completion reaches --max-tokens ({sampling.max_tokens}).")
     if OBJECTIVES[training.objective].uses_pairs:
         sentences.append("Each example is one pair.")

@@ -10,9 +10,9 @@ import math
 from dataclasses import dataclass
 from typing import Final
 
-from sentinel_market.train.config.graders import MAX_REFERENCE_BYTES, MEAN_TOKEN_BYTES
 from sentinel_market.train.config.hardware import Hardware
 from sentinel_market.train.config.objectives import OBJECTIVES, ObjectiveName
+from sentinel_market.train.config.rewards import MAX_REFERENCE_BYTES, MEAN_TOKEN_BYTES
 from sentinel_market.train.config.spec import (
     ModelSection,
     ParallelismSection,
@@ -39,7 +39,7 @@ _WEIGHT_READING_TOKENS_ON_GPU: Final = 80
 _OPTIMIZER_SECONDS_PER_PARAMETER: Final = 1.5e-8
 """Quantizing, AdamW and digests run on one CPU thread. This is measured."""
 _GRADER_SECONDS_PER_BYTE: Final = 5e-7
-"""This is measured with the slowest grader, on its worst text."""
+"""This is measured with the slowest built-in reward, on its worst text."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -158,11 +158,11 @@ class Workload:
         return max(prefill + self.sampling.max_tokens * one_pass, self.grading_seconds(num_completions))
 
     def grading_seconds(self, num_completions: int) -> float:
-        """Return how long the graders need for completions and reference answers of the greatest length."""
+        """Return how long the rewards need for completions and reference answers of the greatest length."""
         if self.sampling is None:
             return 0.0
         num_bytes = num_completions * (MAX_REFERENCE_BYTES + MEAN_TOKEN_BYTES * self.sampling.max_tokens)
-        return len(self.sampling.graders) * num_bytes * _GRADER_SECONDS_PER_BYTE
+        return len(self.sampling.rewards) * num_bytes * _GRADER_SECONDS_PER_BYTE
 
     def compute_seconds(self, batch_size: int, machine: Hardware | None = None) -> float:
         """Return how long the largest stage computes a step, by default on `hardware`."""

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from pydantic import JsonValue, TypeAdapter, ValidationError
 
+from sentinel_market.train.config.rewards import MAX_REFERENCE_BYTES
 from sentinel_market.utils.errors import RewardError
 
 
@@ -33,9 +34,17 @@ class RewardRow:
     def from_bytes(cls, data: bytes) -> RewardRow:
         """Undo `to_bytes` on untrusted bytes. Raises RewardError."""
         try:
-            return _ROW.validate_json(data)
+            row = _ROW.validate_json(data)
         except ValidationError:
             raise RewardError("a row of the data is malformed, so no reward can read it") from None
+        if row.reference_bytes > MAX_REFERENCE_BYTES:
+            raise RewardError(f"a row of the data has over {MAX_REFERENCE_BYTES:,} bytes of reference answers")
+        return row
+
+    @property
+    def reference_bytes(self) -> int:
+        """The size of all reference answers in UTF-8."""
+        return len("".join(self.references).encode(errors="replace"))
 
 
 _ROW = TypeAdapter(RewardRow)

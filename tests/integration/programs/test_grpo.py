@@ -14,8 +14,10 @@ from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.protocol.messages import FindingMessage, HeldOutLossMessage
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.progress import SampleReader
-from sentinel_market.train.config.graders import MAX_REWARD, Grader, grade
+from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.config.spec import PPM, ModelSection
+from sentinel_market.train.rewards.builtin import score_builtin
+from sentinel_market.train.rewards.inputs import Completion
 from tests.integration.programs.checks import assert_complete, assert_slashed, dropped_accounts
 from tests.support.localnet import Party
 from tests.support.market import Market, make_spec
@@ -60,7 +62,7 @@ def test_a_cheat_in_sampling_is_slashed(market: Market, model: ModelSection, att
 
 @pytest.mark.soak
 def test_steps_without_a_gradient_do_not_make_a_machine_slashable(market: Market, model: ModelSection) -> None:
-    sampling = replace(DIGITS_SAMPLING, graders=(Grader(kind="contains", text="no digit"),))
+    sampling = replace(DIGITS_SAMPLING, rewards=(Reward(kind="contains", text="no digit"),))
     spec = make_spec(model, digits_corpus(), num_audits=0, **(SETTINGS | {"sampling": sampling}))
     _, records = run_with_cheat(market, spec, "other-seed")
 
@@ -92,5 +94,5 @@ def test_the_submitter_reads_sample_completions(market: Market, model: ModelSect
     sample = reader.read(history)
     assert sample is not None and sample.step == 4
     for text, reward in (sample.best, sample.worst):
-        scores = [grade(DIGITS_SAMPLING.graders, text, sample.reference, finished=flag) for flag in (False, True)]
-        assert round(reward * MAX_REWARD) in scores
+        completion = Completion(text=text, answer=text)
+        assert reward == sum(score_builtin(item, completion, [sample.reference]) for item in DIGITS_SAMPLING.rewards)

@@ -18,6 +18,7 @@ from sentinel_market.train.data.vocabulary import make_vocabulary
 from sentinel_market.train.engine.inputs import read_corpus
 from sentinel_market.train.planning.data import rebuild_data
 from sentinel_market.train.planning.prepare import prepare_run
+from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.utils.errors import ConfigError, UserError
 from tests.support.models import write_model
 from tests.unit.submitter.support import NETWORK, continue_from, sparse_model, summary_text, write_rows
@@ -33,7 +34,7 @@ def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def quote(base: Path, data: Any = ROWS, **options: Any) -> Quote:
-    defaults = {"objective": "grpo", "graders": ["number"], "max_tokens": 8}
+    defaults = {"objective": "grpo", "rewards": ["number"], "max_tokens": 8}
     return make_quote(prepare_run(str(base), data, Options(**defaults | options)), NETWORK)
 
 
@@ -41,10 +42,10 @@ def test_the_data_has_each_prompt_with_its_reference_answer(base: Path) -> None:
     quoted = quote(base, epochs=2, group_size=4)
     corpus, tokenizer = read_corpus(quoted.spec, quoted.data), byte_tokenizer()
     found = {
-        tuple(part.prompt(row)): part.references.decode([row])
+        tuple(part.prompt(row)): RewardRow.from_bytes(*part.reward_rows.take([row])).references[0]
         for part in (corpus.train, corpus.validation)
         for row in range(len(part))
-        if part.references
+        if part.reward_rows
     }
     assert found == {tuple(prompt_tokens(tokenizer, row["question"], chat=True)): row["answer"] for row in ROWS}
     training = quoted.spec.training
@@ -60,16 +61,16 @@ def test_the_data_has_each_prompt_with_its_reference_answer(base: Path) -> None:
         ({"prompt": [{"role": "user", "content": "Q"}], "solution": 7}, {}, "7"),
         ({"messages": [{"role": "user", "content": "Q"}, {"role": "assistant", "content": "7"}]}, {}, "7"),
         ({"task": "Q", "gold": "7", "answer": "8"}, {"map": "prompt=task,completion=gold"}, "7"),
-        ({"task": "Q"}, {"map": "prompt=task", "graders": ["json"]}, ""),
-        ({"messages": [{"role": "user", "content": "Q"}]}, {"graders": ["length"]}, ""),
+        ({"task": "Q"}, {"map": "prompt=task", "rewards": ["json"]}, ""),
+        ({"messages": [{"role": "user", "content": "Q"}]}, {"rewards": ["length"]}, ""),
     ],
 )
 def test_formats(base: Path, row: dict[str, Any], options: dict[str, Any], reference: str) -> None:
     quoted = quote(base, [row], held_out=0, **options)
     train = read_corpus(quoted.spec, quoted.data).train
-    assert train.references is not None
+    assert train.reward_rows is not None
     assert train.prompt(0) == prompt_tokens(byte_tokenizer(), "Q", chat=True)
-    assert train.references.decode([0]) == reference
+    assert "".join(RewardRow.from_bytes(*train.reward_rows.take([0])).references) == reference
 
 
 def test_a_row_that_cannot_earn_a_reward_is_dropped(base: Path) -> None:
@@ -82,16 +83,16 @@ def test_a_row_that_cannot_earn_a_reward_is_dropped(base: Path) -> None:
 @pytest.mark.parametrize(
     ("options", "named"),
     [
-        ({"graders": []}, "--grader"),
+        ({"rewards": []}, "--reward"),
         ({"objective": "sft"}, "--objective grpo"),
-        ({"graders": ["regex"]}, "'regex'"),
+        ({"rewards": ["regex"]}, "'regex'"),
         ({"group_size": 1}, "group_size"),
         ({"batch_size": 12}, "12"),
         ({"stages": 2}, "--stages 1"),
         ({"max_tokens": 4000}, "--max-tokens"),
-        ({"graders": ["exact"]}, "--max-tokens"),
-        ({"graders": ["length"], "max_tokens": 1}, "--max-tokens"),
-        ({"graders": ["format start=<|user|>"]}, "<|user|>"),
+        ({"rewards": ["exact"]}, "--max-tokens"),
+        ({"rewards": ["length"], "max_tokens": 1}, "--max-tokens"),
+        ({"rewards": ["format start=<|user|>"]}, "<|user|>"),
         ({"data": [{"prompt": "Q", "answer": "seven"}]}, "'seven'"),
         ({"data": [{"prompt": "Q"}]}, "--map completion="),
         ({"data": [{"text": "Q"}]}, "--prompt"),
@@ -120,14 +121,17 @@ def test_short_prompts_do_not_hide_the_cost_of_sampling_beside_a_long_one(base: 
     )
 
 
-def test_a_continued_job_keeps_its_graders(base: Path, tmp_path: Path) -> None:
+def test_a_continued_job_keeps_its_rewards(base: Path, tmp_path: Path) -> None:
     first = quote(base, write_rows(tmp_path / "sums.jsonl", ROWS), group_size=4, temperature=0.7)
     assert rebuild_data(first.spec, first.source) == first.data
     second = continue_from(first, metrics=["number"])
     assert (second.spec.training.sampling, second.samples) == (first.spec.training.sampling, first.samples)
-    for name, value in (("graders", ["exact"]), ("max_tokens", 9), ("temperature", 1)):
+    for name, value in (("max_tokens", 9), ("temperature", 1)):
         with pytest.raises(UserError, match=f"{name} cannot become"):
             continue_from(first, **{name: value})
+    assert continue_from(first, rewards=["number weight=2"]).spec.training.sampling.rewards[0].weight == 2
+    with pytest.raises(UserError, match="--adapter"):
+        continue_from(first, rewards=["exact"])
 
 
 def sentencepiece_tokenizer(decoder: Any) -> PreTrainedTokenizerFast:

@@ -102,7 +102,7 @@ def test_each_metric_is_finite_and_fits_into_a_finding(name: str, scale: float, 
     output = MicrobatchOutput(activation=tensor, losses=tensor.abs().flatten(), input_gradient=tensor)
     gradient = quantize_gradient(scale * ACTIVATION.flatten(), 32)
     zeros = torch.zeros((2, 1), dtype=torch.int32)
-    sampled = Update((), None, Completions(zeros, zeros.float(), zeros[:, 0]))
+    sampled = Update((), None, Completions(zeros, zeros.float(), zeros[:, :1].float()))
     log, _ = log_steps([[Update((output,), gradient), sampled]] * 2)
 
     for kind in metric.kinds:

@@ -14,6 +14,7 @@ from blake3 import blake3
 from numpy.typing import NDArray
 
 from sentinel_market.train.data.parsing.examples import ChatExample, Example
+from sentinel_market.train.rewards.inputs import RewardRow
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,8 +34,8 @@ class Document:
     """The chat's system message, if it has one."""
     question: str = ""
     """The message before the first answer."""
-    reference: str = ""
-    """For a prompt whose completions are sampled, the answer against which they are graded."""
+    row: RewardRow = field(default_factory=RewardRow)
+    """Its row of the data, for rewards and metrics. Only a prompt for sampling has the reference answers in it."""
 
     def __len__(self) -> int:
         return len(self.ids) - 1

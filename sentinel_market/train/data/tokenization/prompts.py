@@ -1,7 +1,7 @@
 """Parse rows into prompts with reference answers, for objectives that sample their own completions.
 
 The prompt is a text or a chat, as in supervised data. The reference answer is a column of its own, or the last answer
-of the chat. It may be missing, because some graders need none.
+of the chat. It may be missing, because some rewards need none.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from sentinel_market.train.data.parsing.examples import ChatExample, RowReader
 from sentinel_market.train.data.parsing.messages import ROLES
 from sentinel_market.train.data.tokenization.documents import Document
 from sentinel_market.train.data.tokenization.encoder import Encoder
+from sentinel_market.train.rewards.inputs import RewardRow
 
 _PROMPT_COLUMNS: Final = ("prompt", "messages", "conversations", "instruction", "question", "problem")
 _REFERENCE_COLUMNS: Final = ("completion", "reference", "ground_truth", "answer", "solution", "output", "response")
@@ -59,14 +60,15 @@ def encode_prompt(reader: RowReader, encoder: Encoder) -> Document:
     assert isinstance(chat, ChatExample)
     last = max(index for index, message in enumerate(chat.messages) if message.role == "assistant")
     if chat.messages[last].tool_calls:
-        raise DropRowError("its reference answer is a tool call, and graders read only text")
+        raise DropRowError("its reference answer is a tool call, and rewards read only text")
     context = chat.messages[:last]
     ids = np.array([*encoder.encode_prompt(replace(chat, messages=context)), encoder.end_id], np.int32)
+    reference = chat.messages[last].content.removeprefix(_NO_REFERENCE)
     return Document(
         ids,
         learned=np.arange(len(ids)) == len(ids) - 1,
         is_chat=True,
         system=context[0].content if context[0].role == "system" else "",
         question=context[-1].content,
-        reference=chat.messages[last].content.removeprefix(_NO_REFERENCE),
+        row=RewardRow(references=(reference,) if reference else ()),
     )

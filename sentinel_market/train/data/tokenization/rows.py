@@ -151,6 +151,13 @@ def _encode_row(
         example = readers[0].read()
         encoded = encoder.encode(example)
         group = DocumentGroup.from_example(encoded.documents, location, example)
+    prompt = next((row[column] for column, role in layout.items() if role == "prompt" and column in row), "")
+    columns = {column: cell for column, cell in row.items() if column != "prompt"}
+    documents = [
+        replace(document, row=replace(document.row, prompt=prompt, columns=columns, location=location))
+        for document in group.documents
+    ]
+    group = replace(group, documents=documents)
     split = readers[0].read_split()
     used_columns = {column for reader in readers for column in reader.used_columns}
     report.used_columns |= row.keys() & {*layout, *used_columns}

@@ -10,7 +10,7 @@ from torch import Tensor
 from sentinel_market.train.config.spec import ModelSection, TrainSpec
 from sentinel_market.train.data.corpus import Corpus, Sequences
 from sentinel_market.train.engine.batches import Batch, Microbatch, make_batch
-from sentinel_market.train.engine.completions import Completions
+from sentinel_market.train.engine.completions import Completions, Grade
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.objectives.losses import LanguageModel
@@ -40,7 +40,9 @@ class TrainingObjective(ABC):
         """Return the batch of these rows of a part of the corpus. `index` is its place in the run's order."""
         return make_batch(part, rows, config.microbatch_size, objective=config.objective)
 
-    def roll_out(self, model: Stage, batch: Batch, config: TrainingConfig) -> tuple[Batch, Completions | None]:
+    def roll_out(
+        self, model: Stage, batch: Batch, config: TrainingConfig, grade: Grade
+    ) -> tuple[Batch, Completions | None]:
         """Return the batch whose passes the step runs, and the completions that were sampled for it, if any."""
         return batch, None
 

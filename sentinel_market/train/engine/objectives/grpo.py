@@ -15,12 +15,11 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from sentinel_market.train.config.graders import MAX_REWARD
 from sentinel_market.train.config.spec import ModelSection, TrainSpec
 from sentinel_market.train.data.corpus import IGNORED, Corpus, Sequences
 from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.engine.batches import Batch, Microbatch
-from sentinel_market.train.engine.completions import Completions, Prompts, grade_completions, pad_rows
+from sentinel_market.train.engine.completions import Completions, Grade, Prompts, pad_rows
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.objectives.base import TrainingObjective
@@ -56,8 +55,8 @@ class Grpo(TrainingObjective):
         if corpus.vocabulary is None or not corpus.vocabulary.is_vocabulary(spec.model.vocab_size):
             return "lacks a valid table of the bytes of each token"
         for part in (corpus.train, corpus.validation):
-            if part.references is None or not part.references.are_references(len(part)):
-                return "lacks a valid reference answer for each prompt"
+            if part.reward_rows is None or not part.reward_rows.are_rows(len(part)):
+                return "lacks a valid row for each prompt"
             if (part.tokens < 0).any() or (part.targets[:, max_length:] != IGNORED).any():
                 return f"is not prompts of at most {max_length} tokens"
         return ""
@@ -65,19 +64,19 @@ class Grpo(TrainingObjective):
     def make_batch(
         self, corpus: Corpus, part: Sequences, rows: list[int], *, index: int, config: TrainingConfig
     ) -> Batch:
-        assert part.references is not None
+        assert part.reward_rows is not None
         assert corpus.vocabulary is not None
         prompts = Prompts(
             tokens=pad_rows([part.prompt(row) for row in rows]),
-            references=Texts.from_list(part.references.take(rows)),
+            reward_rows=Texts.from_list(part.reward_rows.take(rows)),
             vocabulary=corpus.vocabulary,
             index=index,
         )
         return Batch((), 0, prompts)
 
-    def roll_out(self, model: Stage, batch: Batch, config: TrainingConfig) -> tuple[Batch, Completions]:
+    def roll_out(self, model: Stage, batch: Batch, config: TrainingConfig, grade: Grade) -> tuple[Batch, Completions]:
         assert batch.prompts is not None
-        completions = model.compute_completions(batch.prompts, config)
+        completions = model.compute_completions(batch.prompts, config, grade=grade)
         return make_policy_batch(batch.prompts, completions, config), completions
 
     def require_valid_batch(self, section: ModelSection, batch: Batch, config: TrainingConfig) -> None:
@@ -93,8 +92,7 @@ class Grpo(TrainingObjective):
         gradient: Tensor | None,
         config: TrainingConfig,
     ) -> str | None:
-        prompts, sampling = batch.prompts, config.sampling
-        assert prompts is not None
+        sampling = config.sampling
         assert sampling is not None
         assert completions is not None
         for ids in completions.rows():
@@ -102,27 +100,26 @@ class Grpo(TrainingObjective):
                 return "a completion goes on after a stop token"
             if ids[-1] not in sampling.stop_tokens and len(ids) < sampling.max_tokens:
                 return "a completion ends without a stop token"
-        if not torch.equal(completions.rewards, grade_completions(prompts, completions.tokens, sampling)):
-            return "a reward is not what the graders give"
-        has_advantage = any(compute_advantages(completions.rewards, sampling.group_size))
+        has_advantage = any(compute_advantages(completions.rewards(sampling), sampling.group_size))
         if gradient is not None and bool(gradient.any()) != has_advantage:
             return "the gradient must be zero exactly if the rewards are equal in each group"
         return None
 
 
-def compute_advantages(rewards: Tensor, group_size: int) -> list[float]:
-    """Return the advantages: each reward's z-score within its group, with the same bits on every machine.
+def compute_advantages(rewards: Sequence[float | None], group_size: int) -> list[float]:
+    """Return each reward's z-score within its group, with the same bits on every machine.
 
-    Args:
-        rewards: int32, shape [C].
+    As in TRL, a completion without a reward does not count in its group, and has the advantage 0.
     """
     advantages = []
-    for group in rewards.view(-1, group_size).tolist():
-        # These exact integers are in units of 1 / (group_size * MAX_REWARD).
-        total = sum(group)
-        distances = [group_size * reward - total for reward in group]
-        deviation = math.sqrt(sum(distance * distance for distance in distances) / (group_size - 1))
-        advantages += [distance / (deviation + _EPSILON * group_size * MAX_REWARD) for distance in distances]
+    for start in range(0, len(rewards), group_size):
+        group = rewards[start : start + group_size]
+        scored = [reward for reward in group if reward is not None]
+        count, total = len(scored), math.fsum(scored)
+        # These are `count` times the distances from the mean. Without a division, equal rewards give exactly 0.
+        distances = [0.0 if reward is None else count * reward - total for reward in group]
+        deviation = math.sqrt(math.fsum(distance * distance for distance in distances) / max(1, count - 1))
+        advantages += [distance / (deviation + _EPSILON * max(1, count)) for distance in distances]
     return advantages
 
 
@@ -131,7 +128,7 @@ def make_policy_batch(prompts: Prompts, completions: Completions, config: Traini
     assert config.sampling is not None
     group_size = config.sampling.group_size
     prompt_ids, completion_ids = prompts.rows(), completions.rows()
-    advantages = compute_advantages(completions.rewards, group_size)
+    advantages = compute_advantages(completions.rewards(config.sampling), group_size)
     learned = [row for row, advantage in enumerate(advantages) if advantage]
     microbatches = []
     for start in range(0, len(learned), config.microbatch_size):
@@ -144,13 +141,14 @@ def make_policy_batch(prompts: Prompts, completions: Completions, config: Traini
     return Batch(tuple(microbatches), int(completions.lengths().sum()))
 
 
-def compute_greedy_rewards(model: Stage, prompts: Prompts, config: TrainingConfig) -> Tensor:
-    """Return each prompt's reward for greedy decoding, with the weights that the model has loaded: int32, shape [n]."""
+def compute_greedy_rewards(model: Stage, prompts: Prompts, config: TrainingConfig, grade: Grade) -> Tensor:
+    """Return the rewards of greedy decoding with the model's loaded weights: fp64, shape [n], without skipped ones."""
+    assert config.sampling is not None
     num_prompts = len(prompts.tokens)
     rewards = []
     for start in range(0, num_prompts, config.batch_size):
         rows = range(start, min(start + config.batch_size, num_prompts))
-        references = Texts.from_list(prompts.references.take(rows))
-        part = replace(prompts, tokens=prompts.tokens[rows.start : rows.stop], references=references)
-        rewards.append(model.compute_completions(part, config, greedy=True).rewards)
-    return torch.cat(rewards)
+        reward_rows = Texts.from_list(prompts.reward_rows.take(rows))
+        part = replace(prompts, tokens=prompts.tokens[rows.start : rows.stop], reward_rows=reward_rows)
+        rewards += model.compute_completions(part, config, grade=grade, greedy=True).rewards(config.sampling)
+    return torch.tensor([reward for reward in rewards if reward is not None], dtype=torch.float64)

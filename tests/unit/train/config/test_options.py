@@ -100,7 +100,7 @@ def test_flags_override_single_values_of_the_config_file(tmp_path: Path) -> None
 def test_a_repeated_flag_keeps_all_its_items() -> None:
     assert parse("--target-modules", "q_proj", "--target-modules", "a,b") == {"target_modules": ("q_proj", "a", "b")}
     assert parse("--map", "prompt=q", "--map", "ignore=a") == {"map": "prompt=q,ignore=a"}
-    assert parse("--grader", "contains start=,") == {"graders": ("contains start=,",)}
+    assert parse("--reward", "contains start=,") == {"rewards": ("contains start=,",)}
     assert parse("--trainable-tokens", "none") == {"trainable_tokens": ()}
     assert parse() == {}
 

@@ -10,7 +10,7 @@ import torch
 
 from lab.bench.price_table import CONFIGS
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.train.config.graders import Grader
+from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.config.spec import ComputeClass, ModelSection, SamplingSection
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.engine import memory
@@ -38,7 +38,7 @@ MODELS: Final[dict[str, dict[str, Any]]] = {
     "experts": CONFIGS["Qwen3-30B-A3B"] | {"num_hidden_layers": 2, "num_experts": 16},
     "recurrent": ALL_CONFIGS["qwen3.5"] | _SIZES | _RECURRENT | {"linear_num_key_heads": 16},
 }
-_SAMPLING: Final = SamplingSection(max_tokens=2, stop_tokens=(7,), graders=(Grader(kind="exact"),))
+_SAMPLING: Final = SamplingSection(max_tokens=2, stop_tokens=(7,), rewards=(Reward(kind="exact"),))
 _PORTABLE: Final = ComputeClass(id="0" * 64, name="portable", kind="portable")
 
 

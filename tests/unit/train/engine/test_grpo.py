@@ -15,11 +15,11 @@ from torch import Tensor
 from lab.attacks.completions import SAMPLING_ATTACKS
 from lab.bench.grpo_loss import compare_with_trl
 from lab.harness.machines import MACHINES
-from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus
+from lab.harness.prompts import DIGITS_SAMPLING, SEVEN, digits_corpus
 from sentinel_market.coordinator.services.blob_kinds import is_update
 from sentinel_market.node.estimates import verifier_seconds, worker_seconds
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.train.config.graders import MAX_REWARD, Grader
+from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.data.corpus import Corpus, pack_prompts
 from sentinel_market.train.data.texts import Texts
@@ -28,20 +28,31 @@ from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.completions import PADDING, Completions, Prompts, grade_completions
 from sentinel_market.train.engine.inputs import held_out_batch, read_corpus, train_batch, training_config
 from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.engine.objectives.grpo import make_policy_batch
+from sentinel_market.train.engine.objectives.grpo import compute_advantages, make_policy_batch
 from sentinel_market.train.engine.payloads import decode_gradient, decode_update, encode_update
 from sentinel_market.train.engine.step import Update, compute_gradient, compute_update, evaluate, train_step
 from sentinel_market.train.engine.tensors import NonFiniteError, load_tensors, save_tensors
-from sentinel_market.utils.errors import ConfigError, MalformedError, SpecError
+from sentinel_market.train.rewards.inputs import RewardRow
+from sentinel_market.utils.errors import ConfigError, MalformedError, RewardError, SpecError
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import StepClaim, digest_claim, digest_update
 from sentinel_market.verification.evidence import decode_evidence, encode_evidence
-from sentinel_market.verification.rules import can_qualify, find_broken_rule
+from sentinel_market.verification.rules import can_qualify, find_broken_rule, find_false_scores
 from sentinel_market.verification.screen import screen_step, update_baselines
 from tests.support.models import chats, make_job_spec, with_corpus
 
 CORPUS = digits_corpus()
-NEVER_REWARDED = replace(DIGITS_SAMPLING, graders=(Grader(kind="contains", text="no digit"),))
+NEVER_REWARDED = replace(DIGITS_SAMPLING, rewards=(Reward(kind="contains", text="no digit"),))
+
+
+def python_reward(expression: str, weight: float = 1) -> Reward:
+    """Return a reward that evaluates an expression of the variable `text` for each completion."""
+    source = f"def f(completions, **kwargs):\n    return [{expression} for text in completions]\n"
+    return Reward(kind="python", file="rewards.py", function="f", source=source, weight=weight)
+
+
+def reference_rows(*references: str) -> Texts:
+    return Texts.from_list([RewardRow(references=(reference,)).to_bytes() for reference in references])
 
 
 def grpo_spec(section: ModelSection, **settings: Any) -> JobSpec:
@@ -72,11 +83,50 @@ def with_completions(claim: StepClaim, **tensors: Tensor) -> StepClaim:
 
 
 def test_loss_and_gradient_equal_those_of_trl(folders: dict[str, Path], lora: ModelSection) -> None:
-    spec = grpo_spec(lora, sampling=replace(DIGITS_SAMPLING, temperature=0.7), batch_size=32, microbatch_size=3)
+    # Each reward skips some completions, and both skip those that begin with a 1.
+    rewards = (
+        python_reward("None if text[:1] in '12' else text.count('7') - 1.5", weight=2),
+        python_reward("None if text[:1] in '13' else sum(map(int, text.split()))", weight=-0.3),
+    )
+    spec = grpo_spec(
+        lora, sampling=replace(DIGITS_SAMPLING, temperature=0.7, rewards=rewards), batch_size=32, microbatch_size=3
+    )
     comparison = compare_with_trl(spec, CORPUS, folders["llama-3.2"])
     assert abs(comparison.trl_loss) > 1e-3
     assert comparison.loss == pytest.approx(comparison.trl_loss, rel=1e-4)
     assert comparison.gradient_distance < 1e-4
+
+
+@pytest.mark.parametrize("reward", [0.1, 1 / 3, -1e38, None])
+def test_equal_rewards_have_no_advantage(reward: float | None) -> None:
+    assert compute_advantages([*[reward] * 7, None, 5.0, *[None] * 7], 8) == [0] * 16
+
+
+def test_an_audit_runs_no_reward_and_grading_again_finds_a_false_one(lora: ModelSection) -> None:
+    """A function that gives each machine other scores, or fails on one, must not make a step look false."""
+    worker = Job(
+        lora, sampling=replace(DIGITS_SAMPLING, rewards=(python_reward("None if '1' in text else len(text)"),))
+    )
+    claim = worker.claim()
+    assert find_false_scores(claim, worker.config) is None
+    different, failing = (
+        replace(worker.config, sampling=replace(DIGITS_SAMPLING, rewards=(python_reward(expression),)))
+        for expression in ("len(text)", "1 / 0")
+    )
+    assert audit_claim(worker.model, claim, different).passed
+    assert audit_claim(worker.model, claim, failing).passed
+    assert find_false_scores(claim, different)
+    with pytest.raises(RewardError):
+        find_false_scores(claim, failing)
+
+
+@pytest.mark.parametrize(
+    "row", [b"", b"[" * 9999, b'{"prompt": 1}', RewardRow(references=("7" * 4097,)).to_bytes()], ids=len
+)
+def test_a_malformed_row_is_a_failure_of_the_reward(row: bytes) -> None:
+    tokens = torch.ones((1, 1), dtype=torch.int32)
+    with pytest.raises(RewardError):
+        grade_completions(Prompts(tokens, Texts.from_list([row]), CORPUS.vocabulary, 0), tokens, DIGITS_SAMPLING)
 
 
 def test_the_portable_class_learns_the_same_from_the_same_completions(lora: ModelSection) -> None:
@@ -101,23 +151,23 @@ def test_each_step_of_each_replica_has_its_own_prompts_and_seed(lora: ModelSecti
 
 def test_a_completion_is_graded_without_its_stop_token_against_its_own_reference() -> None:
     assert CORPUS.vocabulary is not None
-    prompts = Prompts(torch.ones((2, 1), dtype=torch.int32), Texts.from_list([b"7", b"5"]), CORPUS.vocabulary, 0)
+    prompts = Prompts(torch.ones((2, 1), dtype=torch.int32), reference_rows("7", "5"), CORPUS.vocabulary, 0)
     tokens = torch.tensor([[17, 5], [15, 7], [17, 5], [15, 7]], dtype=torch.int32)
-    assert grade_completions(prompts, tokens, DIGITS_SAMPLING).tolist() == [MAX_REWARD, 0, 0, MAX_REWARD]
+    assert grade_completions(prompts, tokens, DIGITS_SAMPLING).tolist() == [[1, 1], [0, 0], [0, 0], [1, 1]]
 
 
-def test_graders_see_only_the_start_of_a_completion_of_long_tokens() -> None:
-    sampling = replace(DIGITS_SAMPLING, max_tokens=2, stop_tokens=(2,), graders=(Grader(kind="contains", text="x"),))
+def test_rewards_see_only_the_start_of_a_completion_of_long_tokens() -> None:
+    sampling = replace(DIGITS_SAMPLING, max_tokens=2, stop_tokens=(2,), rewards=(Reward(kind="contains", text="x"),))
     vocabulary = Texts.from_list([b"a" * 256, b" x ", b""])
-    prompts = Prompts(torch.ones((1, 1), dtype=torch.int32), Texts.from_list([b""]), vocabulary, 0)
+    prompts = Prompts(torch.ones((1, 1), dtype=torch.int32), reference_rows(""), vocabulary, 0)
     tokens = torch.tensor([[1, 0], [0, 1]], dtype=torch.int32)
-    assert grade_completions(prompts, tokens, sampling).tolist() == [MAX_REWARD, 0]
+    assert grade_completions(prompts, tokens, sampling).tolist() == [[1], [0]]
 
 
 def test_the_held_out_reward_does_not_depend_on_the_batch_size(lora: ModelSection) -> None:
-    sampling = replace(DIGITS_SAMPLING, graders=(Grader(kind="contains"), Grader(kind="length", max_chars=1)))
+    sampling = replace(DIGITS_SAMPLING, rewards=(Reward(kind="contains"), Reward(kind="length", max_chars=1)))
     corpus = replace(
-        CORPUS, validation=replace(CORPUS.train, references=Texts.from_list([b"%d" % (row % 7) for row in range(64)]))
+        CORPUS, validation=replace(CORPUS.train, reward_rows=reference_rows(*(str(row % 7) for row in range(64))))
     )
     jobs = [Job(lora, sampling=sampling, batch_size=size) for size in (64, 12)]
     whole, in_parts = (
@@ -167,7 +217,7 @@ def test_damaged_evidence_is_malformed(job: Job, damage: Callable[[Tensor], Tens
 
 @pytest.mark.parametrize(
     ("name", "value"),
-    [("tokens", 272), ("tokens", -2), ("tokens", PADDING), ("rewards", -1), ("probabilities", torch.nan)],
+    [("tokens", 272), ("tokens", -2), ("tokens", PADDING), ("scores", torch.inf), ("probabilities", torch.nan)],
 )
 def test_completions_out_of_range_are_malformed(job: Job, name: str, value: float) -> None:
     claim = job.claim()
@@ -179,14 +229,18 @@ def test_completions_out_of_range_are_malformed(job: Job, name: str, value: floa
 
 
 @pytest.mark.parametrize("attack", SAMPLING_ATTACKS)
-def test_false_completions_fail_their_audit(job: Job, attack: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_false_completions_fail_their_audit_and_false_rewards_their_grading(
+    job: Job, attack: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     sample = partial(job.model.compute_completions, config=job.config)
     with monkeypatch.context() as patch:
         cheat = SAMPLING_ATTACKS[attack]
-        patch.setattr(job.model, "compute_completions", lambda prompts, _: cheat(sample, prompts, DIGITS_SAMPLING))
+        patch.setattr(
+            job.model, "compute_completions", lambda prompts, *_, **__: cheat(sample, prompts, DIGITS_SAMPLING)
+        )
         claim = job.claim()
-    assert not audit_claim(job.model, claim, job.config).passed
-    assert (find_broken_rule(job.model, claim, job.config) is not None) == (attack == "false-reward")
+    assert audit_claim(job.model, claim, job.config).passed == (attack == "false-reward")
+    assert (find_false_scores(claim, job.config) is not None) == (attack == "false-reward")
 
 
 @pytest.mark.soak
@@ -246,9 +300,7 @@ def test_the_screen_watches_rewards_and_lengths_and_passes_a_step_without_a_grad
     short = completions.tokens.clone()
     short[:, 1:] = PADDING
     assert flagged(with_completions(claim, tokens=short).update) == ["lengths"]
-    assert flagged(with_completions(claim, rewards=torch.full_like(completions.rewards, MAX_REWARD)).update) == [
-        "rewards"
-    ]
+    assert flagged(with_completions(claim, scores=torch.ones_like(completions.scores)).update) == ["rewards"]
     assert flagged(Job(job.spec.model, sampling=NEVER_REWARDED).claim().update) == []
 
 
@@ -262,7 +314,7 @@ def test_an_overflow_in_sampling_is_a_divergence(job: Job) -> None:
     [
         ({"stages": 2}, "--stages 1"),
         ({"batch_size": 6}, "6"),
-        ({"sampling": None}, "graders"),
+        ({"sampling": None}, "rewards"),
         ({"objective": "sft"}, "grpo"),
         ({"sampling": replace(DIGITS_SAMPLING, max_tokens=16)}, "seq_len"),
         ({"sampling": replace(DIGITS_SAMPLING, stop_tokens=(272,))}, "272"),
@@ -296,10 +348,10 @@ def test_the_memory_estimate_counts_the_cache_and_offers_no_streaming(lora: Mode
         lambda: replace(CORPUS, vocabulary=Texts.from_list([b"a"] * 271)),
         lambda: replace(CORPUS, vocabulary=Texts.from_list([b"a" * 257] + [b""] * 271)),
         lambda: replace(CORPUS, vocabulary=Texts.from_list([b"a" * 33] * 272)),
-        lambda: replace(CORPUS, validation=pack_prompts([[1] * 11], ["7"], 16)),
-        lambda: replace(CORPUS, validation=pack_prompts([[1, ~2]], ["7"], 16)),
-        lambda: replace(CORPUS, train=pack_prompts([[1]], ["7" * 4097], 16)),
-        lambda: replace(CORPUS, train=replace(CORPUS.train, references=None)),
+        lambda: replace(CORPUS, validation=pack_prompts([[1] * 11], [SEVEN], 16)),
+        lambda: replace(CORPUS, validation=pack_prompts([[1, ~2]], [SEVEN], 16)),
+        lambda: replace(CORPUS, train=pack_prompts([[1]], [RewardRow(prompt="7" * 200_000)], 16)),
+        lambda: replace(CORPUS, train=replace(CORPUS.train, reward_rows=None)),
     ],
 )
 def test_data_that_is_not_bounded_prompts_is_refused(job: Job, make_corpus: Callable[[], Corpus]) -> None:
@@ -309,7 +361,7 @@ def test_data_that_is_not_bounded_prompts_is_refused(job: Job, make_corpus: Call
 
 
 def test_prompts_may_have_no_reference_answers(job: Job) -> None:
-    corpus = replace(CORPUS, train=pack_prompts([[1], [2]], ["", ""], 16))
+    corpus = replace(CORPUS, train=pack_prompts([[1], [2]], [RewardRow()] * 2, 16))
     spec = with_corpus(job.spec, corpus)
     batch = train_batch(spec, read_corpus(spec, corpus.to_bytes()), 0, 0)
     claim = StepClaim(job.weights, batch, compute_update(job.model, job.weights, batch, config=job.config))
@@ -318,8 +370,8 @@ def test_prompts_may_have_no_reference_answers(job: Job) -> None:
     assert digest(evidence) == digest(claim)
 
 
-def test_a_tiny_model_with_the_slowest_graders_pays_for_their_time(lora: ModelSection) -> None:
-    sampling = replace(DIGITS_SAMPLING, max_tokens=1, graders=(Grader(kind="number"),) * 8)
+def test_a_tiny_model_with_the_slowest_rewards_pays_for_their_time(lora: ModelSection) -> None:
+    sampling = replace(DIGITS_SAMPLING, max_tokens=1, rewards=(Reward(kind="number"),) * 8)
     spec = grpo_spec(lora, sampling=sampling, batch_size=4096, microbatch_size=4096, eval_sequences=0)
     # With reference answers of 4,096 bytes, a CPU grades such a step for about a minute.
     assert min(seconds(spec, MACHINES["24gb"]) for seconds in (worker_seconds, verifier_seconds)) > 60

@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 import torch
 
+from sentinel_market.train.config.rewards import Reward
+from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.engine.completions import Completions, Prompts, pad_rows
@@ -15,6 +17,7 @@ from sentinel_market.train.evaluation.progress import TrainProgress
 from sentinel_market.train.evaluation.rewards import choose_group, warn_of_flat_rewards
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.output.verify import find_changes
+from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.train.terminal import ProgressPrinter, Terminal
 from tests.support.command_line import CommandLine
 from tests.support.models import write_model
@@ -32,14 +35,15 @@ def test_a_flat_reward_is_warned_of_once_and_the_warning_stays() -> None:
 def test_progress_shows_rewards_and_the_most_varied_group(capsys: pytest.CaptureFixture[str]) -> None:
     prompts = Prompts(
         tokens=pad_rows([[0], [1]]),
-        references=Texts.from_list([b"one", b"two"]),
+        reward_rows=Texts.from_list([RewardRow(references=(text,)).to_bytes() for text in ("one", "two")]),
         vocabulary=Texts.from_list([b"first?", b"second?", b"good", b"bad\x1b[2J"]),
         index=0,
     )
     tokens = pad_rows([[2], [2], [3], [2, 2, 0]])
-    rewards = torch.tensor([500_000, 500_000, 0, 750_000], dtype=torch.int32)
+    scores = torch.tensor([[0.5], [torch.nan], [0], [0.75]])
+    sampling = SamplingSection(group_size=2, max_tokens=3, stop_tokens=(0,), rewards=(Reward(kind="exact"),))
     group = choose_group(
-        prompts, Completions(tokens=tokens, probabilities=torch.ones(4, 3), rewards=rewards), step=3, stop_tokens=[0]
+        prompts, Completions(tokens=tokens, probabilities=torch.ones(4, 3), scores=scores), sampling, step=3
     )
     assert (group.prompt, group.reference, group.best, group.flat_groups) == ("second?", "two", ("goodgood", 0.75), 1)
 
@@ -58,7 +62,7 @@ def test_a_run_without_rewards_warns_and_writes_its_curve_and_samples(
     monkeypatch.chdir(tmp_path)
     byte_tokenizer().save_pretrained(write_model(tmp_path / "base"))
     write_rows(tmp_path / "rows.jsonl", chat_rows(40))
-    grpo = ("--objective", "grpo", "--grader", "exact", "--max-tokens", "12", "--group-size", "2")
+    grpo = ("--objective", "grpo", "--reward", "exact", "--max-tokens", "12", "--group-size", "2")
 
     output = CommandLine(tmp_path / "home")(
         "tune", "base", "rows.jsonl", *grpo, "--steps", "5", "--out", "out", "-y"

@@ -1,4 +1,4 @@
-"""Graders give exact scores for any text, and users' mistakes are refused."""
+"""The built-in rewards give exact scores for any text."""
 
 from __future__ import annotations
 
@@ -6,11 +6,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sentinel_market.train.config.graders import MAX_REWARD, grade, parse_grader
-from sentinel_market.utils.errors import ConfigError
+from sentinel_market.train.config.rewards import parse_reward
+from sentinel_market.train.rewards.builtin import check_reference, score_builtin
+from sentinel_market.train.rewards.inputs import Completion
 
 TAGS = "start=<a> end=</a>"
-GRADERS = [
+REWARDS = [
     "exact",
     "number weight=3 start=####",
     r"number start=\boxed{ end=}",
@@ -21,8 +22,12 @@ GRADERS = [
 ]
 
 
+def score(reward: str, text: str, *references: str, finished: bool = True) -> float:
+    return score_builtin(parse_reward(reward), Completion(text=text, answer=text, finished=finished), references)
+
+
 @pytest.mark.parametrize(
-    ("grader", "reference", "right", "wrong"),
+    ("reward", "reference", "right", "wrong"),
     [
         ("exact", "Paris\n", [" Paris "], ["paris", "Paris.", ""]),
         ("number", "2 * 500\n#### 1,000", ["3, 1000.", "$1,000.00", "5-1000"], ["1000 or 3", "-1000", "1,0000", "x"]),
@@ -41,50 +46,34 @@ GRADERS = [
         ("length max_chars=4", "", ["a", "abcd"], [" "]),
     ],
 )
-def test_scores(grader: str, reference: str, right: list[str], wrong: list[str]) -> None:
-    scores = [parse_grader(grader).score(completion, reference) for completion in right + wrong]
-    assert scores == [MAX_REWARD] * len(right) + [0] * len(wrong)
+def test_scores(reward: str, reference: str, right: list[str], wrong: list[str]) -> None:
+    scores = [score(reward, completion, reference) for completion in right + wrong]
+    assert scores == [1] * len(right) + [0] * len(wrong)
 
 
-def test_the_reward_is_the_weighted_mean_rounded_down() -> None:
-    graders = [parse_grader("number weight=2"), parse_grader("length max_chars=4")]
-    assert grade(graders, "it is 12", "12") == 833_333
-    assert grade(graders, "it is 13", "12") == 166_666
-    assert grade(graders, "12", "12", finished=False) == 666_666
+def test_a_long_or_unfinished_completion_loses_the_reward_for_its_length() -> None:
+    assert score("length max_chars=4", "it is 12") == 0.5
+    assert score("length", "12", finished=False) == 0
 
 
 @pytest.mark.parametrize("piece", ["[", '{"a":', "1", "1,111", "-", " ", "<a>", "a ", "\ud800"], ids=ascii)
 def test_long_hostile_texts_are_graded(piece: str) -> None:
     text = piece * 20_000
-    graders = [parse_grader(grader) for grader in [*GRADERS, "number", "contains"]]
-    assert 0 <= grade(graders, text, text[: len(text) // 2] + "b") < MAX_REWARD
+    for reward in [*REWARDS, "number", "contains"]:
+        assert 0 <= score(reward, text, text[: len(text) // 2] + "b") <= 1
 
 
 def test_json_may_have_more_digits_than_python_converts() -> None:
-    assert parse_grader("json").score('{"a": ' + "1" * 5000 + "}", "") == MAX_REWARD
+    assert score("json", '{"a": ' + "1" * 5000 + "}") == 1
 
 
 @given(st.text(), st.text())
 def test_any_text_has_a_score(completion: str, reference: str) -> None:
-    assert 0 <= grade([parse_grader(grader) for grader in GRADERS], completion, reference) <= MAX_REWARD
-
-
-@pytest.mark.parametrize("text", GRADERS)
-def test_a_grader_prints_as_it_is_written(text: str) -> None:
-    assert str(parse_grader(text)) == text
+    assert all(0 <= score(reward, completion, reference) <= 1 for reward in REWARDS)
 
 
 @pytest.mark.parametrize(
-    "text", ["", "regex", "exact weight=0", "exact weight=x", "exact keys=a", "format", "json a", "exact end='"]
-)
-def test_a_bad_grader_is_refused(text: str) -> None:
-    with pytest.raises(ConfigError) as raised:
-        parse_grader(text)
-    assert repr(text) in str(raised.value)
-
-
-@pytest.mark.parametrize(
-    ("grader", "reference", "is_readable"),
+    ("reward", "reference", "is_readable"),
     [
         ("number", "2 + 3\n#### 5", True),
         ("number", "five", False),
@@ -93,5 +82,5 @@ def test_a_bad_grader_is_refused(text: str) -> None:
         ("json", "", True),
     ],
 )
-def test_unreadable_reference_answers_are_found(grader: str, reference: str, is_readable: bool) -> None:
-    assert (not parse_grader(grader).check_reference(reference)) == is_readable
+def test_unreadable_reference_answers_are_found(reward: str, reference: str, is_readable: bool) -> None:
+    assert (not check_reference(parse_reward(reward), reference)) == is_readable

@@ -1,0 +1,174 @@
+"""The description of a reward in a spec, its syntax on the command line, and the limits on its inputs.
+
+Task metrics are described in the same way. `train.rewards` computes the scores.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from dataclasses import dataclass, field, replace
+from typing import Annotated, Any, Final, Literal, get_args
+
+from pydantic import ConfigDict, Field, TypeAdapter, ValidationError, with_config
+
+from sentinel_market.utils.errors import ConfigError
+
+MAX_REWARDS: Final = 8
+MAX_SOURCE_BYTES: Final = 32 * 1024
+"""The longest source of a Python function that a spec holds."""
+MAX_ROW_BYTES: Final = 128 * 1024
+"""The largest row of the data that rewards can read, as JSON."""
+MAX_REFERENCE_BYTES: Final = 4096
+"""The most bytes of a prompt's reference answers, in UTF-8."""
+MAX_TOKEN_BYTES: Final = 256
+"""The longest text of one token, in a run that samples."""
+MEAN_TOKEN_BYTES: Final = 32
+"""The bound on the mean length of those texts. Rewards see this many characters for each of `max_tokens`."""
+
+BuiltinKind = Literal["exact", "number", "contains", "json", "format", "length"]
+_Text = Annotated[str, Field(max_length=100)]
+_SETTINGS: Final = ("weight", "start", "end", "text", "keys", "max_chars")
+
+
+@with_config(ConfigDict(extra="forbid", strict=True, allow_inf_nan=False))
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Reward:
+    """A built-in rule that scores the *answer* in a completion, or a Python function.
+
+    Attributes:
+        kind: `exact` wants the reference answer, apart from the spaces around it. `number` wants its number as the
+            last one. `contains` wants its words, in any case. `json` wants a JSON object. `format` wants any answer
+            between the markers. `length` wants a completion that ends before it is cut off.
+        weight: The factor of its score in the sum of all rewards.
+        start: The answer begins after the last occurrence of this marker. A completion without it scores 0.
+        end: The answer ends at the next occurrence of this marker. A completion without it scores 0.
+        text: For `contains`, the words to find in place of the reference answer.
+        keys: For `json`, the keys that the object must have.
+        max_chars: For `length`, the most characters with the full score. Twice as many score a half. With
+            0 there is no such limit.
+        file: For `python`, the function's file. A spec has only its base name.
+        function: For `python`, the function's name.
+        source: For `python`, the code that defines the function, or "" if it is unavailable or too long.
+    """
+
+    kind: BuiltinKind | Literal["python"]
+    weight: Annotated[float, Field(ge=-1_000_000, le=1_000_000)] = 1.0
+    start: _Text = ""
+    end: _Text = ""
+    text: _Text = ""
+    keys: Annotated[tuple[_Text, ...], Field(max_length=32)] = ()
+    max_chars: Annotated[int, Field(ge=0, le=1_000_000)] = 0
+    file: Annotated[str, Field(max_length=1024)] = ""
+    function: _Text = ""
+    source: Annotated[str, Field(max_length=MAX_SOURCE_BYTES)] = field(default="", repr=False)
+
+    def __post_init__(self) -> None:
+        for setting, kind in (("text", "contains"), ("keys", "json"), ("max_chars", "length")):
+            if getattr(self, setting) and self.kind != kind:
+                raise ValueError(f"only the reward {kind} has {setting}")
+        if self.kind == "format" and not (self.start or self.end):
+            raise ValueError("it needs a marker, as in 'format start=<answer> end=</answer>'")
+        if self.is_python and (self.start or self.end or not self.function):
+            raise ValueError("a Python function is written as FILE.py:FUNCTION, and its only setting is weight")
+
+    def __str__(self) -> str:
+        """Return the reward as it is written on the command line."""
+        words = [_quote(f"{self.file}:{self.function}") if self.is_python else self.kind]
+        for name in _SETTINGS:
+            value = getattr(self, name)
+            if value != 1 if name == "weight" else value:
+                text = ",".join(value) if isinstance(value, tuple) else str(value)
+                words.append(f"{name}={_quote(text.removesuffix('.0') if name == 'weight' else text)}")
+        return " ".join(words)
+
+    @property
+    def name(self) -> str:
+        """The name of the function, or the built-in kind."""
+        return self.function if self.is_python else self.kind
+
+    @property
+    def is_python(self) -> bool:
+        """Whether it is a Python function."""
+        return self.kind == "python"
+
+    @property
+    def needs_reference(self) -> bool:
+        """Whether it is a built-in rule whose score depends on a reference answer."""
+        return self.kind in ("exact", "number", "contains") and not self.text
+
+
+_REWARD: Final = TypeAdapter(Reward)
+
+
+def describe_reward(entry: object) -> Reward:
+    """Return the reward of one entry of the options `rewards` and `metrics`. It reads no file, and runs no code.
+
+    Args:
+        entry: A text for `parse_reward`, a function, a pair of either and its weight, or a `Reward`.
+
+    Raises:
+        ConfigError: The entry is not valid.
+    """
+    match entry:
+        case Reward():
+            return entry
+        case str():
+            return parse_reward(entry)
+        case (inner, int() | float() as weight) if isinstance(inner, str) or callable(inner):
+            return replace(describe_reward(inner), weight=parse_reward(f"exact weight={weight}").weight)
+        case _ if callable(entry):
+            name = getattr(getattr(entry, "func", entry), "__name__", type(entry).__name__)  # `func` is a partial's.
+            return Reward(kind="python", function=name[:100])
+    raise ConfigError(
+        f"the reward {entry!r:.80} is not valid; give a name, a function, or a pair of a function and its weight"
+    )
+
+
+def parse_reward(text: str) -> Reward:
+    """Parse a built-in kind or `FILE.py:FUNCTION`, followed by settings, as in `number start=#### weight=3`.
+
+    A value with spaces needs quotes. A backslash is an ordinary character, and commas separate `keys`.
+
+    Raises:
+        ConfigError: The text is not a valid reward.
+    """
+    lexer = shlex.shlex(text, posix=True)
+    lexer.whitespace_split = True
+    lexer.commenters = lexer.escape = ""
+    try:
+        head, *words = list(lexer) or [""]
+        return _REWARD.validate_json(json.dumps({**_parse_head(head), **dict(map(_parse_setting, words))}))
+    except ValidationError as error:
+        first = error.errors()[0]
+        problem = " ".join([*map(str, first["loc"][:1]), first["msg"].removeprefix("Value error, ")])
+        problem = problem.replace(" Input should ", " must ")
+    except ValueError as error:
+        problem = str(error).lower() if "quotation" in str(error) else str(error)
+    raise ConfigError(f"the reward {text!r:.200} is not valid: {problem}")
+
+
+def _parse_head(word: str) -> dict[str, str]:
+    if word in get_args(BuiltinKind):
+        return {"kind": word}
+    file, _, function = word.rpartition(":")
+    if not (file and function):
+        raise ValueError(f"write FILE.py:FUNCTION, or one of {', '.join(get_args(BuiltinKind))}")
+    return {"kind": "python", "file": file, "function": function}
+
+
+def _parse_setting(word: str) -> tuple[str, Any]:
+    name, equals, value = word.partition("=")
+    if not equals or name not in _SETTINGS:
+        raise ValueError(f"write {word!r:.60} as NAME=VALUE, with one of the names {', '.join(_SETTINGS)}")
+    if name == "keys":
+        return name, value.split(",")
+    try:
+        return name, {"weight": float, "max_chars": int}.get(name, str)(value)
+    except ValueError:
+        return name, value  # The validation names the type.
+
+
+def _quote(text: str) -> str:
+    return shlex.quote(text) if re.search(r"""[\s'"]""", text) else text
