@@ -18,11 +18,12 @@ _FLAGS: Final = __future__.annotations.compiler_flag | ast.PyCF_ALLOW_TOP_LEVEL_
 """The sandbox does not evaluate annotations, so their names are not needed."""
 
 
-def extract_definition(text: str, name: str, *, is_main: bool, nested_line: int | None = None) -> str:
+def extract_definition(text: str, name: str, *, is_main: bool, last_line: int | None, nested_line: int | None) -> str:
     """Return the statements that define a name and all that it refers to, or "" if there are none.
 
     Args:
         is_main: Whether the file has run as a script, with its block `if __name__ == "__main__"`.
+        last_line: The line that the file has reached, if it is still running.
         nested_line: The first line of the definition, if that is inside another function.
 
     Raises:
@@ -35,6 +36,7 @@ def extract_definition(text: str, name: str, *, is_main: bool, nested_line: int 
             statements.append(statement)
         else:
             statements += statement.body if is_main else statement.orelse
+    statements = [statement for statement in statements if last_line is None or statement.lineno <= last_line]
     if nested_line is not None:
         statements += [n for n in ast.walk(tree) if isinstance(n, _FUNCTIONS) and _first_line(n) == nested_line]
     return _render(text, _select(statements, name))

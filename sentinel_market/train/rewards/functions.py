@@ -111,17 +111,30 @@ def read_source(function: Callable[..., Any]) -> Source:
     The text is empty for a lambda, a closure or another callable that no top-level name refers to.
     """
     namespace, name = _find_global(function)
-    nested_line = None
-    if name is None and inspect.isfunction(function) and not function.__closure__:
-        nested_line = function.__code__.co_firstlineno
     file, text = _read_text(namespace)
-    is_named = name is not None
-    name = name or getattr(function, "__name__", type(function).__name__)
-    if name.isidentifier() and (is_named or nested_line):
-        with suppress(SyntaxError, ValueError, RecursionError):
-            is_main = namespace.get("__name__") == "__main__"
-            return Source(file, name, extract_definition(text, name, is_main=is_main, nested_line=nested_line))
-    return Source(file, name.strip("<>"), "")
+    nested_line = None
+    if name is None:
+        name = getattr(function, "__name__", type(function).__name__).strip("<>")
+        if not inspect.isfunction(function) or function.__closure__ or "__file__" not in namespace:
+            return Source(file, name, "")
+        nested_line = function.__code__.co_firstlineno
+    # A script that is still running may define the same names again further down.
+    running = (line for frame, line in traceback.walk_stack(sys._getframe()) if _is_top_level(frame, namespace))
+    try:
+        text = extract_definition(
+            text,
+            name,
+            is_main=namespace.get("__name__") == "__main__",
+            last_line=next(running, None),
+            nested_line=nested_line,
+        )
+    except (SyntaxError, ValueError, RecursionError):
+        text = ""
+    return Source(file, name, text)
+
+
+def _is_top_level(frame: FrameType, namespace: dict[str, Any]) -> bool:
+    return frame.f_code.co_name == "<module>" and frame.f_code.co_filename == namespace.get("__file__")
 
 
 def _find_global(function: Callable[..., Any]) -> tuple[dict[str, Any], str | None]:

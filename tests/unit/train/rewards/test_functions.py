@@ -275,3 +275,20 @@ def test_a_function_without_a_source_runs_only_natively():
         assert call_function(function, ROWS, COMPLETIONS) == scores
         with pytest.raises(RewardError, match="no source"):
             call_in_sandbox(read_source(function), ROWS, COMPLETIONS)
+
+
+def test_the_source_has_no_statement_that_the_script_has_yet_to_run(tmp_path):
+    step = "N = {0}\ndef f(**kwargs): return [N, {0}, 0]\nsources.append(read_source(f))\n"
+    (tmp_path / "train.py").write_text(step.format(1) + step.format(2))
+    sources = []
+    runpy.run_path(str(tmp_path / "train.py"), {"sources": sources, "read_source": read_source}, "__main__")
+    assert [call_in_sandbox(source, ROWS, COMPLETIONS) for source in sources] == [[1, 1, 0], [2, 2, 0]]
+
+
+def test_a_function_that_a_notebook_has_replaced_does_not_get_the_new_source():
+    cells = ["N = 1", "def f(**kwargs): return [1]", "def f(**kwargs): return [2]"]
+    namespace = {"__name__": "__main__", "_ih": cells}
+    exec(cells[1], namespace)
+    replaced = namespace["f"]
+    exec(cells[2], namespace)
+    assert read_source(replaced).text == ""
