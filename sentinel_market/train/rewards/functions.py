@@ -64,17 +64,18 @@ def load_function(path: Path, name: str) -> Callable[..., Any]:
         RewardError: The file cannot be read or imported, or has no such function.
     """
     try:
-        key = (path.expanduser().resolve(), path.expanduser().read_bytes())
+        key = (path.resolve(), path.read_bytes())
     except OSError as error:
         raise RewardError(f"cannot read the reward file {path} ({error.strerror}): check its path") from None
     if key not in _modules:
         _modules[key] = _import_file(*key)
     namespace = vars(_modules[key])
-    if not callable(function := namespace.get(name)):
+    function: Callable[..., Any] | None = namespace.get(name)
+    if not callable(function):
         own = [n for n, value in namespace.items() if inspect.isfunction(value) and value.__globals__ is namespace]
         way_out = f"choose one of {shorten(', '.join(own))}" if own else "define it at the top level"
         raise RewardError(f"{path} has no function {name!r}: {way_out}")
-    return function  # type: ignore[no-any-return]
+    return function
 
 
 def _import_file(path: Path, content: bytes) -> ModuleType:

@@ -64,7 +64,7 @@ def call_in_sandbox(source: Source, rows: Sequence[RewardRow], completions: Sequ
     return collect_scores(partial(_call, source), rows, completions, describe=source.describe)
 
 
-def _call(source: Source, keywords: Keywords) -> object:
+def _call(source: Source, keywords: Keywords, *, may_retry: bool = True) -> object:
     if not (source.text and source.function.isidentifier()):
         raise CallError("has no source for the sandbox. Define it at the top level of a file", has_row=False)
     count = len(keywords["completions"])
@@ -75,6 +75,8 @@ def _call(source: Source, keywords: Keywords) -> object:
                 source.text + "\n" + driver, inputs={"_keywords": keywords}, print_callback=lambda *_: None
             )
         except (monty.MontyError, ValueError) as error:  # The latter is for text that is not Unicode.
+            if may_retry and isinstance(error, monty.MontyCrashedError) and not error.timed_out:
+                return _call(source, keywords, may_retry=False)  # The machine may have killed the process.
             raise _explain(error, source, keywords) from None
     try:
         return json.loads(result)
@@ -135,6 +137,6 @@ def _explain(error: Exception, source: Source, keywords: Keywords) -> CallError:
         return CallError(
             f"cannot be loaded in the sandbox, which has only a part of Python ({text})", line, has_row=False
         )
-    if isinstance(cause, TypeError) and frames == [num_lines + 3]:
+    if isinstance(cause, TypeError) and frames == [num_lines + 3]:  # The driver's call.
         return wrong_arguments(text, keywords)
     return CallError(f"raised {text}", line)

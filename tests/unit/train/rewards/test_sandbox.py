@@ -8,7 +8,7 @@ import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, nullcontext, suppress
 
 import psutil
 import pytest
@@ -191,3 +191,20 @@ with sandbox._start_session(1) as session:
     with suppress(psutil.NoSuchProcess):
         while process.status() != psutil.STATUS_ZOMBIE:
             time.sleep(0.05)
+
+
+@pytest.mark.parametrize("num_kills", [1, 2])
+def test_only_a_crash_that_repeats_is_blamed_on_the_function(monkeypatch, num_kills):
+    start_session = sandbox._start_session
+    kills = [True] * num_kills
+
+    @contextmanager
+    def start_and_kill(count):
+        with start_session(count) as session:
+            if kills and kills.pop():
+                psutil.Process(session.worker_pid).kill()
+            yield session
+
+    monkeypatch.setattr(sandbox, "_start_session", start_and_kill)
+    with pytest.raises(RewardError, match="crashed") if num_kills > 1 else nullcontext():
+        assert run("return [1]") == [1]
