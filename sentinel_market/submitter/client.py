@@ -73,6 +73,10 @@ from sentinel_market.utils.settings import PasswordSource, Settings, load_settin
 from sentinel_market.utils.text import short_address
 
 log = logging.getLogger(__name__)
+_UNKNOWN_TEMPLATE: Final = (
+    "was posted from another machine, so its system message and chat template are unknown; "
+    "to keep them, pass the chat_template.jinja of its result with --chat-template"
+)
 
 _CHECK_FILES_SECONDS: Final = 10
 _FOLLOW_RETRY_SECONDS: Final = 10
@@ -175,9 +179,9 @@ class Client:
             history = self.history(int(options.adapter))
             adapter = transfers.fetch_adapter(history)
             if source := self._store.read_source(history.spec.train_spec):
-                adapter = replace(adapter, chat_template=source.chat_template)
+                adapter = replace(adapter, chat_template=source.saved_template)
             elif not options.chat_template:
-                warning = "Its job was posted from another machine. If it used --chat-template, pass that again."
+                warning = f"Its job {_UNKNOWN_TEMPLATE}."
                 adapter = replace(adapter, warnings=(*adapter.warnings, warning))
             # The earlier job's adapter never gets more readers unasked.
             options = replace(options, allowed_workers=options.allowed_workers or history.job.terms.allowed_workers)
@@ -444,7 +448,7 @@ class Client:
             record: Take the checkpoint of the round record with this number, counted from 1.
             base: A copy of the base model, if that is a folder which has moved or is on another machine.
             chat: Whether the data were chats. The machine that posted the job knows that already.
-            chat_template: The option that the job was posted with. That machine knows it too.
+            chat_template: The `chat_template.jinja` of its result there, or the option that it was posted with.
 
         Returns:
             The folder's `run.json`, with the losses and any warnings.
@@ -455,6 +459,8 @@ class Client:
         """
         history = self.history(number)
         source = self._read_source(history.spec)
+        if source == RunSources() and not chat_template:
+            log.warning("Job %d %s.", number, _UNKNOWN_TEMPLATE)
         model = str(base.resolve()) if base else source.model
         source = replace(source, model=model, chat=chat or bool(chat_template) or source.chat)
         return pull_result(

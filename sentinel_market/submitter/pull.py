@@ -20,7 +20,7 @@ from sentinel_market.submitter.receipt import Receipt, UpdateSigner
 from sentinel_market.submitter.records import paid_steps
 from sentinel_market.submitter.updates import UPDATES_FILE, index_updates, recorded_updates
 from sentinel_market.train.config.manifest import CheckpointManifest
-from sentinel_market.train.data.tokenization.template_option import read_template_option
+from sentinel_market.train.data.tokenization.template_option import make_saved_template, read_template_option
 from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.engine.completions import Completions
 from sentinel_market.train.engine.inputs import training_config
@@ -55,7 +55,7 @@ def pull_result(
         merge: Write the full model in place of an adapter.
         with_updates: Also keep the data and the signed gradient of every step, for `replay.replay_result`.
         record: The number of the record whose checkpoint is written. The default is the newest.
-        chat_template: The job's `--chat-template`, if `source` lacks it.
+        chat_template: A value of `--chat-template`, which replaces the template of `source`.
 
     Raises:
         ConfigError: There is no such record, the base is not the job's, or the folder cannot be written.
@@ -65,8 +65,10 @@ def pull_result(
     require_empty_folder(folder)
     number = _record_number(history, record)
     source, base_folder = prepare_base(history.spec, source, merge=merge)
-    if chat_template:
-        source = replace(source, chat_template=read_template_option(chat_template, load_tokenizer(base_folder)))
+    if chat_template or (source.chat and not source.saved_template):
+        tokenizer = load_tokenizer(base_folder)
+        tokenizer.chat_template = read_template_option(chat_template, tokenizer) or tokenizer.chat_template
+        source = replace(source, saved_template=make_saved_template(tokenizer, []))
 
     receipt = _make_receipt(history, number).model_copy(update={"with_updates": with_updates})
     run = _make_run_record(history, receipt, source)

@@ -7,7 +7,6 @@ into sequences.
 from __future__ import annotations
 
 import random
-from collections import Counter
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import dropwhile, groupby
@@ -32,9 +31,11 @@ from sentinel_market.train.data.splitting import (
     remove_overlap,
     split_held_out,
 )
+from sentinel_market.train.data.tokenization.chat_template import TemplateSource
 from sentinel_market.train.data.tokenization.documents import Document, DocumentGroup
 from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenization.rows import EncodedRow, encode_files
+from sentinel_market.train.data.tokenization.template_option import make_saved_template
 from sentinel_market.train.data.truncation import choose_seq_len, cut_single_text, drop_long_pairs, truncate_examples
 from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.utils.errors import ConfigError
@@ -68,14 +69,14 @@ class PreparedData:
         report: The statistics and warnings for the user.
         held_out: At most 1,000 samples of the held-out part, in random order.
         chat: Whether the prompts are in the format of the chat template.
-        system: The system message that most training chats share, or "". A new prompt needs it too.
+        saved_template: The result's chat template, which has the system message and the arguments of most chats.
     """
 
     corpus: Corpus
     report: DataReport
     held_out: list[Sample]
     chat: bool
-    system: str
+    saved_template: TemplateSource
 
 
 def prepare(
@@ -180,7 +181,7 @@ def prepare(
         report=report,
         held_out=_make_samples(samples, encoder, pairs=pairs),
         chat=bool(chats),
-        system=_majority_system_message(chats),
+        saved_template=make_saved_template(tokenizer, chats) if chats else tokenizer.chat_template or "",
     )
 
 
@@ -242,15 +243,6 @@ def _apply_split_column(
         for row in marked:
             report.drop(f"the column split says {split}, but that split is not the held-out one", row.group.location)
     return train_rows, held_out_rows
-
-
-def _majority_system_message(chats: list[Document]) -> str:
-    """Return the system message that more than half of the chats have, or ""."""
-    counts = Counter(chat.system for chat in chats)
-    for system, count in counts.most_common(1):
-        if 2 * count > len(chats):
-            return system
-    return ""
 
 
 def _make_preview(group: DocumentGroup, encoder: Encoder, *, pairs: bool) -> tuple[list[Span], list[Span]]:

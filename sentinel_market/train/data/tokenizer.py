@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from sentinel_market.train.data.tokenization.chat_template import TemplateSource
 from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.models.folder import read_json, require_file
 from sentinel_market.train.models.hub import TOKENIZER_FILES
@@ -19,7 +20,7 @@ _PROBE: Final = "the first word"
 """A working tokenizer must encode and decode this text without loss."""
 
 
-def load_tokenizer(folder: Path, chat_template: str = "") -> PreTrainedTokenizerBase:
+def load_tokenizer(folder: Path, chat_template: TemplateSource = "") -> PreTrainedTokenizerBase:
     """Load a folder's tokenizer, and run none of its code. `chat_template` replaces its own. Raises ConfigError."""
     from transformers import AutoTokenizer
 
@@ -58,6 +59,19 @@ def load_tokenizer(folder: Path, chat_template: str = "") -> PreTrainedTokenizer
                 "call the usual template default, and use only letters, digits, _ and - in names"
             )
     return tokenizer
+
+
+def read_chat_template(folder: Path) -> TemplateSource:
+    """Return the chat template of a folder that need not have a tokenizer, or "". Raises ConfigError."""
+    default, settings = folder / "chat_template.jinja", folder / "tokenizer_config.json"
+    if not default.exists():  # Earlier versions of transformers saved it among the settings.
+        template = read_json(settings, str(folder)).get("chat_template") if settings.exists() else ""
+        return template if isinstance(template, str) else ""
+    templates = {}
+    for path in (*sorted(folder.glob("additional_chat_templates/*.jinja")), default):
+        require_file(path, str(folder))
+        templates["default" if path == default else path.stem] = path.read_text(encoding="utf-8", errors="replace")
+    return templates if len(templates) > 1 else templates["default"]
 
 
 def saved_stop_ids(folder: Path) -> list[int]:

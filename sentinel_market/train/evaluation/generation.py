@@ -106,7 +106,7 @@ class TextGenerator:
 
     Args:
         weights: All trained parameters as one flat vector, with the whole model as a single pipeline stage.
-        source: Whether the data were chats, and their system message.
+        source: Whether the data were chats.
         stop_ids: More tokens that end an answer, besides the tokenizer's own.
         precision: See `choose_precision`.
     """
@@ -164,7 +164,7 @@ class TextGenerator:
 
     def prompt(self, text: str) -> list[int]:
         """Return the tokens of a prompt, in the format of the training data. Raises ConfigError."""
-        return prompt_tokens(self.tokenizer, text, self.source.chat, self.source.system)
+        return prompt_tokens(self.tokenizer, text, self.source.chat)
 
     def answers(self, prompts: Sequence[Sequence[int]], max_tokens: int = 64, temperature: float = 0.0) -> list[str]:
         """Return the texts of `generate`."""

@@ -7,6 +7,7 @@ and shapes that the run trains, and become the run's first checkpoint.
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, Final
@@ -23,6 +24,8 @@ from sentinel_market.train.config.spec import (
     TrainSpec,
     describe_errors,
 )
+from sentinel_market.train.data.tokenization.chat_template import TemplateSource
+from sentinel_market.train.data.tokenizer import read_chat_template
 from sentinel_market.train.models import hub
 from sentinel_market.train.models.architecture import with_architecture
 from sentinel_market.train.models.folder import read_json
@@ -48,6 +51,8 @@ _HARMLESS_SETTINGS: Final = (
 )
 # The other ways to initialize, such as PiSSA and LoftQ, also change the base model.
 _PLAIN_INITIALIZATIONS: Final = (True, "gaussian", "orthogonal", "eva")
+_TEMPLATE_FILES: Final = ("chat_template.jinja", "additional_chat_templates/*.jinja", "tokenizer_config.json")
+_FROZEN_PARTS: Final = {"lm_head.lora_": "LM head", "embed_out.lora_": "LM head", ".lora_embedding_": "embedding"}
 _MAX_DOWNLOAD_BYTES: Final = 8 * 10**9
 _MERGE_FIRST: Final = "merge it into its base model with merge_and_unload of peft, and name that folder as the model"
 
@@ -61,6 +66,7 @@ class AdapterConfig(BaseModel, frozen=True):
     revision: str | None = None
     r: LoraRank
     lora_alpha: LoraAlpha
+    use_rslora: bool | None = None
     trainable_token_indices: _TokenIds | dict[str, _TokenIds] | None = None
 
 
@@ -70,9 +76,9 @@ class Adapter:
 
     Attributes:
         name: Its origin, such as its absolute folder, or `NAME@COMMIT` on the Hub.
-        tensors: fp32, by their names in a file of `peft`.
+        tensors: fp32, by their names in a file of `peft`. Those of rsLoRA are rescaled to plain LoRA.
         spec: The run that has trained it, if that is known. An untrusted directory can claim any.
-        chat_template: The template that its run had in place of the model's, or "".
+        chat_template: The template that was saved with it, or "".
         warnings: Sentences about its training that the user should read.
     """
 
@@ -80,7 +86,7 @@ class Adapter:
     config: AdapterConfig
     tensors: Mapping[str, Tensor] = field(repr=False)
     spec: TrainSpec | None = field(default=None, repr=False)
-    chat_template: str = ""
+    chat_template: TemplateSource = ""
     warnings: tuple[str, ...] = ()
 
     @classmethod
@@ -110,9 +116,11 @@ def read_adapter(name: str) -> Adapter:
     else:
         repository, _, revision = name.partition("@")
         section = ModelSection(name=repository, revision=revision)
-        folder = hub.download_files(section, [ADAPTER_CONFIG_FILE, ADAPTER_FILE], max_bytes=_MAX_DOWNLOAD_BYTES)
+        files = [ADAPTER_CONFIG_FILE, ADAPTER_FILE, *_TEMPLATE_FILES]
+        folder = hub.download_files(section, files, max_bytes=_MAX_DOWNLOAD_BYTES)
         name = f"{repository}@{folder.name}"  # A snapshot is named after its commit.
     record = read_record(folder) if (folder / RECORD_FILE).exists() else None
+    chat_template = read_chat_template(folder)
     if record is not None and record.merged:
         folder = folder / MERGED_ADAPTER
     if not (folder / ADAPTER_CONFIG_FILE).is_file():
@@ -125,12 +133,16 @@ def read_adapter(name: str) -> Adapter:
     for key, tensor in tensors.items():
         if tensor.dtype not in (torch.float32, torch.bfloat16, torch.float16) or not tensor.isfinite().all():
             raise ConfigError(f"the tensor {key!a:.120} of {name} is not finite fp32, bf16 or fp16; take another")
+        if part := next((part for marker, part in _FROZEN_PARTS.items() if marker in key), None):
+            raise ConfigError(f"the adapter {name} has LoRA on the {part}, which a run cannot adapt; {_MERGE_FIRST}")
+    # rsLoRA scales by alpha / sqrt(r), where plain LoRA scales by alpha / r. Alpha stays, and B takes the difference.
+    scale = math.sqrt(config.r) if config.use_rslora else 1
     return Adapter(
         name=name,
         config=config,
-        tensors={key: tensor.float() for key, tensor in tensors.items()},
+        tensors={key: tensor.float() * (scale if ".lora_B." in key else 1) for key, tensor in tensors.items()},
         spec=record.spec if record else None,
-        chat_template=record.source.chat_template if record else "",
+        chat_template=chat_template,
         warnings=record.warnings if record else (),
     )
 

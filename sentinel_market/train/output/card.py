@@ -12,7 +12,7 @@ from sentinel_market.train.config.spec import ModelSection, TrainSpec
 from sentinel_market.train.models.adapters import get_experts
 from sentinel_market.train.models.architecture import get_meta_model
 from sentinel_market.train.models.layout import has_frozen_embedding
-from sentinel_market.train.output.record import BEST_FOLDER, RunRecord, RunSources
+from sentinel_market.train.output.record import BEST_FOLDER, RunRecord
 from sentinel_market.train.output.weights import loads_with_wrapper
 from sentinel_market.utils.text import escape_controls
 
@@ -91,7 +91,7 @@ def model_card(record: RunRecord) -> str:
         licence=_LICENCE_NOTE if model.is_pretrained else "",
         warnings="\n\n".join(f"**Warning.** {warning}" for warning in record.warnings),
         **_loading_fields(model, is_adapter=is_adapter),
-        prompt=_example_prompt(record.source),
+        prompt=[{"role": "user", "content": "Your question"}] if record.source.chat else "The start of a text",
         adapter_note=_ADAPTER_NOTE if is_adapter else "",
         curve="reward" if record.has_rewards else "loss",
         best_note=_BEST_NOTE if record.has_best else "",
@@ -118,13 +118,6 @@ def _loading_fields(model: ModelSection, *, is_adapter: bool) -> dict[str, str]:
         note = _EXPERTS_NOTE if get_experts(get_meta_model(model)) else _NF4_NOTE
     loading = preamble + (_MULTIMODAL_LOADING if is_multimodal else _LOADING).format(arguments=arguments)
     return {"imports": ", ".join(sorted(imports)), "loading": loading, "packages": packages, "quantization_note": note}
-
-
-def _example_prompt(source: RunSources) -> str | list[dict[str, str]]:
-    if not source.chat:
-        return "The start of a text"
-    question = {"role": "user", "content": "Your question"}
-    return [{"role": "system", "content": source.system}, question] if source.system else [question]
 
 
 def _settings(record: RunRecord) -> dict[str, object]:

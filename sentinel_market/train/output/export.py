@@ -20,7 +20,7 @@ from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.output.folder import staging_folder
 from sentinel_market.train.output.merge import merge_result, require_outside, require_unchanged
-from sentinel_market.train.output.record import RunSources, read_record
+from sentinel_market.train.output.record import read_record
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
 
@@ -58,7 +58,7 @@ def export_gguf(
             f"and name their script with --converter llama.cpp/{CONVERTER}"
         )
     require_outside(folder, out)
-    modelfile = make_modelfile(load_tokenizer(folder), record.source)
+    modelfile = make_modelfile(load_tokenizer(folder), chat=record.source.chat)
     with staging_folder(out) as staging, tempfile.TemporaryDirectory(dir=staging) as merged:
         if record.model.method == "lora" and not record.merged:
             merge_result(folder, Path(merged), base)
@@ -84,18 +84,18 @@ def _run_converter(arguments: list[object]) -> None:
     raise ConfigError(f"llama.cpp's converter failed ({reason}); {way_out}")
 
 
-def make_modelfile(tokenizer: PreTrainedTokenizerBase, source: RunSources) -> str:
+def make_modelfile(tokenizer: PreTrainedTokenizerBase, *, chat: bool) -> str:
     """Return a Modelfile under which Ollama writes the prompts of the training data, and decodes chats greedily.
 
     Raises:
         ConfigError: The chat template cannot be written for Ollama.
     """
     lines = [f"FROM ./{GGUF_FILE}"]
-    if not source.chat:
+    if not chat:
         return "\n".join([*lines, "TEMPLATE {{ .Prompt }}\n"])
     encoder = Encoder(tokenizer)
     try:
-        lines.append(f'TEMPLATE """{_translate_template(encoder, source.system)}"""')
+        lines.append(f'TEMPLATE """{_translate_template(encoder)}"""')
     except (DropRowError, ValueError):
         raise ConfigError(
             "the chat template does not write each message once, so Ollama cannot follow it; "
@@ -106,7 +106,7 @@ def make_modelfile(tokenizer: PreTrainedTokenizerBase, source: RunSources) -> st
     return "\n".join([*lines, "PARAMETER temperature 0", "PARAMETER repeat_penalty 1\n"])
 
 
-def _translate_template(encoder: Encoder, system: str) -> str:
+def _translate_template(encoder: Encoder) -> str:
     """Return the chat format as a template of Go, from the text that the Jinja template puts between messages."""
 
     def split_prompt(*messages: Message) -> list[str]:
@@ -115,8 +115,8 @@ def _translate_template(encoder: Encoder, system: str) -> str:
         return ["{{ " + json.dumps(part, ensure_ascii=False) + " }}" for part in parts]
 
     user, assistant = Message("user", _CONTENT), Message("assistant", _CONTENT)
-    opening, before_answer = split_prompt(Message("system", system), user) if system else split_prompt(user)
-    _, _, after_answer, _ = split_prompt(user, assistant, user)
+    opening, generation_prompt = split_prompt(user)
+    _, before_answer, after_answer, _ = split_prompt(user, assistant, user)
     try:
         before_system, after_system, _ = split_prompt(Message("system", _CONTENT), user)
     except (DropRowError, ValueError):
@@ -124,6 +124,7 @@ def _translate_template(encoder: Encoder, system: str) -> str:
     else:
         opening = "{{ if .System }}" + before_system + "{{ .System }}" + after_system + "{{ else }}" + opening
         opening += "{{ end }}"
-    user_turn = '{{ if eq .Role "user" }}{{ .Content }}' + before_answer
-    assistant_turn = '{{ else if eq .Role "assistant" }}{{ .Content }}' + after_answer
-    return opening + "{{ range .Messages }}" + user_turn + assistant_turn + "{{ end }}{{ end }}"
+    # Only the last question gets the generation prompt, which may open or close a think block.
+    user_turn = '{{ if eq .Role "user" }}{{ .Content }}'
+    assistant_turn = '{{ else if eq .Role "assistant" }}' + before_answer + "{{ .Content }}" + after_answer
+    return opening + "{{ range .Messages }}" + user_turn + assistant_turn + "{{ end }}{{ end }}" + generation_prompt

@@ -19,7 +19,7 @@ from safetensors import SafetensorError
 from torch import Tensor
 
 from sentinel_market.train.config.spec import ModelSection, TrainSpec
-from sentinel_market.train.data.tokenization.chat_template import PLAIN_TEMPLATE
+from sentinel_market.train.data.tokenization.chat_template import TemplateSource
 from sentinel_market.train.data.tokenizer import generation_config, load_tokenizer, saved_stop_ids
 from sentinel_market.train.models.architecture import require_valid_architecture, with_architecture
 from sentinel_market.train.models.base_model import identify_weights, require_base_model, resolve_model
@@ -112,7 +112,7 @@ def write_result(folder: Path, record: RunRecord, losses: Mapping[int, float], *
     for suffix, format_curve in (("csv", curve_csv), ("svg", curve_svg)):
         curve = format_curve(losses, held_out, steps_before=record.spec.start.steps, name=name)
         (folder / f"{name}.{suffix}").write_text(curve, encoding="utf-8")
-    write_tokenizer(folder, base_folder, chat=record.source.chat, chat_template=record.source.chat_template)
+    write_tokenizer(folder, base_folder, chat=record.source.chat, chat_template=record.source.saved_template)
     weights = [checkpoint.weights for checkpoint in read_checkpoints(folder, record.spec, record.checkpoint)]
     write_model(folder, record, trained_tensors(record.spec.model, weights))
 
@@ -148,11 +148,9 @@ def add_evaluation(folder: Path, metrics: tuple[TaskMetric, ...], *, samples: st
         raise ConfigError(f"the model is in {folder}, but its samples cannot be written ({error.strerror})") from None
 
 
-def write_tokenizer(folder: Path, base_folder: Path, *, chat: bool, chat_template: str = "") -> None:
+def write_tokenizer(folder: Path, base_folder: Path, *, chat: bool, chat_template: TemplateSource = "") -> None:
     """Write the base's tokenizer as training used it, and `generation_config.json`. Raises ConfigError."""
     tokenizer = load_tokenizer(base_folder, chat_template)
-    if chat and not tokenizer.chat_template:
-        tokenizer.chat_template = PLAIN_TEMPLATE
     write_json(folder / "generation_config.json", generation_config(tokenizer, saved_stop_ids(base_folder), chat=chat))
     _save_tokenizer(folder, tokenizer, base_folder)
 

@@ -11,6 +11,7 @@ from blake3 import blake3
 from pydantic import BaseModel, ConfigDict, ValidationError
 
 from sentinel_market.train.config.spec import Digest, ModelSection, StartSection, TrainSpec
+from sentinel_market.train.data.tokenization.chat_template import TemplateSource
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
 
@@ -35,8 +36,8 @@ class RunSources:
         completion: The same for the completions.
         held_out: The path of separate held-out examples, or the share that was held out.
         chat: Whether the examples went through the chat template.
-        chat_template: The Jinja text that has replaced the model's chat template, if any.
-        system: The system message that most chats share.
+        chat_template: The template that has replaced the model's while the data was tokenized, if any.
+        saved_template: The template to write into a result. Prompts are formatted only from that file.
         adapter: The adapter from which the training started.
         options: The options that a continued run needs in the form in which they were given.
     """
@@ -48,8 +49,8 @@ class RunSources:
     completion: str = ""
     held_out: str = ""
     chat: bool = False
-    chat_template: str = ""
-    system: str = ""
+    chat_template: TemplateSource = ""
+    saved_template: TemplateSource = ""
     adapter: str = ""
     options: dict[str, Any] = field(default_factory=dict)
 

@@ -61,9 +61,9 @@ def prepare_run(
     require_trainable(model, given_or(options.stages, 1))
 
     tokenizer = load_tokenizer(folder)
-    inherited_template = adapter.chat_template if adapter else ""
-    if chat_template := read_template_option(options.chat_template, tokenizer) or inherited_template:
-        tokenizer.chat_template = chat_template
+    own_template = read_template_option(options.chat_template, tokenizer)
+    chat_template = own_template or adapters.inherit_template(adapter, tokenizer)
+    tokenizer.chat_template = chat_template or tokenizer.chat_template
     sampling = plan_sampling(model, tokenizer, options, folder=folder, graders=graders)
     prepared = prepare_data(
         model,
@@ -97,7 +97,7 @@ def prepare_run(
         held_out=held_out_name(options.held_out),
         chat=prepared.chat,
         chat_template=chat_template,
-        system=prepared.system,
+        saved_template=prepared.saved_template,
         adapter=adapter.name if adapter else "",
         options=get_inheritable(options),
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import os
 import subprocess
@@ -20,15 +21,17 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, GemmaT
 
 import sentinel_market
 from sentinel_market.network.testnet.process import HOST, find_free_port
+from sentinel_market.train.data.prepare import prepare
+from sentinel_market.train.data.tokenization.template_option import read_template_option
 from sentinel_market.train.data.tokenizer import load_tokenizer
-from sentinel_market.train.output.export import GGUF_FILE, MODELFILE, export_gguf
+from sentinel_market.train.output.export import GGUF_FILE, MODELFILE, export_gguf, make_modelfile
 from tests.integration.services.servers import ROOT, run_server
+from tests.support.thinking import MODES, QUESTION, make_rows, make_tokenizer, read_template
 
 pytestmark = [pytest.mark.gguf, pytest.mark.timeout(900)]
 
 EXAMPLE = ROOT / "examples" / "classification"
 ROWS = [json.loads(line) for line in (EXAMPLE / "held_out.jsonl").read_text().splitlines()]
-SYSTEM = {"role": "system", "content": ROWS[0]["system"]}
 SIZES = {
     "initializer_range": 0.1,
     "hidden_size": 64,
@@ -64,10 +67,11 @@ def serve(command: Sequence[str], port: int, health: str, environment: Mapping[s
 
 
 @contextmanager
-def run_llama_cpp(folder: Path) -> Iterator[httpx.Client]:
+def run_llama_cpp(folder: Path, *more_flags: str) -> Iterator[httpx.Client]:
     port = find_free_port()
     flags = f"--host {HOST} --port {port} --threads 1 --ctx-size 512 --parallel 1 --jinja"
-    with serve(["llama-server", "--model", str(folder / GGUF_FILE), *flags.split()], port, "/health", {}) as client:
+    command = ["llama-server", "--model", str(folder / GGUF_FILE), *flags.split(), *more_flags]
+    with serve(command, port, "/health", {}) as client:
         yield client
 
 
@@ -77,9 +81,13 @@ def run_ollama(folder: Path) -> Iterator[httpx.Client]:
     port = find_free_port()
     environment = {"OLLAMA_HOST": f"{HOST}:{port}", "HOME": str(Path.cwd()), "OLLAMA_NO_CLOUD": "1"}
     with serve(["ollama", "serve"], port, "/", environment) as client:
-        command = ["ollama", "create", "tuned", "-f", str(folder / MODELFILE)]
-        subprocess.run(command, env=os.environ | environment, check=True)
+        create_in_ollama(client, folder)
         yield client
+
+
+def create_in_ollama(client: httpx.Client, folder: Path) -> None:
+    environment = os.environ | {"OLLAMA_HOST": str(client.base_url), "HOME": str(Path.cwd())}
+    subprocess.run(["ollama", "create", "tuned", "-f", str(folder / MODELFILE)], env=environment, check=True)
 
 
 def post(client: httpx.Client, path: str, **body: Any) -> Any:
@@ -102,11 +110,11 @@ def test_the_classification_example_answers_alike_in_llama_cpp_and_ollama(capsys
     questions = [{"role": "user", "content": row["prompt"]} for row in ROWS]
     with run_llama_cpp(Path("out/gguf")) as client:
         replies = [
-            post(client, "/v1/chat/completions", messages=[SYSTEM, question], temperature=0, max_tokens=8)
+            post(client, "/v1/chat/completions", messages=[question], temperature=0, max_tokens=8)
             for question in questions
         ]
         in_llama_cpp = [reply["choices"][0]["message"]["content"] for reply in replies]
-    with run_ollama(Path("out/gguf")) as client:  # The Modelfile has the system message.
+    with run_ollama(Path("out/gguf")) as client:
         in_ollama = [ask_ollama(client, [question])["message"]["content"] for question in questions]
 
     labels = [row["completion"] for row in ROWS]
@@ -179,3 +187,25 @@ def test_a_tiny_model_gets_the_same_prompts_and_probabilities(family: str) -> No
     with run_ollama(export) as client:
         rendered = ask_ollama(client, chat, _debug_render_only=True)["_debug_info"]["rendered_template"]
         assert tokenizer.encode(rendered) == tokens
+        if family == "gemma3_text":  # Any GGUF file can render other templates, and this one loads fastest.
+            check_templates_of_models_that_think(export, client)
+
+
+def check_templates_of_models_that_think(export: Path, ollama: httpx.Client) -> None:
+    """Check that llama.cpp and Ollama write the prompts that transformers writes with the template of a result."""
+    turns = [QUESTION, {"role": "assistant", "content": "red"}, QUESTION]
+    chats = [[QUESTION], turns, [{"role": "system", "content": "Other"}, *turns]]
+    cases = [(template, arguments, reasoning, "") for template, arguments, reasoning in MODES.values()]
+    for template, arguments, reasoning, option in (*cases, ("llama3_2", {}, "", ""), ("qwen3", {}, "", "fold-system")):
+        tokenizer = copy.deepcopy(make_tokenizer(template))
+        tokenizer.chat_template = read_template_option(option, tokenizer) or read_template(template)
+        saved = prepare(make_rows(arguments, reasoning), tokenizer, max_seq_len=512, held_out=0).saved_template
+        tokenizer.chat_template = saved
+        expected = [tokenizer.apply_chat_template(chat, add_generation_prompt=True, tokenize=False) for chat in chats]
+        Path("chat_template.jinja").write_text(str(saved), encoding="utf-8")
+        with run_llama_cpp(export, "--chat-template-file", "chat_template.jinja", "--no-warmup") as client:
+            assert [post(client, "/apply-template", messages=chat)["prompt"] for chat in chats] == expected
+        (export / MODELFILE).write_text(make_modelfile(tokenizer, chat=True), encoding="utf-8")
+        create_in_ollama(ollama, export)
+        replies = [ask_ollama(ollama, chat, _debug_render_only=True) for chat in chats]
+        assert [reply["_debug_info"]["rendered_template"] for reply in replies] == expected

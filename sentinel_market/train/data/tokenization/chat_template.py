@@ -20,10 +20,13 @@ from jinja2 import TemplateSyntaxError
 from sentinel_market.train.data.errors import DropRowError, RefuseDataError, short_reason
 from sentinel_market.train.data.parsing.examples import ChatExample
 from sentinel_market.train.data.parsing.messages import Message
+from sentinel_market.train.data.tokenization.template_header import FIXED_DATE, reads_variable, without_lines
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
+TemplateSource = str | dict[str, str]
+"""The Jinja text of a chat template. A few tokenizers have several, by name."""
 PLAIN_TEMPLATE: Final = (
     "{{ bos_token or '' }}{% for message in messages %}{{ message.role | capitalize }}: {{ message.content }}"
     "{{ eos_token if message.role == 'assistant' else '\\n' }}{% endfor %}"
@@ -35,8 +38,6 @@ KNOWN_END_TOKENS: Final = (
     *("<|im_end|>", "<|eot_id|>", "<|eom_id|>", "<end_of_turn>", "<|end|>"),
 )
 """The end-of-text and end-of-turn tokens of common model families."""
-# Some templates write today's date. The same data must give the same tokens tomorrow.
-_FIXED_DATE: Final = "{% macro strftime_now(format) %}01 Jan 2025{% endmacro +%}"
 _PLACEHOLDER: Final = "\ue000"
 """A private-use Unicode character, which locates a message in the rendered text."""
 _BETTER_MODEL: Final = "use a model whose template keeps them, such as Qwen/Qwen3-0.6B, or add --chat-template FILE"
@@ -60,6 +61,8 @@ class RenderedChat:
     """Whether the template leaves the reasoning of earlier answers out of a prompt."""
     has_empty_reasoning: bool = False
     """Whether a learned answer begins with an empty think block."""
+    has_other_prompt: bool = False
+    """Whether an answer does not follow the whole generation prompt, as with reasoning while thinking is off."""
 
 
 class ChatTemplate:
@@ -119,7 +122,8 @@ class ChatTemplate:
             if not answer.learned:
                 continue
             earlier = replace(chat, messages=chat.messages[:index])
-            prompt, completion = self._split_at_answer(earlier, answer)
+            inference_prompt = self._render(earlier, add_generation_prompt=True)
+            prompt, completion = self._split_at_answer(earlier, inference_prompt, answer)
             _require_prompt_kept(earlier, prompt)
             # If the first prompt is the same without the tools, the template ignores them.
             if (
@@ -137,6 +141,7 @@ class ChatTemplate:
             current.answers.append(range(len(prompt), len(current.text)))
             earlier_reasoning = [turn.reasoning or turn.split_inline_reasoning()[0] for turn in earlier.messages]
             current.has_empty_reasoning |= bool(_EMPTY_REASONING.match(completion))
+            current.has_other_prompt |= prompt != inference_prompt
             current.drops_earlier_reasoning |= not _contains_all(prompt, earlier_reasoning)
         return texts
 
@@ -148,11 +153,10 @@ class ChatTemplate:
     def unused_kwargs(self, chat: ChatExample) -> set[str]:
         """Return the names in the chat's `chat_template_kwargs` that the template does not read."""
         source = self._source(chat) if chat.template_kwargs else ""
-        return {name for name in chat.template_kwargs if not re.search(rf"\b{re.escape(str(name))}\b", source)}
+        return {name for name in chat.template_kwargs if not reads_variable(source, str(name))}
 
-    def _split_at_answer(self, earlier: ChatExample, answer: Message) -> tuple[str, str]:
+    def _split_at_answer(self, earlier: ChatExample, prompt: str, answer: Message) -> tuple[str, str]:
         """Return the prompt of an answer, and the answer as the template writes it."""
-        prompt = self._render(earlier, add_generation_prompt=True)
         answered = self._render(_followed_by(earlier, answer), add_generation_prompt=False)
         if answered.startswith(prompt):
             return prompt, answered[len(prompt) :]
@@ -178,7 +182,8 @@ class ChatTemplate:
     def _source(self, chat: ChatExample) -> str:
         if not self._tokenizer.chat_template:
             return PLAIN_TEMPLATE
-        return str(self._tokenizer.get_chat_template(tools=list(chat.tools) or None))
+        source = str(self._tokenizer.get_chat_template(tools=list(chat.tools) or None))
+        return without_lines(source, chat.template_kwargs)  # A row's own arguments replace those of an earlier run.
 
     def _render(self, chat: ChatExample, *, add_generation_prompt: bool) -> str:
         """Apply the chat template. If it fails, raise an error that either drops the row or refuses all the data."""
@@ -187,7 +192,7 @@ class ChatTemplate:
             text = self._tokenizer.apply_chat_template(
                 [_template_message(message) for message in chat.messages],
                 tools=list(chat.tools) or None,
-                chat_template=_FIXED_DATE + self._source(chat),
+                chat_template=f"{FIXED_DATE}\n{self._source(chat)}",
                 add_generation_prompt=add_generation_prompt,
                 tokenize=False,
                 **{name: value for name, value in chat.template_kwargs.items() if name not in unused},
@@ -238,6 +243,7 @@ def _template_message(message: Message) -> dict[str, Any]:
     ]
     optional = {
         "reasoning_content": message.reasoning,
+        "thinking": message.reasoning,  # The name in gpt-oss.
         "tool_calls": calls,
         "tool_call_id": message.tool_call_id,
         "name": message.tool_name,

@@ -7,7 +7,9 @@ data pipeline truncate, split and pack them.
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 import numpy as np
 from blake3 import blake3
@@ -32,6 +34,8 @@ class Document:
     """Whether it is in the format of the chat template."""
     system: str = ""
     """The chat's system message, if it has one."""
+    template_kwargs: Mapping[str, Any] = field(default_factory=dict)
+    """The chat's arguments of the template."""
     question: str = ""
     """The message before the first answer."""
     row: RewardRow = field(default_factory=RewardRow)

@@ -35,12 +35,11 @@ _KNOWN_MARKERS: Final = (*KNOWN_END_TOKENS, "<|im_start|>", "<|start_header_id|>
 """These show that a text was formatted for a certain family of models."""
 
 
-def prompt_tokens(tokenizer: PreTrainedTokenizerBase, text: str, chat: bool, system: str = "") -> list[int]:
+def prompt_tokens(tokenizer: PreTrainedTokenizerBase, text: str, chat: bool) -> list[int]:
     """Return the token ids of a prompt as training formats it.
 
     Args:
         chat: Whether the model was trained on chats. The text is then the user's message in the chat template.
-        system: The system message of that chat, or "".
 
     Raises:
         ConfigError: The model's chat template refuses the prompt.
@@ -48,11 +47,10 @@ def prompt_tokens(tokenizer: PreTrainedTokenizerBase, text: str, chat: bool, sys
     encoder = Encoder(tokenizer)
     if not chat:
         return encoder.start_ids + encoder.tokenize(text)
-    messages = [Message("system", system)] if system else []
     try:
-        return encoder.tokenize(encoder.template.render_prompt([*messages, Message("user", text)]))
+        return encoder.tokenize(encoder.template.render_prompt([Message("user", text)]))
     except DropRowError as error:
-        raise ConfigError(f"{error}; change the prompt or the system message") from None
+        raise ConfigError(f"{error}; change the prompt") from None
     except RefuseDataError as error:
         raise ConfigError(f"the prompt {error}") from None
 
@@ -163,12 +161,18 @@ class Encoder:
             notes.add("the chat template drops the reasoning of earlier answers from the prompt, as at inference")
         if any(text.has_empty_reasoning for text in texts):
             notes.add("an answer has no reasoning, so the model learns to leave its <think> block empty")
+        if any(text.has_other_prompt for text in texts):
+            notes.add("an answer lacks the end of the generation prompt; check that enable_thinking fits its reasoning")
         system = messages[0].content if messages[0].role == "system" else ""
         documents = []
         for text in texts:
-            tokenize = self._tokenize_per_span if self.template.is_raw else self._tokenize_with_mask
+            # A prompt can end in or after the blank line of a think tag, whose tokens depend on the next character.
+            borders = (text.text[max(0, span.start - 8) : span.start + 1] for span in text.answers)
+            is_apart = self.template.is_raw or any("think>\n\n" in border for border in borders)
+            tokenize = self._tokenize_per_span if is_apart else self._tokenize_with_mask
             ids, learned = tokenize(text.text, text.answers)
-            documents.append(Document(ids, learned, is_chat=True, system=system, question=text.question))
+            document = Document(ids, learned, is_chat=True, system=system, question=text.question)
+            documents.append(replace(document, template_kwargs=chat.template_kwargs))
         return EncodedExample(documents, notes)
 
     def _require_single_turn(self, answer: Message) -> None:

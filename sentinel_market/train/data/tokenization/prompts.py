@@ -69,6 +69,7 @@ def encode_prompt(reader: RowReader, encoder: Encoder) -> Document:
         learned=np.arange(len(ids)) == len(ids) - 1,
         is_chat=True,
         system=context[0].content if context[0].role == "system" else "",
+        template_kwargs=chat.template_kwargs,
         question=context[-1].content,
         row=RewardRow(references=(reference,) if reference else ()),
     )

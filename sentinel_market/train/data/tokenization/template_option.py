@@ -6,11 +6,15 @@ training did.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from sentinel_market.train.data.errors import short_reason
+from sentinel_market.train.data.tokenization.chat_template import PLAIN_TEMPLATE, TemplateSource
+from sentinel_market.train.data.tokenization.documents import Document
 from sentinel_market.train.data.tokenization.encoder import Encoder
+from sentinel_market.train.data.tokenization.template_header import with_header
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import decode_text, escape_controls
 
@@ -49,16 +53,28 @@ def read_template_option(option: str, tokenizer: PreTrainedTokenizerBase) -> str
         raise ConfigError(
             f"{option} cannot be read ({short_reason(error)}); give --chat-template a Jinja file, none or fold-system"
         ) from None
-    try:
-        messages = [{"role": "user", "content": _PROBE}]
-        text = tokenizer.apply_chat_template(messages, chat_template=template or " ", tokenize=False)
-        problem = "" if _PROBE in text else "it does not write the user's message"
-    except Exception as error:  # noqa: BLE001 (a template is a program, and can raise anything)
-        problem = escape_controls(short_reason(error))
-    if template.lstrip().removeprefix("{").lstrip().startswith('"'):  # JSON renders too, with its keys and quotes.
-        problem = "it is JSON"
-    if problem:
+    if problem := find_template_problem(template, tokenizer):
         raise ConfigError(
             f"{option} is not a valid chat template ({problem}); pass a file such as a model's chat_template.jinja"
         )
     return template
+
+
+def find_template_problem(template: str, tokenizer: PreTrainedTokenizerBase) -> str:
+    """Return the reason that a text is no chat template, or ""."""
+    if template.lstrip().removeprefix("{").lstrip().startswith('"'):  # JSON renders too, with its keys and quotes.
+        return "it is JSON"
+    try:
+        messages = [{"role": "user", "content": _PROBE}]
+        text = tokenizer.apply_chat_template(messages, chat_template=template or " ", tokenize=False)
+    except Exception as error:  # noqa: BLE001 (a template is a program, and can raise anything)
+        return escape_controls(short_reason(error))
+    return "" if _PROBE in text else "it does not write the user's message"
+
+
+def make_saved_template(tokenizer: PreTrainedTokenizerBase, chats: Sequence[Document]) -> TemplateSource:
+    """Return the template of a result that was trained on these chats with this tokenizer."""
+    template = tokenizer.chat_template or PLAIN_TEMPLATE
+    if isinstance(template, dict):
+        return {name: with_header(text, chats) for name, text in template.items()}
+    return with_header(template, chats)

@@ -390,8 +390,10 @@ def test_the_demo_holds_out_new_phrasings() -> None:
     parts = [run(train, held_out=held_out) for train, held_out in (files, files[::-1])]
     assert [len(part.held_out) for part in parts] == [40, 160]
     phrasings = set()
+    tokenizer = byte_tokenizer()
+    tokenizer.chat_template = parts[0].saved_template
     for sample in parts[0].held_out + parts[1].held_out:
-        assert sample.prompt_tokens == prompt_tokens(TOKENIZER, sample.prompt, parts[0].chat, parts[0].system)
+        assert sample.prompt_tokens == prompt_tokens(tokenizer, sample.prompt, parts[0].chat)
         words, arguments = re.findall(r"\w+", sample.prompt.lower()), sample.answer.split()[3:]
         assert set(arguments) <= set(words)
         phrasings.add(tuple(word for word in words if word not in arguments))

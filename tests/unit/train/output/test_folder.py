@@ -64,7 +64,7 @@ for folder in sys.argv[2:]:
     models = [model.model]
     if os.path.exists("adapter_config.json"):
         models.append(peft.AutoPeftModelForCausalLM.from_pretrained(folder))
-    chat = [{"role": "system", "content": "Be\\nbrief"}, {"role": "user", "content": "hi"}]
+    chat = [{"role": "user", "content": "hi"}]
     answer = model(chat, generation_config=settings, clean_up_tokenization_spaces=False)[0]["generated_text"][-1]
     outputs[folder] = answer["content"], [network(torch.arange(16)[None]).logits.detach() for network in models]
 torch.save(outputs, sys.argv[1])
@@ -111,7 +111,7 @@ def make_result(home: Path, family: str, method: str, merge: bool, *, quantized:
     spec = make_job_spec(model, stages=2).train_spec
     record = RunRecord(
         spec=spec,
-        source=RunSources(model=str(home / "base"), chat=True, system="Be\nbrief"),
+        source=RunSources(model=str(home / "base"), chat=True),
         end=spec.checkpoint_after([50], digest_blob(blobs[-1])),
         provenance={"trained by": "a test"},
         last_loss=1.25,
@@ -169,7 +169,7 @@ def test_it_loads_without_this_package_as_its_card_says(results: dict[str, Sampl
 def test_a_batch_answers_as_single_prompts_do(results: dict[str, SampleResult], kind: str) -> None:
     after = TextGenerator.from_result(results[kind].folder)
     prompts = [after.prompt(text) for text in ("a", "a much longer question")]
-    assert byte_tokenizer().decode(prompts[0]) == "<|system|>Be\nbrief<|end|><|user|>a<|end|><|assistant|>"
+    assert byte_tokenizer().decode(prompts[0]) == "<|user|>a<|end|><|assistant|>"
     answers = after.answers(prompts, 8)
     assert answers == [after.answers([prompt], 8)[0] for prompt in prompts]
     spec = results[kind].record.spec

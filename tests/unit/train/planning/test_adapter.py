@@ -30,7 +30,7 @@ from tests.unit.submitter.support import chat_rows, write_rows
 from tests.unit.submitter.test_dpo_quote import ROWS as PAIRS
 from tests.unit.train.models.test_hub import COMMIT, Hub
 from tests.unit.train.models.test_hub import hub as hub  # noqa: PLC0414
-from tests.unit.train.output.test_folder import forge_record, make_result
+from tests.unit.train.output.test_folder import make_result
 
 TOKENS = torch.arange(16)[None]
 
@@ -71,6 +71,7 @@ def first_logits(quoted: Quote) -> torch.Tensor:
     [
         ("qwen3", {"target_modules": "all-linear", "r": 2, "lora_alpha": 7, "lora_dropout": 0.1}, {"stages": 2}),
         ("qwen3", {"target_modules": r".*\.(q|down)_proj"}, {"lora_rank": 8}),
+        ("qwen3", {"use_rslora": True, "r": 2, "lora_alpha": 1}, {}),
         ("llama-3.2", {"trainable_token_indices": [9, 3]}, {}),
         ("gpt-2", {}, {}),
         ("qwen3-moe", {"target_modules": [], "target_parameters": ["experts.gate_up_proj", "experts.down_proj"]}, {}),
@@ -90,7 +91,7 @@ def test_the_first_checkpoint_computes_what_peft_does(
 def test_a_result_continues_on_the_base_that_it_had(tmp_path: Path, merge: bool, quantized: str) -> None:
     result = make_result(tmp_path, "llama-3.2", "lora", merge, quantized=quantized)
     template = "{% for message in messages %}{{ message.content }}<|end|>{% endfor %}"
-    forge_record(result.folder, source=replace(result.record.source, chat_template=template))
+    (result.folder / "chat_template.jinja").write_text(template)
     quoted = quote(tmp_path / "base", result.folder)
     assert quoted.source.chat_template == template
     assert quoted.spec.model.quantization == result.record.spec.model.quantization
@@ -104,7 +105,7 @@ def test_an_adapter_of_the_hub_is_named_by_its_commit(base: Path, hub: Hub, monk
         quote(base, "some/adapter")
     quoted = quote(base, "some/adapter@main")
     assert quoted.source.adapter == f"some/adapter@{COMMIT}"
-    assert sorted(hub.downloads) == [ADAPTER_CONFIG_FILE, ADAPTER_FILE]
+    assert sorted(hub.downloads) == [ADAPTER_CONFIG_FILE, ADAPTER_FILE, "chat_template.jinja", "tokenizer_config.json"]
 
 
 def test_the_data_of_dpo_has_the_adapter_as_its_reference(base: Path, tmp_path: Path) -> None:
@@ -135,13 +136,13 @@ def test_other_weights_in_the_same_folder_are_another_request(base: Path, tmp_pa
     ("settings", "named"),
     [
         ({"use_dora": True}, "use_dora"),
-        ({"use_rslora": True}, "use_rslora"),
         ({"alpha_pattern": {"q_proj": 3}}, "alpha_pattern"),
         ({"modules_to_save": ["lm_head"]}, "modules_to_save"),
         ({"bias": "all"}, "bias"),
         ({"lora_alpha": 0.5}, "lora_alpha"),
         ({"layers_to_transform": [0, 1]}, r"layers\.2"),
-        ({"target_modules": ["q_proj", "lm_head"]}, "lm_head"),
+        ({"target_modules": ["q_proj", "lm_head"]}, "the LM head"),
+        ({"target_modules": ["q_proj", "embed_tokens"]}, "the embedding"),
     ],
 )
 @pytest.mark.filterwarnings("ignore::UserWarning")

@@ -1,0 +1,66 @@
+"""The first lines of a result's chat template, which set the system message, the arguments and the date of training.
+
+With them, every program that runs the template writes the prompts of training. Each line names the variable that it
+sets, so that a later run can replace it.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import Counter
+from collections.abc import Collection, Sequence
+from typing import Any, Final
+
+from sentinel_market.train.data.tokenization.documents import Document
+
+# Some templates write today's date. The same data must give the same tokens tomorrow.
+FIXED_DATE: Final = "{% macro strftime_now(format) %}01 Jan 2025{% endmacro %}"
+_LINE: Final = re.compile(r"\{# (\w+) as in training #\}.*\n")
+_SERVER_ARGUMENTS: Final = ("enable_thinking", "date_string")
+"""llama.cpp passes these to every template, so a mere default would never apply."""
+
+
+def reads_variable(template: str, name: str) -> bool:
+    """Return whether a template mentions a variable."""
+    return name.isidentifier() and bool(re.search(rf"\b{name}\b", template))
+
+
+def without_lines(template: str, names: Collection[str]) -> str:
+    """Return a template without the header lines that set these variables."""
+    return _LINE.sub(lambda line: "" if line[1] in names else line[0], template)
+
+
+def with_header(template: str, chats: Sequence[Document]) -> str:
+    """Return a template whose defaults are the system message and the arguments that over half of the chats have.
+
+    The lines of an earlier run stay, unless these chats have their own value.
+    """
+    statements = {}
+    if system := _majority([chat.system for chat in chats]):
+        statements["messages"] = (
+            "{% if not messages or messages[0].role not in ['system', 'developer'] %}"
+            f"{{% set messages = [{_literal({'role': 'system', 'content': system})}] + messages %}}{{% endif %}}"
+        )
+    inherited = _LINE.findall(template)
+    for name in sorted({*_SERVER_ARGUMENTS, *(str(name) for chat in chats for name in chat.template_kwargs)}):
+        if not reads_variable(template, name):
+            continue
+        values = [_literal(chat.template_kwargs[name]) if name in chat.template_kwargs else "" for chat in chats]
+        is_fixed = name in _SERVER_ARGUMENTS and len(set(values)) <= 1
+        if (value := _majority(values)) or (is_fixed and name not in inherited):
+            test = "false" if is_fixed else "defined"  # A caller can always turn thinking off.
+            statements[name] = f"{{% if {name} is not {test} %}}{{% set {name} = {value or 'unset'} %}}{{% endif %}}"
+    if reads_variable(template, "strftime_now") and "strftime_now" not in inherited:
+        statements["strftime_now"] = FIXED_DATE
+    header = "".join(f"{{# {name} as in training #}}{statement}\n" for name, statement in statements.items())
+    return header + without_lines(template, statements)
+
+
+def _majority(values: Sequence[str]) -> str:
+    return next((value for value, count in Counter(values).items() if 2 * count > len(values)), "")
+
+
+def _literal(value: Any) -> str:
+    """Return a value as a Jinja expression of one line."""
+    return "none" if value is None else json.dumps(value, ensure_ascii=False, default=str)

@@ -1,0 +1,145 @@
+"""Training, the metrics, `generate`, plain `transformers` and later runs all see the same prompt."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
+
+from sentinel_market.train import tune
+from sentinel_market.train.config.options import TrainOptions
+from sentinel_market.train.data.corpus import token_ids
+from sentinel_market.train.engine.inputs import read_corpus
+from sentinel_market.train.evaluation.generation import TextGenerator
+from sentinel_market.train.planning.local import LocalPlan
+from sentinel_market.train.terminal import Terminal
+from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.settings import load_settings
+from tests.support.models import CONFIGS, write_peft_adapter
+from tests.support.thinking import MODES, QUESTION, SYSTEM, make_rows, make_tokenizer, read_template
+
+OFF, ON = {"enable_thinking": False}, {"enable_thinking": True}
+GRPO = {"objective": "grpo", "graders": ["exact"], "group_size": 2, "batch_size": 2}
+
+
+@pytest.fixture(autouse=True)
+def in_a_new_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("SENTINEL_HOME", str(tmp_path / "home"))
+
+
+def write_base(template: str = "qwen3") -> Any:
+    sizes = {"num_hidden_layers": 1, "vocab_size": 1024, "max_position_embeddings": 512}
+    AutoModelForCausalLM.from_config(AutoConfig.for_model(**CONFIGS["qwen3"] | sizes)).save_pretrained("base")
+    tokenizer = make_tokenizer(template)
+    tokenizer.save_pretrained("base")
+    return tokenizer
+
+
+def plan(rows: list[dict[str, Any]], **options: Any) -> LocalPlan:
+    values = {"steps": 1, "max_tokens": 3, "held_out": 0} | options
+    return tune.plan_run("base", rows, TrainOptions.from_values(values), load_settings())
+
+
+def train(planned: LocalPlan, folder: str = "result") -> Path:
+    tune.train(planned, Path(folder), load_settings(), terminal=Terminal())
+    return Path(folder)
+
+
+def plain_prompt(folder: Path | str, *messages: dict[str, str], **arguments: Any) -> list[int]:
+    tokenizer = AutoTokenizer.from_pretrained(folder)
+    chat = list(messages or [QUESTION])
+    return list(tokenizer.apply_chat_template(chat, add_generation_prompt=True, return_dict=False, **arguments))
+
+
+def base_prompt(system: str = SYSTEM, **arguments: Any) -> list[int]:
+    chat = {"role": "system", "content": system}, QUESTION
+    return plain_prompt("base", *chat, **arguments)
+
+
+def is_trained_after(planned: LocalPlan, prompt: list[int]) -> bool:
+    return token_ids(read_corpus(planned.spec, planned.data).train.tokens[0])[: len(prompt)].tolist() == prompt
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_every_program_sees_the_prompt_of_training(mode: str) -> None:
+    template, arguments, reasoning = MODES[mode]
+    tokenizer = write_base(template)
+    row, held_out = make_rows(arguments, reasoning, numbers=range(2))
+    pair = {name: row[name] for name in ("system", "prompt", "chat_template_kwargs")} | {"chosen": "a", "rejected": "b"}
+    sft, grpo = (plan([row], held_out=[held_out], metrics=["exact"], **options) for options in ({}, GRPO))
+    dpo = plan([pair], objective="dpo", max_tokens=None)
+    folder = train(sft)
+
+    prompt, generator = plain_prompt(folder), TextGenerator.from_result(folder)
+    dated = read_template(template).replace('strftime_now("%Y-%m-%d")', '"01 Jan 2025"')
+    chat = [{"role": "system", "content": SYSTEM}, QUESTION]
+    assert prompt == tokenizer.apply_chat_template(
+        chat, chat_template=dated, add_generation_prompt=True, return_dict=False, **arguments
+    )
+    assert prompt == generator.prompt(row["prompt"])
+    for planned in (sft, grpo, dpo):
+        assert is_trained_after(planned, prompt)
+        assert planned.source.saved_template == generator.tokenizer.chat_template
+    for planned in (sft, grpo):
+        assert [sample.prompt_tokens for sample in planned.samples] == [generator.prompt(held_out["prompt"])]
+    assert reasoning in tokenizer.decode(token_ids(read_corpus(sft.spec, sft.data).train.tokens[0])[len(prompt) :])
+    assert prompt == plain_prompt(folder, enable_thinking=True)  # llama.cpp passes this unasked.
+
+
+def test_a_caller_chooses_among_the_formats_of_mixed_rows() -> None:
+    write_base()
+    folder = train(plan([*make_rows(OFF), *make_rows(ON, "Hm.", numbers=range(1))]))
+    assert plain_prompt(folder) == base_prompt(**OFF)
+    assert plain_prompt(folder, **ON) == base_prompt(**ON)
+    assert plain_prompt(folder, {"role": "system", "content": "Other"}, QUESTION) == base_prompt("Other", **OFF)
+
+
+def test_a_later_run_keeps_the_format_unless_its_rows_have_their_own() -> None:
+    write_base()
+    first = train(plan(make_rows(OFF), **GRPO), "first")
+    continued = tune.plan_continuation(
+        tune.read_checkpoint(first, load_settings(), best=False), {"steps": 1}, load_settings()
+    )
+    assert plain_prompt(train(continued)) == base_prompt(**OFF)
+
+    bare = {"prompt": QUESTION["content"], "completion": "red"}
+    inherited = plan([bare], adapter="first")
+    assert is_trained_after(inherited, base_prompt(**OFF))
+    assert inherited.source.saved_template == (first / "chat_template.jinja").read_text()
+    changed = plan([bare | {"system": "New", "reasoning": "Hm.", "chat_template_kwargs": ON}], adapter="first")
+    assert is_trained_after(changed, base_prompt("New", **ON))
+    assert plain_prompt(train(changed, "changed")) == base_prompt("New", **ON)
+
+
+def test_a_foreign_adapter_brings_its_template() -> None:
+    tokenizer = write_base()
+    write_peft_adapter(Path("adapter"), Path("base"))
+    rows, template = make_rows({}, numbers=range(1)), "{{ 'Own ' }}" + read_template("qwen3")
+    prompt = tokenizer.encode("Own ") + base_prompt()
+    Path("adapter/tokenizer_config.json").write_text(json.dumps({"chat_template": template}))
+    assert is_trained_after(plan(rows, adapter="adapter"), prompt)
+    Path("adapter/tokenizer_config.json").write_text("{}")
+    Path("adapter/chat_template.jinja").write_text(template)
+    assert is_trained_after(plan(rows, adapter="adapter"), prompt)
+    Path("adapter/chat_template.jinja").write_text("A linked file")
+    with pytest.raises(ConfigError, match=r"chat template.*--chat-template"):
+        plan(rows, adapter="adapter")
+    assert not is_trained_after(plan(rows, adapter="adapter", chat_template="none"), prompt)
+
+
+def test_reasoning_with_thinking_off_is_reported() -> None:
+    write_base()
+    for arguments, is_reported in ((OFF, True), (ON, False)):
+        report = plan(make_rows(arguments, "Hm.")).report
+        assert report is not None and ("enable_thinking" in " ".join(report.sentences())) == is_reported
+
+
+def test_a_result_warns_of_the_path_in_its_adapter_config(capsys: pytest.CaptureFixture[str]) -> None:
+    write_base()
+    planned = plan(make_rows({}))
+    tune.evaluate(planned, train(planned), Terminal())
+    assert "adapter_config.json" in capsys.readouterr().out
