@@ -106,13 +106,19 @@ def make_modelfile(tokenizer: PreTrainedTokenizerBase, *, chat: bool) -> str:
     return "\n".join([*lines, "PARAMETER temperature 0", "PARAMETER repeat_penalty 1\n"])
 
 
+def _quote_for_go(text: str) -> str:
+    """Return an action that writes a text. Unprintable characters are escaped, because Ollama would drop them."""
+    quoted = json.dumps(text, ensure_ascii=False)
+    return "{{ " + "".join(char if char.isprintable() else f"\\U{ord(char):08x}" for char in quoted) + " }}"
+
+
 def _translate_template(encoder: Encoder) -> str:
     """Return the chat format as a template of Go, from the text that the Jinja template puts between messages."""
 
     def split_prompt(*messages: Message) -> list[str]:
         text = encoder.template.render_prompt(list(messages))
         parts = text.removeprefix(encoder.decode(encoder.start_ids)).split(_CONTENT)  # Ollama adds the start token.
-        return ["{{ " + json.dumps(part, ensure_ascii=False) + " }}" for part in parts]
+        return list(map(_quote_for_go, parts))
 
     user, assistant = Message("user", _CONTENT), Message("assistant", _CONTENT)
     opening, generation_prompt = split_prompt(user)
