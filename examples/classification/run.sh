@@ -14,7 +14,6 @@ sentinel tune "$MODEL" "$here/train.jsonl" --held-out "$here/held_out.jsonl" --m
 
 sentinel model export "$OUT/model" "$OUT/gguf"
 
-# The model expects the system message of its training.
+# The chat template in the GGUF file adds the system message of the training.
 llama-completion --model "$OUT/gguf/model.gguf" --jinja --single-turn --temp 0 --n-predict 8 --ctx-size 512 \
-    --system-prompt "Name the team: billing, delivery, account or product." \
     --prompt "My parcel never came." 2>"$OUT/llama.log"

@@ -146,7 +146,7 @@ def watch(context: CommandContext, *, number: int, key: str, once: bool) -> None
     "--chat-template",
     default="",
     metavar="FILE",
-    help="Chat template used in training, if the job was posted from another machine.",
+    help="The chat_template.jinja of its result, if the job was posted from another machine.",
 )
 def pull(context: CommandContext, *, number: int, folder: Path, key: str, **options: Any) -> None:
     """Download a job's latest model to a new directory, and verify it against the chain."""

@@ -74,8 +74,8 @@ from sentinel_market.utils.text import short_address
 
 log = logging.getLogger(__name__)
 _UNKNOWN_TEMPLATE: Final = (
-    "was posted from another machine, so its system message and chat template are unknown; "
-    "to keep them, pass the chat_template.jinja of its result with --chat-template"
+    "This machine does not know the job's chat template and system message. "
+    "To keep them, pass the chat_template.jinja of its result with --chat-template."
 )
 
 _CHECK_FILES_SECONDS: Final = 10
@@ -181,8 +181,7 @@ class Client:
             if source := self._store.read_source(history.spec.train_spec):
                 adapter = replace(adapter, chat_template=source.saved_template)
             elif not options.chat_template:
-                warning = f"Its job {_UNKNOWN_TEMPLATE}."
-                adapter = replace(adapter, warnings=(*adapter.warnings, warning))
+                adapter = replace(adapter, warnings=(*adapter.warnings, _UNKNOWN_TEMPLATE))
             # The earlier job's adapter never gets more readers unasked.
             options = replace(options, allowed_workers=options.allowed_workers or history.job.terms.allowed_workers)
         return make_quote(prepare_run(str(model), data, options, adapter=adapter, store=self._store), rules)
@@ -459,8 +458,8 @@ class Client:
         """
         history = self.history(number)
         source = self._read_source(history.spec)
-        if source == RunSources() and not chat_template:
-            log.warning("Job %d %s.", number, _UNKNOWN_TEMPLATE)
+        if not source.data and not chat_template:
+            log.warning(_UNKNOWN_TEMPLATE)
         model = str(base.resolve()) if base else source.model
         source = replace(source, model=model, chat=chat or bool(chat_template) or source.chat)
         return pull_result(

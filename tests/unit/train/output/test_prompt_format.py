@@ -22,7 +22,7 @@ from tests.support.models import CONFIGS, write_peft_adapter
 from tests.support.thinking import MODES, QUESTION, SYSTEM, make_rows, make_tokenizer, read_template
 
 OFF, ON = {"enable_thinking": False}, {"enable_thinking": True}
-GRPO = {"objective": "grpo", "graders": ["exact"], "group_size": 2, "batch_size": 2}
+GRPO = {"objective": "grpo", "rewards": ["exact"], "group_size": 2, "batch_size": 2}
 
 
 @pytest.fixture(autouse=True)
