@@ -11,7 +11,6 @@ from blake3 import blake3
 from pydantic import BaseModel, ConfigDict, ValidationError
 
 from sentinel_market.train.config.spec import Digest, ModelSection, StartSection, TrainSpec
-from sentinel_market.train.data.tokenization.chat_template import TemplateSource
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
 
@@ -49,8 +48,8 @@ class RunSources:
     completion: str = ""
     held_out: str = ""
     chat: bool = False
-    chat_template: TemplateSource = ""
-    saved_template: TemplateSource = ""
+    chat_template: str | dict[str, str] = ""
+    saved_template: str | dict[str, str] = ""
     adapter: str = ""
     options: dict[str, Any] = field(default_factory=dict)
 
