@@ -36,7 +36,7 @@ class RunSources:
         held_out: The path of separate held-out examples, or the share that was held out.
         chat: Whether the examples went through the chat template.
         chat_template: The template that has replaced the model's while the data was tokenized, if any.
-        saved_template: The template to write into a result. Prompts are formatted only from that file.
+        saved_template: The template to write into a result's `chat_template.jinja`, from which prompts are formatted.
         adapter: The adapter from which the training started.
         options: The options that a continued run needs in the form in which they were given.
     """

@@ -4,24 +4,18 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from sentinel_market.train.config.manifest import with_manifest
 from sentinel_market.train.config.objectives import OBJECTIVES, ObjectiveName
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.config.spec import ModelSection, TrainSpec
 from sentinel_market.train.data.corpus import Corpus
-from sentinel_market.train.data.tokenization.chat_template import TemplateSource
-from sentinel_market.train.data.tokenization.template_option import find_template_problem
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.output.adapter import Adapter
 from sentinel_market.train.output.store import RunStore
 from sentinel_market.train.output.weights import flatten_tensors
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
-
-if TYPE_CHECKING:
-    from transformers import PreTrainedTokenizerBase
 
 
 def inherit_options(options: TrainOptions, adapter: Adapter, model_name: str, store: RunStore | None) -> TrainOptions:
@@ -38,16 +32,6 @@ def inherit_options(options: TrainOptions, adapter: Adapter, model_name: str, st
     if options.quantization is None and base.quantization == "nf4":
         options = replace(options, quantization="nf4")
     return options
-
-
-def inherit_template(adapter: Adapter | None, tokenizer: PreTrainedTokenizerBase) -> TemplateSource:
-    """Return the adapter's chat template if it differs from the model's, or "". Raises ConfigError if it is broken."""
-    if adapter is None or adapter.chat_template in ("", tokenizer.chat_template):
-        return ""
-    template = adapter.chat_template
-    if problem := find_template_problem(template["default"] if isinstance(template, dict) else template, tokenizer):
-        raise ConfigError(f"the chat template of {adapter.name} is not valid ({problem}); pass --chat-template FILE")
-    return template
 
 
 def require_same_settings(asked: ModelSection, fitted: ModelSection, options: TrainOptions) -> None:

@@ -14,7 +14,7 @@ from sentinel_market.train.config.spec import DataSection, ModelSection, Samplin
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.data.splitting import parse_share
-from sentinel_market.train.data.tokenization.template_option import read_template_option
+from sentinel_market.train.data.tokenization.template_option import read_template_option, require_template
 from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.engine.checks import require_trainable, require_trainable_spec
 from sentinel_market.train.evaluation.samples import check_metrics, choose_answered, require_answer_memory
@@ -61,8 +61,10 @@ def prepare_run(
     require_trainable(model, given_or(options.stages, 1))
 
     tokenizer = load_tokenizer(folder)
-    own_template = read_template_option(options.chat_template, tokenizer)
-    chat_template = own_template or adapters.inherit_template(adapter, tokenizer)
+    chat_template: str | dict[str, str] = read_template_option(options.chat_template, tokenizer)
+    if not chat_template and adapter and adapter.chat_template not in ("", tokenizer.chat_template):
+        chat_template = adapter.chat_template
+        require_template(chat_template, tokenizer, name=f"the template of {adapter.name}")
     tokenizer.chat_template = chat_template or tokenizer.chat_template
     sampling = plan_sampling(model, tokenizer, options, folder=folder, graders=graders)
     prepared = prepare_data(

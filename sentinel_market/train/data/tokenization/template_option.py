@@ -53,23 +53,25 @@ def read_template_option(option: str, tokenizer: PreTrainedTokenizerBase) -> str
         raise ConfigError(
             f"{option} cannot be read ({short_reason(error)}); give --chat-template a Jinja file, none or fold-system"
         ) from None
-    if problem := find_template_problem(template, tokenizer):
-        raise ConfigError(
-            f"{option} is not a valid chat template ({problem}); pass a file such as a model's chat_template.jinja"
-        )
+    require_template(template, tokenizer, name=option)
     return template
 
 
-def find_template_problem(template: str, tokenizer: PreTrainedTokenizerBase) -> str:
-    """Return the reason that a text is no chat template, or ""."""
-    if template.lstrip().removeprefix("{").lstrip().startswith('"'):  # JSON renders too, with its keys and quotes.
-        return "it is JSON"
+def require_template(source: TemplateSource, tokenizer: PreTrainedTokenizerBase, *, name: str) -> None:
+    """Raise ConfigError unless a template writes the user's message."""
+    template = source["default"] if isinstance(source, dict) else source
     try:
         messages = [{"role": "user", "content": _PROBE}]
         text = tokenizer.apply_chat_template(messages, chat_template=template or " ", tokenize=False)
+        problem = "" if _PROBE in text else "it does not write the user's message"
     except Exception as error:  # noqa: BLE001 (a template is a program, and can raise anything)
-        return escape_controls(short_reason(error))
-    return "" if _PROBE in text else "it does not write the user's message"
+        problem = escape_controls(short_reason(error))
+    if template.lstrip().removeprefix("{").lstrip().startswith('"'):  # JSON renders too, with its keys and quotes.
+        problem = "it is JSON"
+    if problem:
+        raise ConfigError(
+            f"{name} is not a valid chat template ({problem}); give --chat-template a model's chat_template.jinja"
+        )
 
 
 def make_saved_template(tokenizer: PreTrainedTokenizerBase, chats: Sequence[Document]) -> TemplateSource:
