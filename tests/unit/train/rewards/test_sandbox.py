@@ -177,17 +177,19 @@ def test_the_process_has_no_environment_and_ends_after_its_parent_is_killed():
 from sentinel_market.train.rewards import sandbox
 sandbox._BASE_SECONDS = 0.4
 with sandbox._start_session(1) as session:
-    code = "while True: ((1 << 300_000_000) - 1) // ((1 << 150_000_000) - 3)"
+    code = "while True: ((1 << 30_000_000) - 1) // ((1 << 15_000_000) - 3)"
     print(session.worker_pid, flush=True)
     session.feed_run(code, print_callback=lambda *_: None)
 """
     with subprocess.Popen([sys.executable, "-c", script], stdout=subprocess.PIPE) as parent:
         process = psutil.Process(int(parent.stdout.readline()))
         environment = process.environ()
+        limits = [process.rlimit(name) for name in (psutil.RLIMIT_CPU, psutil.RLIMIT_NOFILE)]
         while sum(process.cpu_times()[:2]) < 0.1:
             time.sleep(0.01)
         parent.kill()
     assert environment == {}
+    assert limits == [(2, 2), (0, 0)]  # They also end an operation in which Monty does not look at its clock.
     with suppress(psutil.NoSuchProcess):
         while process.status() != psutil.STATUS_ZOMBIE:
             time.sleep(0.05)
