@@ -49,7 +49,7 @@ def generate(
 ) -> None:
     """Generate text with a fine-tuned model.
 
-    A chat model answers PROMPT, and a model that was trained on plain text continues it.
+    A chat model answers PROMPT, and a model that was trained on plain text continues it. Reasoning goes to stderr.
     """
     from sentinel_market.train.compute.device import choose_device
     from sentinel_market.train.evaluation.generation import TextGenerator
@@ -57,9 +57,15 @@ def generate(
     generator = TextGenerator.from_result(folder, device=device or choose_device())
     if temperature is None:
         temperature = generator.default_temperature
-    (answer,) = generator.answers([generator.prompt(prompt)], max_tokens, temperature)
+    (completion,) = generator.generate([generator.prompt(prompt)], max_tokens, temperature)
+    answer, reasoning = (completion.answer, completion.reasoning) if generator.source.chat else (completion.text, "")
+    if reasoning:
+        context.print_note(click.style(f"Reasoning: {_printable(reasoning)}\n", dim=True))
+    if not answer and not completion.finished:
+        context.print_note(f"The model has not answered within {max_tokens} tokens; raise --max-tokens.")
     context.print_result(
-        {"prompt": prompt, "answer": answer}, _printable(answer if generator.source.chat else prompt + answer)
+        {"prompt": prompt, "reasoning": reasoning, "answer": answer},
+        _printable(answer if generator.source.chat else prompt + answer),
     )
 
 

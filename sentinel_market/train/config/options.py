@@ -165,8 +165,8 @@ class TrainOptions(spec.Hyperparameters):
 
     rewards: _Rewards = option(
         (),
-        "Reward: a Python function as FILE.py:FUNCTION, or exact, number, contains, json, format or length. Settings "
-        "follow the name, as in 'number weight=3'. Several give their weighted sum.",
+        "Reward: a Python function as FILE.py:FUNCTION, or exact, number, math, contains, json, format or length. "
+        "Settings follow the name, as in 'number weight=3'. Several give their weighted sum.",
         group=GRPO,
         flag="--reward",
         metavar="REWARD",

@@ -20,6 +20,8 @@ MAX_SOURCE_BYTES: Final = 32 * 1024
 """The longest source of a Python function that a spec holds."""
 MAX_ROW_BYTES: Final = 128 * 1024
 """The largest row of the data that rewards can read, as JSON."""
+MAX_REFERENCES: Final = 64
+"""The most reference answers of a prompt. A built-in reward compares each completion with all of them."""
 MAX_REFERENCE_BYTES: Final = 4096
 """The most bytes of a prompt's reference answers, in UTF-8."""
 MAX_TOKEN_BYTES: Final = 256
@@ -27,25 +29,25 @@ MAX_TOKEN_BYTES: Final = 256
 MEAN_TOKEN_BYTES: Final = 32
 """The bound on the mean length of those texts. Rewards see this many characters for each of `max_tokens`."""
 
-BuiltinKind = Literal["exact", "number", "contains", "json", "format", "length"]
+BuiltinKind = Literal["exact", "number", "math", "contains", "json", "format", "length"]
 _Text = Annotated[str, Field(max_length=100)]
-_SETTINGS: Final = ("weight", "start", "end", "text", "keys", "max_chars")
+_SETTINGS: Final = ("weight", "start", "end", "text", "max_chars")
 
 
 @with_config(ConfigDict(extra="forbid", strict=True, allow_inf_nan=False))
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Reward:
-    """A built-in rule that scores the *answer* in a completion, or a Python function.
+    """A built-in rule that scores the final answer of a completion, or a Python function.
 
     Attributes:
         kind: `exact` wants the reference answer, apart from the spaces around it. `number` wants its number as the
-            last one. `contains` wants its words, in any case. `json` wants a JSON object. `format` wants any answer
-            between the markers. `length` wants a completion that ends before it is cut off.
+            last one, and `math` an equivalent expression. `contains` wants its words, in any case. `json` gives the
+            share of equal fields. `format` wants any answer between the markers. `length` wants a completion that
+            ends before it is cut off.
         weight: The factor of its score in the sum of all rewards.
         start: The answer begins after the last occurrence of this marker. A completion without it scores 0.
         end: The answer ends at the next occurrence of this marker. A completion without it scores 0.
         text: For `contains`, the words to find in place of the reference answer.
-        keys: For `json`, the keys that the object must have.
         max_chars: For `length`, the most characters with the full score. Twice as many score a half. With
             0 there is no such limit.
         file: For `python`, the function's file. A spec has only its base name.
@@ -58,14 +60,13 @@ class Reward:
     start: _Text = ""
     end: _Text = ""
     text: _Text = ""
-    keys: Annotated[tuple[_Text, ...], Field(max_length=32)] = ()
     max_chars: Annotated[int, Field(ge=0, le=1_000_000)] = 0
     file: Annotated[str, Field(max_length=1024)] = ""
     function: _Text = ""
     source: Annotated[str, Field(max_length=MAX_SOURCE_BYTES)] = field(default="", repr=False)
 
     def __post_init__(self) -> None:
-        for setting, kind in (("text", "contains"), ("keys", "json"), ("max_chars", "length")):
+        for setting, kind in (("text", "contains"), ("max_chars", "length")):
             if getattr(self, setting) and self.kind != kind:
                 raise ValueError(f"only the reward {kind} has {setting}")
         if self.kind == "format" and not (self.start or self.end):
@@ -79,7 +80,7 @@ class Reward:
         for name in _SETTINGS:
             value = getattr(self, name)
             if value != 1 if name == "weight" else value:
-                text = ",".join(value) if isinstance(value, tuple) else str(value)
+                text = str(value)
                 words.append(f"{name}={_quote(text.removesuffix('.0') if name == 'weight' else text)}")
         return " ".join(words)
 
@@ -96,7 +97,7 @@ class Reward:
     @property
     def needs_reference(self) -> bool:
         """Whether it is a built-in rule whose score depends on a reference answer."""
-        return self.kind in ("exact", "number", "contains") and not self.text
+        return self.kind in ("exact", "number", "math", "contains", "json") and not self.text
 
 
 _REWARD: Final = TypeAdapter(Reward)
@@ -129,7 +130,7 @@ def describe_reward(entry: object) -> Reward:
 def parse_reward(text: str) -> Reward:
     """Parse a built-in kind or `FILE.py:FUNCTION`, followed by settings, as in `number start=#### weight=3`.
 
-    A value with spaces needs quotes. A backslash is an ordinary character, and commas separate `keys`.
+    A value with spaces needs quotes. A backslash is an ordinary character.
 
     Raises:
         ConfigError: The text is not a valid reward.
@@ -162,8 +163,6 @@ def _parse_setting(word: str) -> tuple[str, Any]:
     name, equals, value = word.partition("=")
     if not equals or name not in _SETTINGS:
         raise ValueError(f"write {word!r:.60} as NAME=VALUE, with one of the names {', '.join(_SETTINGS)}")
-    if name == "keys":
-        return name, value.split(",")
     try:
         return name, {"weight": float, "max_chars": int}.get(name, str)(value)
     except ValueError:

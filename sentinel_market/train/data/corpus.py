@@ -68,7 +68,7 @@ class Corpus:
     """The tokenized dataset of a run, addressed by its digest.
 
     Attributes:
-        vocabulary: If the sequences are prompts, the bytes of each token id. Those of a special token are empty.
+        vocabulary: If the sequences are prompts, the bytes of each token id. See `make_vocabulary`.
         reference_adapter: The trained weights of DPO's reference model (fp32, shape [N]), if it is not the base model.
     """
 

@@ -293,10 +293,10 @@ def _make_sample(document: Document, encoder: Encoder) -> Sample:
     learned = [*document.learned.tolist(), False]
     start = learned.index(True, 1) if document.has_prompt else min(_TEXT_PROMPT_LEN, len(ids) // 2)
     prompt = encoder.decode(ids[:start], skip_special_tokens=True)
-    answer = encoder.decode(ids[start : learned.index(False, start)], skip_special_tokens=True)
-    answer = next(iter(document.row.references), answer)
+    answer_ids = ids[start : learned.index(False, start)]
+    answer = next(iter(document.row.references), encoder.read_response(ids[:start], answer_ids).answer)
     if document.is_chat and not encoder.template.is_raw:
         answer = answer.strip()
-    num_answer_tokens = len(encoder.tokenize(answer))
+    num_answer_tokens = len(answer_ids) - 1  # With the reasoning, and without the end token.
     row = replace(document.row, references=document.row.references or (answer,))
     return Sample(ids[:start], document.question or prompt, answer, num_answer_tokens, document.has_prompt, row)

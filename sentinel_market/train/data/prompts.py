@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from sentinel_market.train.config.rewards import MAX_REFERENCE_BYTES, MAX_ROW_BYTES, Reward
+from sentinel_market.train.config.rewards import MAX_REFERENCE_BYTES, MAX_REFERENCES, MAX_ROW_BYTES, Reward
 from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.data.corpus import Sequences, pack_prompts
 from sentinel_market.train.data.report import DataReport
@@ -83,6 +83,8 @@ class PromptTask:
         """Return the reason, with a fix, if a row cannot be stored or a built-in reward must be 0, and otherwise ""."""
         if row.reference_bytes > MAX_REFERENCE_BYTES:
             return f"the reference answer has over {MAX_REFERENCE_BYTES:,} bytes; give only the final answer"
+        if len(row.references) > MAX_REFERENCES:
+            return f"it has over {MAX_REFERENCES} reference answers; keep fewer, or write the reward in Python"
         if len(row.to_bytes()) > MAX_ROW_BYTES:
             return f"its columns have over {MAX_ROW_BYTES:,} bytes; leave out large ones with --map ignore=COLUMN"
         for reward in self.sampling.rewards:
@@ -93,7 +95,8 @@ class PromptTask:
         return ""
 
     def _check_reference(self, reward: Reward, references: Sequence[str], encoder: Encoder) -> str:
-        reference = next(iter(references), "")
+        # One readable reference answer is enough.
+        reference = min(references, key=lambda text: (bool(check_reference(reward, text)), len(text)), default="")
         if problem := check_reference(reward, reference):
             return (
                 f"the reward '{reward}' cannot read the reference answer, because {problem}; "
@@ -108,8 +111,8 @@ class PromptTask:
 
         if not score(max(len(tokens), self.sampling.max_tokens)):
             return (
-                f"no completion satisfies the reward '{reward}', which sees no special tokens, and ends an answer "
-                "at the first end marker; choose other markers"
+                f"no completion satisfies the reward '{reward}', which sees only the final answer, without reasoning "
+                "and special tokens; choose other markers, or write the reward in Python"
             )
         if not score(max_tokens := self.sampling.max_tokens):
             return f"no completion of {max_tokens} tokens satisfies the reward '{reward}'; raise --max-tokens"

@@ -7,12 +7,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Final
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from sentinel_market.train.config.rewards import MAX_ROW_BYTES, MAX_TOKEN_BYTES, MEAN_TOKEN_BYTES
+
+SPECIAL: Final = b"\xff"
+"""The prefix of a special token in a vocabulary. No text in UTF-8 has this byte."""
 
 
 @dataclass(frozen=True)
@@ -51,9 +55,15 @@ class Texts:
         content, offsets = self.content.numpy(), self.offsets.numpy()
         return [content[offsets[index] : offsets[index + 1]].tobytes() for index in indices]
 
-    def decode(self, indices: Iterable[int]) -> str:
-        """Concatenate and decode the strings with these indices. Invalid UTF-8 becomes U+FFFD."""
-        return b"".join(self.take(indices)).decode(errors="replace")
+    def decode(self, indices: Iterable[int], *, keep_special: bool = False) -> str:
+        """Concatenate and decode the tokens with these ids. Invalid UTF-8 becomes U+FFFD."""
+        pieces = []
+        for piece in self.take(indices):
+            if piece == SPECIAL or not piece.startswith(SPECIAL):
+                pieces.append(piece)
+            elif keep_special:
+                pieces.append(piece.removeprefix(SPECIAL))
+        return b"".join(pieces).decode(errors="replace")
 
     def are_rows(self, count: int) -> bool:
         """Return whether these untrusted tensors are that many rows of the data."""

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 from sentinel_market.train.config.rewards import MAX_TOKEN_BYTES, MEAN_TOKEN_BYTES
 from sentinel_market.train.config.spec import SamplingSection
-from sentinel_market.train.data.texts import Texts
+from sentinel_market.train.data.texts import SPECIAL, Texts
+from sentinel_market.train.rewards.answers import MARKERS, PROMPT_END_TOKENS, split_reasoning
 from sentinel_market.train.rewards.inputs import Completion
 from sentinel_market.utils.errors import ConfigError
 
@@ -23,18 +24,22 @@ _PROBE: Final = 'It is 1,024.5 - "yes"!\n\n  {café: 東京}'
 
 
 def make_vocabulary(tokenizer: PreTrainedTokenizerBase, vocab_size: int) -> Texts:
-    """Return the bytes of each of a model's token ids. Special and unused tokens have none.
+    """Return the bytes of each of a model's token ids.
+
+    Unused and special tokens have none, except for the markers of reasoning, which get the prefix `SPECIAL`.
 
     Raises:
         ConfigError: The tokenizer is neither byte-level BPE nor of SentencePiece's kind.
     """
     added = tokenizer.added_tokens_decoder
+    special = {index: token.content for index, token in added.items() if token.special}
     vocabulary = tokenizer.get_vocab()
     probe = tokenizer.encode(_PROBE, add_special_tokens=False)
     expected = str(tokenizer.decode(probe, skip_special_tokens=True, clean_up_tokenization_spaces=False))
     for convert in (_from_byte_level, _from_sentencepiece):
         table = dict(zip(vocabulary.values(), convert(vocabulary), strict=True))
         table |= {index: b"" if token.special else token.content.encode() for index, token in added.items()}
+        table |= {index: SPECIAL + text.encode() for index, text in special.items() if text in MARKERS}
         # SentencePiece drops the space before the first word. Built-in rewards do too.
         if b"".join(table[index] for index in probe).decode(errors="replace").strip() == expected.strip():
             return Texts.from_list([table.get(index, b"")[:MAX_TOKEN_BYTES] for index in range(vocab_size)])
@@ -49,8 +54,13 @@ def read_completion(
 ) -> Completion:
     """Decode the token ids of a completion. Its text is bounded, so that long tokens cannot make grading slow."""
     finished = tokens[-1] in sampling.stop_tokens
-    text = vocabulary.decode(tokens[:-1] if finished else tokens)[: MEAN_TOKEN_BYTES * sampling.max_tokens]
-    return Completion(text=text, answer=text, finished=finished, tokens=tuple(tokens))
+    ids, max_length = tokens[:-1] if finished else tokens, MEAN_TOKEN_BYTES * sampling.max_tokens
+    reasoning, answer = split_reasoning(
+        vocabulary.decode(ids, keep_special=True)[:max_length],
+        vocabulary.decode(prompt[-PROMPT_END_TOKENS:], keep_special=True),
+    )
+    text = vocabulary.decode(ids)[:max_length]
+    return Completion(text=text, answer=answer, reasoning=reasoning, finished=finished, tokens=tuple(tokens))
 
 
 def _from_byte_level(tokens: Iterable[str]) -> Sequence[bytes]:

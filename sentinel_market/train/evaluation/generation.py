@@ -125,7 +125,8 @@ class TextGenerator:
         self.tokenizer = tokenizer
         self.source = source
         self._settings = generation_config(tokenizer, stop_ids, chat=source.chat)
-        self._strips_answers = source.chat and not Encoder(tokenizer).template.is_raw
+        self._encoder = Encoder(tokenizer)
+        self._strips_answers = source.chat and not self._encoder.template.is_raw
         self._max_length = max_seq_len(model)
         self._section = model
         self._weights = weights
@@ -167,8 +168,8 @@ class TextGenerator:
         return prompt_tokens(self.tokenizer, text, self.source.chat)
 
     def answers(self, prompts: Sequence[Sequence[int]], max_tokens: int = 64, temperature: float = 0.0) -> list[str]:
-        """Return the texts of `generate`."""
-        return [answer.text for answer in self.generate(prompts, max_tokens, temperature)]
+        """Return the final answers of `generate`."""
+        return [answer.answer for answer in self.generate(prompts, max_tokens, temperature)]
 
     def generate(self, prompts: Sequence[Sequence[int]], max_tokens: int, temperature: float = 0.0) -> list[Completion]:
         """Return one answer for each prompt of token ids. At temperature 0 it is greedy.
@@ -208,10 +209,14 @@ class TextGenerator:
                 **settings,
             )
         answers = []
-        for tokens in generated[:, length:].tolist():
+        for prompt, tokens in zip(prompts, generated[:, length:].tolist(), strict=True):
             text = str(self.tokenizer.decode(tokens, skip_special_tokens=True, clean_up_tokenization_spaces=False))
-            text = text.strip() if self._strips_answers else text
             ends = [index + 1 for index, token in enumerate(tokens) if token in settings["eos_token_id"]]
             own_tokens = tuple(tokens[: min(ends, default=len(tokens))])  # Padding follows the stop token.
-            answers.append(Completion(text=text, answer=text, finished=bool(ends), tokens=own_tokens))
+            reasoning, answer = self._encoder.read_response(prompt, own_tokens[:-1] if ends else own_tokens)
+            if self._strips_answers:
+                text, answer = text.strip(), answer.strip()
+            answers.append(
+                Completion(text=text, answer=answer, reasoning=reasoning, finished=bool(ends), tokens=own_tokens)
+            )
         return answers

@@ -42,9 +42,10 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, kw_only=True)
 class AnswerComparison:
-    """A held-out prompt with its reference answer, and the model's answers before and after the run.
+    """A held-out prompt with its reference answer, and the model's final answers before and after the run.
 
     Attributes:
+        reasoning: The thoughts that precede the two answers.
         cut_off: Which of "before" and "after" reached the limit on their tokens.
         scores: For each metric and reward that scores both answers, its scores before and after.
     """
@@ -53,6 +54,7 @@ class AnswerComparison:
     expected: str
     before: str
     after: str
+    reasoning: tuple[str, str] = ("", "")
     cut_off: tuple[str, ...] = ()
     scores: dict[str, tuple[float, float]] = field(default_factory=dict)
 
@@ -148,8 +150,9 @@ def _compare(sample: Sample, before: Completion, after: Completion) -> AnswerCom
     return AnswerComparison(
         prompt=sample.prompt,
         expected=sample.answer,
-        before=before.text,
-        after=after.text,
+        before=before.answer,
+        after=after.answer,
+        reasoning=(before.reasoning, after.reasoning),
         cut_off=tuple(name for name, answer in (("before", before), ("after", after)) if not answer.finished),
     )
 

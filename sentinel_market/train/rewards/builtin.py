@@ -1,7 +1,7 @@
 """The built-in rewards, which score the final answer of a completion from 0 to 1.
 
 A score is the same on every machine. Only ASCII counts as a digit, a space or a capital, because Python's Unicode
-tables change with its version. Each reward runs in time linear in the length of the texts.
+tables change with its version. Each comparison runs in time linear in the length of the texts.
 """
 
 from __future__ import annotations
@@ -9,19 +9,30 @@ from __future__ import annotations
 import json
 import re
 import string
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from typing import Final
 
 from sentinel_market.train.config.rewards import Reward
+from sentinel_market.train.rewards.answers import split_reasoning
 from sentinel_market.train.rewards.inputs import Completion
+from sentinel_market.train.rewards.latex import are_equivalent, inside_braces, unbox
 
 MAX_JSON_CONTAINERS: Final = 256
 """The most opening brackets in valid JSON. It keeps the parser far from Python's recursion limit."""
 
-_NUMBER = re.compile(r"((?<![\w)])-)?((?:\d+(?:,\d{3}(?!\d))*)(?:\.\d+)?|\.\d+)(/\d+)?", re.ASCII)
-_WORD = re.compile(r"\w+|\S", re.ASCII)
-_LOWER_CASE = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
+_NUMBER: Final = re.compile(r"((?<![\w)])-\\?\$?)?((?:\d+(?:,\d{3}(?!\d))*)(?:\.\d+)?|\.\d+)(/\d+)?", re.ASCII)
+_LATEX_FRACTION: Final = re.compile(r"(?<!\d)\\[dt]?frac\{(\d+)\}\{(\d+)\}", re.ASCII)
+_BEFORE_OPERAND: Final = re.compile(
+    r"(\d ?[-+*/x\u00d7÷] ?|\d[eE][-+]?|(\^|√|\}\{|\\(sqrt|[dt]?frac|times|cdot|div)) ?[{(]?)\Z", re.ASCII
+)
+_OPERATOR_CHARACTERS: Final = 8
+_AFTER_OPERAND: Final = re.compile(r" ?(\\pi|π|\}\{|[²³])")
+# The range has the alphabets that put spaces between words, from accented Latin to those of India.
+_WORD: Final = re.compile(r"(?:(?<!\w)-(?=\d))?(?:[\w\u00c0-\u0dff]|(?<=\d)[.,/](?=\d))+|\S", re.ASCII)
+_LOWER_CASE: Final = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
+_PROSE: Final = re.compile(r"[^{]*?[a-z]{2} [a-z]{2,20} [a-z]{2}")
+"""Three words before the first brace, so not those of a unit in `\\text{}`."""
 
 
 def score_builtin(reward: Reward, completion: Completion, references: Sequence[str]) -> float:
@@ -31,8 +42,11 @@ def score_builtin(reward: Reward, completion: Completion, references: Sequence[s
         return 0.0
     if 0 < reward.max_chars < len(answer):
         return reward.max_chars / len(answer)
-    check = _CHECKS.get(reward.kind)
-    return float(check is None or any(check(reward, answer, _expected(reward, text)) for text in references or [""]))
+    compare = _COMPARISONS.get(reward.kind)
+    if compare is None:
+        return 1.0
+    readable = [reference for reference in references or [""] if not check_reference(reward, reference)]
+    return float(max((compare(answer, _expected(reward, reference)) for reference in readable), default=0))
 
 
 def check_reference(reward: Reward, reference: str) -> str:
@@ -43,22 +57,30 @@ def check_reference(reward: Reward, reference: str) -> str:
     if not expected:
         return "it is empty"
     if reward.kind == "number":
-        # With several numbers, as in \frac{1}{2}, the last one is probably not the answer.
-        num_numbers = len(_NUMBER.findall(expected.rpartition("\n")[2]))
+        # With several numbers, as in "(2, 3)", the last one is probably not the answer.
+        num_numbers = len(_NUMBER.findall(_plain_numbers(expected).rpartition("\n")[2]))
         if num_numbers != 1:
             return f"its last line has {'several numbers' if num_numbers else 'no number'}"
+        if _last_number(expected) is None:
+            return "it is an expression, which needs the reward math"
+    if reward.kind == "math" and not _math_answer(expected).strip(string.whitespace):
+        return r"its last \boxed{} is empty or not closed"
+    if reward.kind == "math" and _math_answer(expected) == expected and _PROSE.match(expected):
+        return r"it is a text without \boxed{}"
+    if reward.kind == "json" and not _read_fields(expected):
+        return "it is not a JSON object or array"
     return ""
 
 
 def shortest_completion(reward: Reward, reference: str) -> str:
     """Return a near-minimal completion with the full score, given a valid reference answer."""
-    answer = "a"
-    if reward.kind == "json":
-        answer = json.dumps(dict.fromkeys(reward.keys, 0), ensure_ascii=False, separators=(",", ":"))
-    elif reward.kind == "number":
-        answer = "".join(_NUMBER.findall(_expected(reward, reference))[-1])
-    elif reward.kind in ("exact", "contains"):
-        answer = _expected(reward, reference)
+    answer = _expected(reward, reference) if reward.kind in _COMPARISONS else "a"
+    if reward.kind == "number":
+        answer = "".join(_NUMBER.findall(_plain_numbers(answer))[-1])
+    elif reward.kind == "math":
+        answer = _math_answer(answer)
+    elif reward.kind == "json":
+        answer = re.sub(r"\n\s*", "", _unfence(answer))
     return reward.start + answer + reward.end
 
 
@@ -68,7 +90,9 @@ def _find_answer(reward: Reward, text: str) -> str:
         _, marker, text = text.rpartition(reward.start)
         if not marker:
             return ""
-    if reward.end:
+    if reward.start.endswith("{") and reward.end == "}":
+        text = inside_braces(text)
+    elif reward.end:
         text, marker, _ = text.partition(reward.end)
         if not marker:
             return ""
@@ -76,44 +100,88 @@ def _find_answer(reward: Reward, text: str) -> str:
 
 
 def _expected(reward: Reward, reference: str) -> str:
-    """Return the expected answer. A reference may contain the markers, or be the bare answer."""
-    return reward.text or _find_answer(reward, reference) or reference.strip(string.whitespace)
+    """Return the expected answer. A reference may have reasoning and the markers, or be the bare answer."""
+    answer = split_reasoning(reference).answer
+    return reward.text or _find_answer(reward, answer) or answer.strip(string.whitespace)
+
+
+def _plain_numbers(text: str) -> str:
+    """Return the last box, or else the whole text, with its fractions and minus signs in plain ASCII."""
+    return _LATEX_FRACTION.sub(r"\1/\2", unbox(text)).replace("\u2212", "-").replace("{,}", ",")
 
 
 def _last_number(text: str) -> tuple[Decimal, str] | None:
-    """Return the exact value of the last number, and its denominator. So 1,000.0 equals 1000, but 1/2 is not 0.5."""
-    numbers = _NUMBER.findall(text)
-    if not numbers:
+    """Return the exact value of the last number and its denominator, or None if it is only part of an expression."""
+    text = _plain_numbers(text)
+    if not (numbers := list(_NUMBER.finditer(text))):
         return None
-    sign, digits, denominator = numbers[-1]
-    return Decimal(sign + digits.replace(",", "")), denominator
+    last = numbers[-1]
+    if _BEFORE_OPERAND.search(text[: last.start()][-_OPERATOR_CHARACTERS:]) or _AFTER_OPERAND.match(text, last.end()):
+        return None
+    sign, digits, denominator = last.groups("")
+    return Decimal(sign[:1] + digits.replace(",", "")), denominator
 
 
-def _has_number(_reward: Reward, answer: str, expected: str) -> bool:
-    number = _last_number(expected)
-    return number is not None and _last_number(answer) == number
+def _has_number(answer: str, expected: str) -> bool:
+    return _last_number(answer) == _last_number(expected)
 
 
-def _has_words(_reward: Reward, answer: str, expected: str) -> bool:
-    """Compare whole words, so that "12" does not contain "1"."""
+def _math_answer(text: str) -> str:
+    """Return the last box, or else what follows the `####` of GSM8K, or else the whole text."""
+    return unbox(text).rpartition("####")[2]
+
+
+def _is_same_math(answer: str, expected: str) -> bool:
+    return are_equivalent(_math_answer(answer), _math_answer(expected))
+
+
+def _has_words(answer: str, expected: str) -> bool:
+    """Compare whole words and numbers, so that neither "12" nor "1.5" contains "1"."""
     words, expected_words = (" ".join(_WORD.findall(text.translate(_LOWER_CASE))) for text in (answer, expected))
     return f" {expected_words} " in f" {words} "
 
 
-def _is_json_object(reward: Reward, answer: str, _expected: str) -> bool:
-    if answer.count("{") + answer.count("[") > MAX_JSON_CONTAINERS:
-        return False
-    try:
-        # Numbers stay text, because a setting of Python limits their digits. `int` refuses NaN and Infinity.
-        value = json.loads(answer, parse_int=str, parse_float=str, parse_constant=int)
-    except ValueError:
-        return False
-    return isinstance(value, dict) and all(key in value for key in reward.keys)
+def _share_of_equal_fields(answer: str, expected: str) -> float:
+    """Count the fields of both sides, so that an invented field costs as much as a missing one."""
+    given, wanted = _read_fields(answer), _read_fields(expected)
+    num_equal = sum(path in given and given[path] == value for path, value in wanted.items())
+    return num_equal / len(given | wanted)
 
 
-_CHECKS: Final[Mapping[str, Callable[[Reward, str, str], bool]]] = {
-    "exact": lambda _grader, answer, expected: answer == expected,
+def _unfence(text: str) -> str:
+    """Return the content of the last fenced code block, or else the whole text."""
+    parts = text.rsplit("```", 2)
+    is_fenced = len(parts) == 3 and not text.startswith(("{", "["))
+    return parts[1].removeprefix("json").strip(string.whitespace) if is_fenced else text
+
+
+def _read_fields(text: str) -> dict[tuple[str, ...], object]:
+    """Return the values of a JSON object by their paths, or nothing if the text is invalid. An array is one value."""
+
+    def read_number(digits: str) -> tuple[Decimal]:
+        return (Decimal(digits),)  # A bare 1 would equal true.
+
+    text = _unfence(text)
+    if not text.startswith(("{", "[")) or text.count("{") + text.count("[") > MAX_JSON_CONTAINERS:
+        return {}
+    try:  # `int` refuses NaN and Infinity.
+        return dict(_flatten(json.loads(text, parse_int=read_number, parse_float=read_number, parse_constant=int)))
+    except (ValueError, ArithmeticError):
+        return {}
+
+
+def _flatten(value: object, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], object]]:
+    if isinstance(value, dict) and value:
+        for key, item in value.items():
+            yield from _flatten(item, (*path, key))
+    else:
+        yield path, value
+
+
+_COMPARISONS: Final[Mapping[str, Callable[[str, str], float]]] = {
+    "exact": str.__eq__,
     "number": _has_number,
+    "math": _is_same_math,
     "contains": _has_words,
-    "json": _is_json_object,
+    "json": _share_of_equal_fields,
 }

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from pydantic import JsonValue, TypeAdapter, ValidationError
 
-from sentinel_market.train.config.rewards import MAX_REFERENCE_BYTES
+from sentinel_market.train.config.rewards import MAX_REFERENCE_BYTES, MAX_REFERENCES
 from sentinel_market.utils.errors import RewardError
 
 
@@ -37,8 +37,8 @@ class RewardRow:
             row = _ROW.validate_json(data)
         except ValidationError:
             raise RewardError("a row of the data is malformed, so no reward can read it") from None
-        if row.reference_bytes > MAX_REFERENCE_BYTES:
-            raise RewardError(f"a row of the data has over {MAX_REFERENCE_BYTES:,} bytes of reference answers")
+        if row.reference_bytes > MAX_REFERENCE_BYTES or len(row.references) > MAX_REFERENCES:
+            raise RewardError("a row of the data has too many or too long reference answers")
         return row
 
     @property
@@ -57,11 +57,13 @@ class Completion:
     Attributes:
         text: The whole text without special tokens, which a Python function gets.
         answer: The final answer, which built-in rewards get. It is empty if the reasoning is unfinished.
+        reasoning: The thoughts before the final answer, without their markers.
         finished: Whether the model has ended the completion itself, before the limit on its tokens.
         tokens: The token ids, with the stop token if there is one.
     """
 
     text: str
     answer: str
+    reasoning: str = ""
     finished: bool = True
     tokens: tuple[int, ...] = ()

@@ -36,7 +36,7 @@ _REWRITES: Final = tuple(
         (r"\u2212", "-"),
         (r"π", r"\\pi "),
         (r"(?<=\d) +(\d+)/(\d+)", r"\\frac{\1}{\2}"),
-        (r"^\s+|[\s.]+$", ""),
+        (r"^\s+|(?<![\s.])[\s.]+$", ""),
     )
 )
 _VARIABLE: Final = re.compile(r"(?:^|(?<=,))\s*[a-zA-Z]\s*(=|\\in(?![a-z]))", re.ASCII)

@@ -61,7 +61,7 @@ def test_the_data_has_each_prompt_with_its_reference_answer(base: Path) -> None:
         ({"prompt": [{"role": "user", "content": "Q"}], "solution": 7}, {}, "7"),
         ({"messages": [{"role": "user", "content": "Q"}, {"role": "assistant", "content": "7"}]}, {}, "7"),
         ({"task": "Q", "gold": "7", "answer": "8"}, {"map": "prompt=task,completion=gold"}, "7"),
-        ({"task": "Q"}, {"map": "prompt=task", "rewards": ["json"]}, ""),
+        ({"task": "Q"}, {"map": "prompt=task", "rewards": ["format end=."]}, ""),
         ({"messages": [{"role": "user", "content": "Q"}]}, {"rewards": ["length"]}, ""),
     ],
 )
@@ -74,7 +74,7 @@ def test_formats(base: Path, row: dict[str, Any], options: dict[str, Any], refer
 
 
 def test_a_row_that_cannot_earn_a_reward_is_dropped(base: Path) -> None:
-    quoted = quote(base, [*ROWS, {"question": "Half?", "answer": r"\frac{1}{2}"}])
+    quoted = quote(base, [*ROWS, {"question": "Half?", "answer": "1 of 2"}])
     assert quoted.report is not None
     ((location,),) = quoted.report.dropped.values()
     assert "row 41" in location
@@ -93,6 +93,7 @@ def test_a_row_that_cannot_earn_a_reward_is_dropped(base: Path) -> None:
         ({"rewards": ["exact"]}, "--max-tokens"),
         ({"rewards": ["length"], "max_tokens": 1}, "--max-tokens"),
         ({"rewards": ["format start=<|user|>"]}, "<|user|>"),
+        ({"rewards": ["format start=<think> end=</think>"], "max_tokens": 32}, "final answer"),
         ({"data": [{"prompt": "Q", "answer": "seven"}]}, "'seven'"),
         ({"data": [{"prompt": "Q"}]}, "--map completion="),
         ({"data": [{"text": "Q"}]}, "--prompt"),

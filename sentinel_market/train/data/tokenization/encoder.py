@@ -20,6 +20,7 @@ from sentinel_market.train.data.parsing.examples import ChatExample, Example, Te
 from sentinel_market.train.data.parsing.messages import Message
 from sentinel_market.train.data.tokenization.chat_template import KNOWN_END_TOKENS, ChatTemplate, strip_end_tokens
 from sentinel_market.train.data.tokenization.documents import Document, EncodedExample
+from sentinel_market.train.rewards.answers import MARKERS, PROMPT_END_TOKENS, Response, split_reasoning
 from sentinel_market.utils.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -78,6 +79,8 @@ class Encoder:
         self.end_id: int = tokenizer.eos_token_id
         self.end_of_answer_id = self.tokenize(self.template.end_of_answer)[-1]
         self._end_ids = {self.tokenize(token)[-1] for token in self.template.end_tokens}
+        added = tokenizer.added_tokens_decoder.items()
+        self._hidden_ids = {index for index, token in added if token.special and token.content not in MARKERS}
         self._vocab_size = max(tokenizer.get_vocab().values()) + 1
         # "(?!)" matches nothing. It is for a tokenizer without special tokens.
         self._special_token = re.compile("|".join(map(re.escape, sorted(self.template.special_tokens))) or "(?!)")
@@ -94,6 +97,14 @@ class Encoder:
         """Return the text of these tokens."""
         options = {"skip_special_tokens": skip_special_tokens, "clean_up_tokenization_spaces": False}
         return str(self._tokenizer.decode(list(ids), **options))
+
+    def read_response(self, prompt: Sequence[int], completion: Sequence[int]) -> Response:
+        """Decode the completion of a prompt into its reasoning and its final answer."""
+
+        def decode(ids: Sequence[int]) -> str:
+            return self.decode([token for token in ids if token not in self._hidden_ids])
+
+        return split_reasoning(decode(completion), decode(prompt[-PROMPT_END_TOKENS:]))
 
     def encode(self, example: Example) -> EncodedExample:
         """Tokenize an example, and compute its loss mask.

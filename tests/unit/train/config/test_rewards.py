@@ -19,7 +19,7 @@ from sentinel_market.utils.errors import ConfigError
         "number weight=3 start=####",
         r"number start=\boxed{ end=}",
         "contains text='thank you'",
-        "json keys=name,age",
+        "math",
         "length weight=-0.25 max_chars=4",
         "rewards.py:fields_match weight=0",
         "'my folder/rewards.py:fields_match' weight=2",
@@ -32,7 +32,7 @@ def test_a_reward_prints_as_it_is_written(text: str) -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        *("", "regex", "python", "exact weight=x", "exact weight=nan", "exact keys=a", "format", "json a"),
+        *("", "regex", "python", "exact weight=x", "exact weight=nan", "exact text=a", "format", "json a"),
         *("exact end='", "rewards.py", "rewards.py:", "rewards.py:f start=x", "rewards.py:f source=x"),
     ],
 )

@@ -53,5 +53,5 @@ def test_a_metric_is_measured_before_and_after(tmp_path: Path, monkeypatch: pyte
     samples = [json.loads(line) for line in (first / "samples.jsonl").read_text().splitlines()]
     assert [(sample["after"], sample["cut_off"]) for sample in samples] == [("ok", ["before"])] * 4
 
-    with_reference, without_reference = resume(first, out=second, steps=1, metrics=["exact", "json"]).record.metrics
+    with_reference, without_reference = resume(first, out=second, steps=1, metrics=["exact", "length"]).record.metrics
     assert (with_reference.before, without_reference.majority) == (1, 0)

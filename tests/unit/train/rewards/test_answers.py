@@ -2,12 +2,28 @@
 
 from __future__ import annotations
 
-import pytest
+import json
+from pathlib import Path
 
+import pytest
+from click.testing import CliRunner
+
+from sentinel_market import tune
+from sentinel_market.cli.main import cli
+from sentinel_market.train.config.rewards import parse_reward
+from sentinel_market.train.config.spec import SamplingSection
+from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
+from sentinel_market.train.data.tokenization.encoder import Encoder
+from sentinel_market.train.data.vocabulary import make_vocabulary, read_completion
+from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.train.rewards.answers import split_reasoning
 
 ANALYSIS = "<|channel|>analysis<|message|>"
 FINAL = "<|channel|>final<|message|>"
+THINK = (
+    "{% for m in messages %}<|{{ m.role }}|>{% if m.role == 'assistant' %}<think>{{ m.reasoning_content }}</think>"
+    "{% endif %}{{ m.content }}<|end|>{% endfor %}{% if add_generation_prompt %}<|assistant|><think>{% endif %}"
+)
 
 
 @pytest.mark.parametrize(
@@ -34,3 +50,40 @@ FINAL = "<|channel|>final<|message|>"
 )
 def test_the_answer_follows_the_reasoning(prompt: str, completion: str, reasoning: str, answer: str) -> None:
     assert split_reasoning(completion, prompt) == (reasoning, answer)
+
+
+@pytest.mark.parametrize("kind", ["ordinary", "added", "special"])
+@pytest.mark.parametrize(
+    ("prompt", "completion", "answer"),
+    [
+        ("<|assistant|>", "<think>blue?</think>red<|user|>", "red"),
+        ("<|assistant|><think>\n", "blue?</think>red<|user|>", "red"),
+        ("<|assistant|><think>\n", "red", ""),
+        ("<|assistant|>", f"{ANALYSIS}blue?<|end|><|assistant|>{FINAL}red<|user|>", "red"),
+        ("<|assistant|>", f"{ANALYSIS}red", ""),
+    ],
+)
+def test_training_and_generation_read_the_same_answer(kind: str, prompt: str, completion: str, answer: str) -> None:
+    tokenizer = byte_tokenizer()
+    if kind != "ordinary":
+        tokenizer.add_tokens(["<think>", "</think>", "<|channel|>", "<|message|>"], special_tokens=kind == "special")
+    prompt_ids, ids, stop_tokens = (tokenizer.encode(text) for text in (prompt, completion, "<|user|>"))
+    sampling = SamplingSection(max_tokens=99, stop_tokens=tuple(stop_tokens), rewards=(parse_reward("exact"),))
+
+    read = read_completion(make_vocabulary(tokenizer, len(tokenizer)), prompt_ids, ids, sampling)
+    assert (read.text, read.answer) == (tokenizer.decode(ids, skip_special_tokens=True), answer)
+    assert Encoder(tokenizer).read_response(prompt_ids, ids).answer == answer
+
+
+def test_the_metric_and_generate_see_the_final_answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SENTINEL_HOME", str(tmp_path / "home"))
+    template = tmp_path / "think.jinja"
+    template.write_text(THINK)
+    rows = [{"prompt": str(number), "reasoning": "b?", "completion": "r"} for number in range(100)]
+    options = {"chat_template": str(template), "metrics": ["exact"], "metric_examples": 2}
+    (metric,) = tune(tiny_model(), rows, out=tmp_path / "out", steps=30, **options).record.metrics
+
+    sample = json.loads((tmp_path / "out" / "samples.jsonl").read_text().splitlines()[0])
+    assert (metric.after, sample["expected"], sample["after"], sample["reasoning"][1]) == (1, "r", "r", "b?")
+    result = CliRunner().invoke(cli, ["generate", str(tmp_path / "out"), "7"])
+    assert (result.stdout, "b?" in result.stderr) == ("r\n", True)

@@ -11,12 +11,15 @@ from sentinel_market.train.rewards.builtin import check_reference, score_builtin
 from sentinel_market.train.rewards.inputs import Completion
 
 TAGS = "start=<a> end=</a>"
+BOX = r"start=\boxed{ end=}"
+FIFTH = r"One of 5 parts is $\boxed{\frac{1}{5}}$."
 REWARDS = [
     "exact",
     "number weight=3 start=####",
-    r"number start=\boxed{ end=}",
+    f"number {BOX}",
     "contains text='thank you'",
-    "json keys=name,age",
+    "json",
+    "math",
     f"format {TAGS}",
     "length max_chars=4",
 ]
@@ -30,16 +33,29 @@ def score(reward: str, text: str, *references: str, finished: bool = True) -> fl
     ("reward", "reference", "right", "wrong"),
     [
         ("exact", "Paris\n", [" Paris "], ["paris", "Paris.", ""]),
-        ("number", "2 * 500\n#### 1,000", ["3, 1000.", "$1,000.00", "5-1000"], ["1000 or 3", "-1000", "1,0000", "x"]),
+        ("number", "2 * 500\n#### 1,000", ["3, 1000.", "$1,000.00", "a-1000"], ["1000 or 3", "-1000", "1,0000", "x"]),
         ("number", "-0.5", ["it is -.50"], ["0.5", "-0.5000000000000000000000000000000001"]),
         ("number", "1/2", ["1/2"], ["2", "1/3", "1"]),
         ("number", "3", ["3"], ["\u0663"]),
+        ("number", "5", ["2 + 3 = 5", r"\boxed{5}, not 6"], [r"\frac{1}{5}", "1 / 5", "2^5", "1e5", "2 + 5", "-$5"]),
+        ("number", "5", [r"5^\circ"], [r"\sqrt{5}", r"5\pi", r"\frac{5}{x}", "\u22125", r"\boxed{6}, not 5"]),
+        ("number", r"\sqrt{5}", [], ["5", r"\sqrt{5}"]),
+        (f"number {BOX}", FIFTH, [r"\boxed{1/5}"], [r"\boxed{\frac{1}{99}}", r"\boxed{1}"]),
+        (f"exact {BOX}", FIFTH, [r"\boxed{\frac{1}{5}}"], [r"\boxed{\frac{1}{99}}", r"\boxed{\frac{1}{5}"]),
+        ("math", FIFTH, [r"So \boxed{\dfrac15}.", "0.2"], [r"\boxed{\frac{1}{99}}", r"\boxed{0.2} \boxed{5}", "5"]),
+        ("math", "2 * 500\n#### 1,000", [r"\boxed{1000}", "#### 1000"], [r"\boxed{500}"]),
+        ("exact", "<think>blue?</think>\nred", ["red"], ["blue?"]),
         ("number", "none", [], ["none"]),
         ("contains", "New York", ["in new\nyork."], ["New Yorker", "York"]),
-        ("contains", "1", ["(1)"], ["12"]),
+        ("contains", "1", ["(1)", "It is 1."], ["12", "1.5", "-1", "1/2", "1,000"]),
+        ("contains", "caf", [], ["café"]),
+        ("contains", "東京", ["首都は東京です"], []),
         ("contains", "", [], ["anything"]),
         ("contains text=please", "no", ["Please!"], ["no"]),
-        ("json keys=a,b", "", ['{"a": 1, "b": [], "c": 2}'], ['{"a": 1}', '["a", "b"]', '{"a": NaN, "b": 1}', "{"]),
+        ("json", '{"a": 1}', ['{"a":1.0}', 'So:\n```json\n{"a": 1}\n```'], ['{"a": "1"}', '{"a": true}', "{}", "{"]),
+        ("json", '{"a": null}', ['{"a": null}'], ['{"b": null}', '{"a": NaN}', '{"a": 1e99999999999999999999}']),
+        ("json", "[1, 2]", ["[1,2]"], ["[2, 1]"]),
+        ("json", "", [], ["{}", '{"a": 1}']),
         (f"exact {TAGS}", "7", ["<a>1</a> <a> 7 </a> 8"], ["7", "<a>7", "7</a>", "<a>7</a><a>1</a>"]),
         (f"exact {TAGS}", "so <a>7</a>", ["<a>7</a>"], ["<a>so</a>"]),
         (f"format {TAGS}", "", ["<a>x</a>"], ["<a> </a>", "</a>x<a>"]),
@@ -51,12 +67,33 @@ def test_scores(reward: str, reference: str, right: list[str], wrong: list[str])
     assert scores == [1] * len(right) + [0] * len(wrong)
 
 
+@pytest.mark.parametrize(
+    ("answer", "share"),
+    [
+        ('{"day": 2, "place": {"zip": [8, 9], "city": "Ulm"}}', 1),
+        ('{"day": 3, "place": {"zip": [8, 9], "city": "Ulm"}}', 2 / 3),
+        ('{"day": 2}', 1 / 3),
+        ('{"day": 2, "place": {"zip": [8, 9], "city": "Ulm"}, "rain": true}', 3 / 4),
+    ],
+)
+def test_json_gives_the_share_of_equal_fields(answer: str, share: float) -> None:
+    assert score("json", answer, '{"place": {"city": "Ulm", "zip": [8, 9]}, "day": 2}') == share
+
+
+def test_the_best_readable_reference_answer_counts() -> None:
+    assert [score("exact", answer, "Earth", "Terra") for answer in ("Earth", "Terra", "Mars")] == [1, 1, 0]
+    assert score("json", '{"a": 1, "b": 2}', '{"c": 1}', '{"a": 1}') == 0.5
+    assert [score("number", answer, "between 2 and 4", "3") for answer in "34"] == [1, 0]
+
+
 def test_a_long_or_unfinished_completion_loses_the_reward_for_its_length() -> None:
     assert score("length max_chars=4", "it is 12") == 0.5
     assert score("length", "12", finished=False) == 0
 
 
-@pytest.mark.parametrize("piece", ["[", '{"a":', "1", "1,111", "-", " ", "<a>", "a ", "\ud800"], ids=ascii)
+@pytest.mark.parametrize(
+    "piece", ["[", '{"a":', "1", "1,111", "-", " ", "<a>", "a ", "\\boxed{", "<think>", "\ud800"], ids=ascii
+)
 def test_long_hostile_texts_are_graded(piece: str) -> None:
     text = piece * 20_000
     for reward in [*REWARDS, "number", "contains"]:
@@ -64,7 +101,8 @@ def test_long_hostile_texts_are_graded(piece: str) -> None:
 
 
 def test_json_may_have_more_digits_than_python_converts() -> None:
-    assert score("json", '{"a": ' + "1" * 5000 + "}") == 1
+    text = '{"a": ' + "1" * 5000 + "}"
+    assert score("json", text, text) == 1
 
 
 @given(st.text(), st.text())
@@ -77,9 +115,13 @@ def test_any_text_has_a_score(completion: str, reference: str) -> None:
     [
         ("number", "2 + 3\n#### 5", True),
         ("number", "five", False),
-        ("number", r"\frac{1}{2}", False),
+        ("number", "(1, 2)", False),
+        ("number", r"2\pi", False),
+        ("math", r"4 \text{ miles per hour}", True),
+        ("math", "So the sum is 5.", False),
+        ("math", r"\boxed{5", False),
         ("exact", " ", False),
-        ("json", "", True),
+        ("json", "Ulm", False),
     ],
 )
 def test_unreadable_reference_answers_are_found(reward: str, reference: str, is_readable: bool) -> None:
