@@ -18,16 +18,17 @@ from sentinel_market.protocol.messages import (
     Signed,
     TensorMessage,
     UpdateMessage,
-    to_micronats,
+    encode_metrics,
 )
 from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.train.engine.batches import Batch
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.inputs import training_config
+from sentinel_market.train.engine.metrics import step_metrics
 from sentinel_market.train.engine.payloads import decode_update, load_output, max_output_bytes, max_update_bytes
 from sentinel_market.train.engine.stage import Stage
-from sentinel_market.train.engine.step import Update, step_loss
+from sentinel_market.train.engine.step import Update
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.verification.claims import StepClaim, digest_weights
 from sentinel_market.verification.rules import require_signed_claim
@@ -208,8 +209,8 @@ class StepCollector:
         batch = replace(self.batch, microbatches=tuple(self._inputs[stage]))
         claim = StepClaim(self._states[stage].weights, batch, replace(update, outputs=outputs))
         self._require_signed(stage, claim, message.claim)
-        if message.loss != (to_micronats(step_loss(claim.update)) if model.is_last else None):
-            raise MalformedError("the stated loss does not follow from the update")
+        if (message.loss, message.metrics) != encode_metrics(step_metrics(claim.update, self._config)):
+            raise MalformedError("the stated loss or metrics do not follow from the update")
 
         self._updates[stage] = SignedStepClaim(stage, claim, signed)
         self.compute_ms[stage] = message.compute_ms

@@ -17,7 +17,8 @@ from torch import Tensor
 from sentinel_market.node.job_process import require_working_devices
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.costs.workload import evaluation_part_size
-from sentinel_market.protocol.messages import HeldOutLossMessage, to_micronats
+from sentinel_market.protocol.messages import HeldOutLossMessage, encode_metric, to_micronats
+from sentinel_market.train.config.metrics import find_best
 from sentinel_market.train.config.spec import PPM
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.inputs import held_out_batch, training_config
@@ -77,9 +78,9 @@ class HeldOutEvaluator:
 
     @property
     def best(self) -> str | None:
-        """The trained checkpoint with the lowest loss so far, or None. The later one wins a tie."""
-        ranks = {message.checkpoint: (message.loss, -message.steps) for message in self._measured if message.steps}
-        return min(ranks, key=ranks.__getitem__, default=None)
+        """The trained checkpoint with the lowest loss or the highest reward so far, or None."""
+        best = find_best(message.to_point() for message in self._measured if message.steps)
+        return None if best is None else best.checkpoint
 
     def list_candidates(self) -> list[str | None]:
         """Return the checkpoints that may end as the best one."""
@@ -149,7 +150,8 @@ class HeldOutEvaluator:
             job=self._session.job_id,
             checkpoint=pending.checkpoint,
             steps=pending.steps,
-            loss=to_micronats(metrics.loss),
+            loss=None if metrics.loss is None else to_micronats(metrics.loss),
+            reward=None if metrics.reward is None else encode_metric(metrics.reward),
             accuracy_ppm=None if metrics.accuracy is None else round(metrics.accuracy * PPM),
         )
         self._measured.append(message)

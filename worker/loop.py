@@ -18,19 +18,26 @@ from sentinel_market.node.catch_up import CheckpointSource
 from sentinel_market.node.session import JobSession
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.market import Lease
-from sentinel_market.protocol.messages import ClaimDigests, DivergedMessage, UpdateMessage, to_micronats
+from sentinel_market.protocol.messages import (
+    ClaimDigests,
+    DivergedMessage,
+    UpdateMessage,
+    encode_metric,
+    encode_metrics,
+)
 from sentinel_market.train.config.boundaries import Direction
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.batches import Batch
 from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.train.engine.codecs.gradients import QuantizedGradient
 from sentinel_market.train.engine.inputs import train_batch, training_config
+from sentinel_market.train.engine.metrics import step_metrics
 from sentinel_market.train.engine.payloads import (
     decode_update,
     encode_update,
     max_update_bytes,
 )
-from sentinel_market.train.engine.step import Update, step_loss, train_step
+from sentinel_market.train.engine.step import Update, train_step
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import CoordinatorUnavailableError, RecoverableError
@@ -161,13 +168,15 @@ class TrainingRun:
     def _publish_update(self, update: Update, claim: ClaimDigests, previous_digest: str, *, seconds: float) -> str:
         """Sign the step's inputs and outputs (`claim`), and queue the upload. Return the digest of the message."""
         blob = encode_update(update)
-        loss = step_loss(update) if self._model.is_last else None
+        loss, metrics = encode_metrics(step_metrics(update, self._config))
         message = UpdateMessage(
             **self._step_fields(),
             previous=previous_digest,
             claim=claim,
             blob=digest_blob(blob),
-            loss=None if loss is None else to_micronats(loss),
+            loss=loss,
+            metrics=metrics,
+            grad_norm=encode_metric(update.grad_norm),
             compute_ms=max(0, round(1000 * seconds)),
         )
         return self._session.publish(message, label=self._step_id(), blobs=[blob]).digest

@@ -60,11 +60,11 @@ def run_job(model: str, folder: Path, steps: int) -> None:
         number = client.post(quote)
         shown = set()
         for progress in client.follow(number):
-            losses = [("held-out reward", step, loss) for step, loss in progress.held_out]
-            for name, step, loss in [*losses, ("reward", progress.step, progress.loss)]:
-                if loss is not None and (name, step) not in shown:
+            rewards = [("held-out reward", point.steps, point.reward) for point in progress.held_out]
+            for name, step, reward in [*rewards, ("reward", progress.step, progress.reward)]:
+                if reward is not None and (name, step) not in shown:
                     shown.add((name, step))
-                    print(f"step {step}: {name} {1 - loss:.3f}", flush=True)
+                    print(f"step {step}: {name} {reward:.3f}", flush=True)
         audits = sum(len(vote.audited) for vote in client.history(number).votes)
         print(f"{progress.recorded} recorded steps, {audits} audits, notes: {progress.notes}")
         print("CPU seconds:", {name: round(seconds) for name, seconds in cpu_seconds(network.pids()).items()})

@@ -1,4 +1,4 @@
-"""Compares the loss and the gradient of a GRPO step with those of TRL's `GRPOTrainer` on the same completions.
+"""Compares the loss, gradient and metrics of a GRPO step with those of TRL's `GRPOTrainer` on the same completions.
 
 TRL gets the completions and each reward's scores. It computes their weighted sum, the advantages,
 the masks and the loss with its defaults.
@@ -22,19 +22,24 @@ from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.completions import Completions, Prompts
 from sentinel_market.train.engine.inputs import train_batch, training_config
+from sentinel_market.train.engine.metrics import step_metrics
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.objectives.grpo import make_policy_batch
-from sentinel_market.train.engine.step import run_passes
+from sentinel_market.train.engine.step import Update, run_passes
 from sentinel_market.train.models.architecture import lora_config
 
 
 @dataclass(frozen=True)
 class Comparison:
-    """Both losses, and the L2 distance of the gradients relative to the norm of TRL's."""
+    """Both losses, and the L2 distance of the gradients relative to the norm of TRL's.
+
+    `metrics` has each of our metrics with the value that TRL has logged under the same name.
+    """
 
     loss: float
     trl_loss: float
     gradient_distance: float
+    metrics: dict[str, tuple[float, float]]
 
 
 def compare_with_trl(spec: TrainSpec, corpus: Corpus, folder: Path) -> Comparison:
@@ -52,6 +57,8 @@ def compare_with_trl(spec: TrainSpec, corpus: Corpus, folder: Path) -> Compariso
     outputs = run_passes(model, weights, batch, config=config)
     loss = math.fsum(float(output.losses.double().sum()) for output in outputs if output.losses is not None)
     gradient = model.accumulated_gradient()
+    model.compute_gradient(config)
+    metrics = step_metrics(Update((), None, completions), config) | {"grad_norm": model.grad_norm}
 
     reference = get_peft_model(AutoModelForCausalLM.from_pretrained(folder, dtype="float32"), lora_config(spec.model))
     trl_gradient = torch.zeros_like(gradient)
@@ -59,17 +66,18 @@ def compare_with_trl(spec: TrainSpec, corpus: Corpus, folder: Path) -> Compariso
         parameter = reference.base_model.model.get_parameter(item.name)
         parameter.data.copy_(item.view(weights))
         parameter.register_hook(partial(_add_to, item.view(trl_gradient)))
-    trl_loss = _run_trl(reference, spec, prompts, completions)
+    trl_loss, logged = _run_trl(reference, spec, prompts, completions)
     distance = float((gradient - trl_gradient).norm() / trl_gradient.norm())
-    return Comparison(loss / batch.num_targets, trl_loss, distance)
+    pairs = {name: (value, logged[name]) for name, value in metrics.items()}
+    return Comparison(loss / batch.num_targets, trl_loss, distance, pairs)
 
 
 def _add_to(total: torch.Tensor, part: torch.Tensor) -> None:
     total.add_(part)
 
 
-def _run_trl(model: Any, spec: TrainSpec, prompts: Prompts, completions: Completions) -> float:
-    """Run one step of `GRPOTrainer`, and return its loss."""
+def _run_trl(model: Any, spec: TrainSpec, prompts: Prompts, completions: Completions) -> tuple[float, dict[str, float]]:
+    """Run one step of `GRPOTrainer`, and return its loss and its log."""
     from datasets import Dataset
     from trl.trainer.grpo_config import GRPOConfig
     from trl.trainer.grpo_trainer import GRPOTrainer
@@ -82,13 +90,18 @@ def _run_trl(model: Any, spec: TrainSpec, prompts: Prompts, completions: Complet
         "logprobs": None,
     }
 
-    def make_reward(scores: list[float]) -> Any:
-        return lambda **_: [None if math.isnan(score) else score for score in scores]
+    def make_reward(index: int, scores: list[float]) -> Any:
+        def reward(**_: object) -> list[float | None]:
+            return [None if math.isnan(score) else score for score in scores]
+
+        reward.__name__ = str(index)
+        return reward
 
     with tempfile.TemporaryDirectory() as output, mock.patch.dict(os.environ, TRL_EXPERIMENTAL_SILENCE="1"):
         arguments = GRPOConfig(
             output_dir=output,
             max_steps=1,
+            logging_steps=1,
             per_device_train_batch_size=spec.training.batch_size,
             num_generations=sampling.group_size,
             temperature=sampling.temperature,
@@ -102,10 +115,11 @@ def _run_trl(model: Any, spec: TrainSpec, prompts: Prompts, completions: Complet
         )
         trainer = GRPOTrainer(
             model,
-            reward_funcs=[make_reward(scores) for scores in completions.scores.T.tolist()],
+            reward_funcs=[make_reward(*column) for column in enumerate(completions.scores.T.tolist())],
             args=arguments,
             train_dataset=Dataset.from_dict({"prompt": ["unused"] * len(prompts.tokens)}),
             processing_class=byte_tokenizer(),
             rollout_func=lambda *_: rollouts,
         )
-        return float(trainer.train().training_loss)
+        trainer.eos_token_ids = list(sampling.stop_tokens)
+        return float(trainer.train().training_loss), trainer.state.log_history[0]

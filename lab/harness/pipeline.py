@@ -136,4 +136,6 @@ def apply_claims(
 
 def evaluate_loss(stages: Sequence[Stage], weights: Sequence[Tensor], batch: Batch, *, config: TrainingConfig) -> float:
     """Return only the loss of `train.engine.step.evaluate`."""
-    return evaluate(stages, weights, batch, config=config).loss
+    loss = evaluate(stages, weights, batch, config=config).loss
+    assert loss is not None
+    return loss

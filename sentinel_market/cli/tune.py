@@ -65,7 +65,7 @@ def tune(context: CommandContext, *, model: str, data: str, offline: bool, **fla
 )
 @click.argument("job")
 @add_run_flags
-@click.option("--best", is_flag=True, help="Resume from the directory's checkpoint with the lowest validation loss.")
+@click.option("--best", is_flag=True, help="Resume from the directory's checkpoint with the best validation result.")
 def continue_job(context: CommandContext, *, job: str, best: bool, **flags: Any) -> None:
     """Resume training from the last checkpoint of JOB, which is a result directory or a job number.
 

@@ -6,12 +6,13 @@ Messages hold no tensors, only the digests of their blobs.
     verifiers send:    PassMessage, VoteMessage, FindingMessage, ReportMessage, HeldOutLossMessage
     any other admitted verifier answers a report with a RulingMessage
 
-`sign_message` prepares a message for sending, and `open_envelope` parses a received one. Losses are integers in
-millionths of a nat. `EvidenceIndex` is not a message, but a small JSON blob that names others.
+`sign_message` prepares a message for sending, and `open_envelope` parses a received one. Losses and rewards are
+integers in millionths. `EvidenceIndex` is not a message, but a small JSON blob that names others.
 """
 
 from __future__ import annotations
 
+import operator
 import re
 from collections import Counter
 from collections.abc import Iterable
@@ -32,6 +33,7 @@ from sentinel_market.protocol.market import (
     Uint32,
 )
 from sentinel_market.protocol.signing import SigningKey, recover
+from sentinel_market.train.config.metrics import HeldOutPoint, StepMetrics
 from sentinel_market.train.config.spec import PPM, STRICT, Digest
 from sentinel_market.utils.blobs import JsonModel
 from sentinel_market.utils.errors import MalformedError
@@ -39,7 +41,6 @@ from sentinel_market.utils.text import escape_controls
 
 MAX_MESSAGE_BYTES: Final = 1 << 20
 """The size limit of a message. It leaves room for a `VoteMessage` of the largest possible job."""
-MICRONATS: Final = 1_000_000
 DIVERGED_REASON: Final = "training has diverged: the next step gives NaN or Inf"
 """A vote gives this reason for ending a job whose training has diverged."""
 
@@ -49,6 +50,10 @@ _LOCAL_PATH: Final = re.compile(r"""(?<![\w:/)\]])~?/(?=[^ ])([^/'"(),;:]*[^/ '"
 PrintableText = Annotated[str, Field(max_length=1000, pattern=r"^[ -~]*$")]
 """Printable ASCII, so untrusted text cannot control a terminal."""
 Loss = Annotated[int, Field(ge=0, lt=2**53)]
+_MAX_METRIC: Final = 2**53 - 1
+_Metric = Annotated[int, Field(ge=-_MAX_METRIC, le=_MAX_METRIC)]
+_MetricName = Annotated[str, Field(pattern=r"^[a-z0-9_/]{1,32}$")]
+_OMIT_NONE: Final = Field(exclude_if=lambda value: value is None)
 Cause = Literal["first step", "screen", "rule", "random audit", "suspect"]
 """The trigger of an audit.
 
@@ -71,9 +76,20 @@ def to_printable(text: str) -> str:
     return _LOCAL_PATH.sub("<path>", escape_controls(text).encode("ascii", "replace").decode()[:1000])[:1000]
 
 
+def encode_metric(value: float) -> int:
+    """Return a finite metric as an integer in millionths. It saturates at about 9 billion, with either sign."""
+    return max(-_MAX_METRIC, min(round(value * PPM), _MAX_METRIC))
+
+
 def to_micronats(loss: float) -> int:
     """Return a finite loss as an integer in millionths."""
-    return max(0, min(round(loss * MICRONATS), 2**53 - 1))
+    return max(0, encode_metric(loss))
+
+
+def encode_metrics(metrics: StepMetrics) -> tuple[int | None, tuple[tuple[str, int], ...]]:
+    """Return the `loss` and the `metrics` of an `UpdateMessage`."""
+    others = tuple((name, encode_metric(metrics[name])) for name in sorted(metrics) if name != "loss")
+    return (to_micronats(metrics["loss"]) if "loss" in metrics else None), others
 
 
 def to_millionths(value: float) -> int:
@@ -139,7 +155,10 @@ class UpdateMessage(StepMessage):
         claim: The digests of the step claim: the weights, the inputs and the outputs.
         blob: The digest of the blob with the quantized gradient. In the last stage, it also holds the losses or
             the completions.
-        loss: The mean loss of the step, or in GRPO 1 minus its mean reward. Only the last stage has one.
+        loss: The mean loss of the step. Only the last stage has one, and GRPO has none.
+        metrics: In GRPO, the mean `reward` and the other metrics of the completions, sorted by name. Like the loss,
+            verifiers check them against the blob.
+        grad_norm: The self-reported norm of this stage's gradient before clipping. It is only logged.
         compute_ms: The self-reported compute time. Workers of similar speed are put into one pipeline.
     """
 
@@ -148,7 +167,16 @@ class UpdateMessage(StepMessage):
     claim: ClaimDigests
     blob: Digest
     loss: Loss | None
+    metrics: Annotated[
+        tuple[tuple[_MetricName, _Metric], ...], Field(max_length=16, fail_fast=True, exclude_if=operator.not_)
+    ] = ()
+    grad_norm: Annotated[_Metric | None, _OMIT_NONE] = None
     compute_ms: Uint32
+
+    def read_metrics(self) -> dict[str, float]:
+        """Return all stated metrics of the step by name."""
+        stated = dict(self.metrics) | {"loss": self.loss, "grad_norm": self.grad_norm}
+        return {name: value / PPM for name, value in stated.items() if value is not None}
 
     @property
     def blobs(self) -> tuple[str, ...]:
@@ -255,24 +283,30 @@ class HeldOutLossMessage(_JobMessage):
     """A verifier has measured the held-out loss of a recorded checkpoint, after `steps` steps of this job.
 
     In DPO, `accuracy_ppm` is the share of held-out pairs that the checkpoint ranks correctly, in parts per million.
-    In GRPO it is the mean reward, and `loss` is 1 minus that.
+    GRPO has the mean `reward` in place of the loss, or neither if the rewards have skipped every completion.
     """
 
     kind: Literal["held_out_loss"] = "held_out_loss"
     checkpoint: Digest
     steps: Uint32
-    loss: Loss
+    loss: Loss | None
     accuracy_ppm: Annotated[int, Field(ge=0, le=PPM)] | None = None
+    reward: Annotated[_Metric | None, _OMIT_NONE] = None
+
+    def to_point(self) -> HeldOutPoint:
+        """Return the evaluation with its values as floats."""
+        values = (None if value is None else value / PPM for value in (self.loss, self.accuracy_ppm, self.reward))
+        return HeldOutPoint(self.steps, self.checkpoint, *values)
 
 
-def find_agreed_losses(reports: Iterable[tuple[str, HeldOutLossMessage]], threshold: int) -> list[HeldOutLossMessage]:
-    """Return the losses that at least `threshold` verifiers have reported alike, in the order of their steps.
+def find_agreed_points(reports: Iterable[tuple[str, HeldOutLossMessage]], threshold: int) -> list[HeldOutPoint]:
+    """Return the evaluations that at least `threshold` verifiers have reported alike, in the order of their steps.
 
     Honest verifiers of one compute class measure the same bits. Each report has the account of its verifier.
     """
     votes = Counter(message for _, message in dict.fromkeys(reports))
     agreed = {message.steps: message for message, count in votes.items() if count >= threshold}
-    return [agreed[steps] for steps in sorted(agreed)]
+    return [agreed[steps].to_point() for steps in sorted(agreed)]
 
 
 class ReportMessage(_JobMessage):

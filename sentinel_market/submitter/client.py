@@ -53,8 +53,8 @@ from sentinel_market.submitter.quoting.verifiers import order_by_load
 from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.submitter.store import JobStore
 from sentinel_market.train.data.loading.sources import Data
-from sentinel_market.train.evaluation.progress import PaceEstimator, add_rewards
-from sentinel_market.train.evaluation.trackers import CurvePoint, read_curves
+from sentinel_market.train.evaluation.progress import PaceEstimator
+from sentinel_market.train.output.curve import CurvePoint, read_curves
 from sentinel_market.train.output.record import RunRecord, RunSources
 from sentinel_market.train.planning.continuation import read_earlier_run
 from sentinel_market.train.planning.prepare import prepare_run, with_base_digest
@@ -206,7 +206,7 @@ class Client:
 
         Args:
             folder: A folder that `result` wrote.
-            best: Take the checkpoint with the lowest held-out loss instead of the last one.
+            best: Take the checkpoint with the best held-out result instead of the last one.
 
         Returns:
             The input of `quote_continuation`.
@@ -366,7 +366,7 @@ class Client:
                     history = self.history(number)
                 job, spec = history.job, history.spec
                 progress = read_progress(history, statuses, watch.explain(job, spec, statuses))
-                progress = add_rewards(progress, spec, history.losses, samples.read(history))
+                progress = replace(progress, sample=samples.read(history))
                 if is_refused(job, statuses) and job.submitter == self.identity.account:
                     job = self.close_job(number)
                     progress = replace(progress, wait=None)
@@ -409,13 +409,13 @@ class Client:
         return self._histories[number]
 
     def read_curves(self, number: int) -> dict[CurvePoint, float]:
-        """Return a job's losses and accuracies so far, by the name of the curve and the step.
+        """Return a job's logged metrics so far, by the name of the curve and the step.
 
         Args:
             number: The number of the job.
         """
         history = self.history(number)
-        return read_curves(history.spec, history.losses, history.held_out)
+        return read_curves(history.spec, history.metrics, history.held_out)
 
     def cost(self, number: int) -> int:
         """Return a job's cost so far, in base units and with all fees.

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter, defaultdict, deque
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -19,7 +19,6 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import NO_CHECKPOINT, Job, Lease, LeaseId, RoundRecord, Slash
 from sentinel_market.protocol.messages import (
     DIVERGED_REASON,
-    MICRONATS,
     FindingMessage,
     HeldOutLossMessage,
     Message,
@@ -28,12 +27,11 @@ from sentinel_market.protocol.messages import (
     Signed,
     UpdateMessage,
     VoteMessage,
-    find_agreed_losses,
+    find_agreed_points,
 )
 from sentinel_market.protocol.rounds import ReplicaPlan, RoundPlan, max_unrecorded_steps, plan_round
-from sentinel_market.submitter.records import RecordedRound, StepId, UnauditedSteps, find_unaudited, losses_by_position
-from sentinel_market.train.config.spec import PPM
-from sentinel_market.train.output.record import HeldOutPoint
+from sentinel_market.submitter.records import RecordedRound, StepId, UnauditedSteps, find_unaudited, metrics_by_position
+from sentinel_market.train.config.metrics import HeldOutPoint, StepMetrics
 from sentinel_market.utils.errors import ChainUnavailableError, CoordinatorUnavailableError
 from sentinel_market.verification.cases import Case, collect_cases
 
@@ -61,9 +59,9 @@ class RecordedVote:
 
 
 class _RecordedRun(NamedTuple):
-    """The worker of a run's last stage, who states the losses, and the cursors of the run's recorded steps."""
+    """The worker of each stage of a run, and the cursors of its recorded steps."""
 
-    loss_reporter: LeaseId
+    members: Sequence[LeaseId]
     cursors: range
 
 
@@ -80,8 +78,8 @@ class JobHistory:
         rounds: The rounds that have a record, oldest first.
         leases: Every lease so far, with the worker's account and signing key.
         cases: The reports against the job's workers, with their rulings and slashes.
-        losses: The training loss that the workers state, by the step's position in the learning rate schedule. The
-            newest steps may not be recorded yet.
+        metrics: The loss or reward and the other metrics that the workers state, by the step's position in the
+            learning rate schedule. The newest steps may not be recorded yet.
     """
 
     def __init__(
@@ -97,7 +95,7 @@ class JobHistory:
         """Start with nothing read from the chain or the feed."""
         self.rounds: list[RecordedRound] = []
         self.leases: dict[LeaseId, Lease] = {}
-        self.losses: dict[int, float] = {}
+        self.metrics: dict[int, StepMetrics] = {}
         self.cases: list[Case] = []
         self._slashes: list[Slash] = []
         self._reports: dict[tuple[str, LeaseId], Signed[Message]] = {}  # by (reporter, accused)
@@ -111,7 +109,7 @@ class JobHistory:
         self._checkpoints: set[tuple[int, str]] = set()  # (steps, digest) of each recorded checkpoint
         self._runs: dict[str, _RecordedRun] = {}
         self._open_plan: RoundPlan | None = None
-        self._step_losses: dict[tuple[str, int], float] = {}  # by (run, cursor)
+        self._stated: dict[tuple[str, int], dict[int, StepMetrics]] = {}  # by (run, cursor), and by stage
         self._held_out: dict[tuple[str, int], HeldOutLossMessage] = {}  # by (verifier, steps)
         self._findings: dict[tuple[str, LeaseId], FindingMessage] = {}  # by (verifier, accused)
         self._votes: dict[tuple[int, str], RecordedVote] = {}  # by (record number, verifier)
@@ -132,9 +130,7 @@ class JobHistory:
         except CoordinatorUnavailableError:
             self._read_chain()
             raise
-        self.losses = losses_by_position(
-            [*self._recorded_steps(len(self.rounds)), *self._open_steps()], self._step_losses
-        )
+        self.metrics = metrics_by_position([*self._recorded_steps(len(self.rounds)), *self._open_steps()], self._stated)
 
     def read_messages(self) -> Iterator[Signed[Message]]:
         """Read the whole feed again, without checking who signed. Raises CoordinatorUnavailableError."""
@@ -157,6 +153,11 @@ class JobHistory:
         return [round_.record for round_ in self.rounds]
 
     @property
+    def losses(self) -> dict[int, float]:
+        """The training losses among the `metrics`."""
+        return {position: metrics["loss"] for position, metrics in self.metrics.items() if "loss" in metrics}
+
+    @property
     def steps_seen(self) -> int:
         """The recorded steps, and those that workers have published since."""
         recorded = sum(self.rounds[-1].record.cursors) if self.rounds else 0
@@ -164,13 +165,9 @@ class JobHistory:
 
     @property
     def held_out(self) -> list[HeldOutPoint]:
-        """The held-out losses of recorded checkpoints on which a threshold of verifiers agree, oldest first."""
+        """The evaluations of recorded checkpoints on which a threshold of verifiers agree, oldest first."""
         reports = [(verifier, message) for (verifier, _), message in self._held_out.items()]
-        points = []
-        for agreed in find_agreed_losses(reports, self.job.terms.threshold):
-            accuracy = None if agreed.accuracy_ppm is None else agreed.accuracy_ppm / PPM
-            points.append(HeldOutPoint(agreed.steps, agreed.checkpoint, agreed.loss / MICRONATS, accuracy=accuracy))
-        return points
+        return find_agreed_points(reports, self.job.terms.threshold)
 
     @property
     def findings(self) -> list[FindingMessage]:
@@ -216,9 +213,9 @@ class JobHistory:
         ended_early = record.last and sum(record.cursors) < self.job.terms.steps
         return self._vote_reason(self.rounds[-1], len(record.dropped)) if ended_early else ""
 
-    def losses_until(self, record: int) -> dict[int, float]:
-        """Return the training losses of the steps in the first `record` records."""
-        return losses_by_position(self._recorded_steps(record), self._step_losses)
+    def metrics_until(self, record: int) -> dict[int, StepMetrics]:
+        """Return the metrics of the steps in the first `record` records."""
+        return metrics_by_position(self._recorded_steps(record), self._stated)
 
     def unaudited_until(self, record: int) -> list[UnauditedSteps]:
         """Return the unaudited steps of workers that failed an audit, within the first `record` records."""
@@ -256,7 +253,7 @@ class JobHistory:
             return
         for replica in self._open_plan.replicas:
             cursor = replica.cursor
-            while (replica.run, cursor) in self._step_losses:
+            while len(replica.members) - 1 in self._stated.get((replica.run, cursor), ()):
                 cursor += 1
             yield self._open_plan, replica, range(replica.cursor, cursor)
 
@@ -291,7 +288,7 @@ class JobHistory:
         self.leases[worker] = self.chain.market.get_lease(self.job.id, worker)
 
     def _read_records(self) -> None:
-        """Read the new records, and forget the losses of steps that can no longer be recorded."""
+        """Read the new records, and forget the metrics of steps that can no longer be recorded."""
         parent = self._open_plan.parent if self._open_plan else self.job.id
         if parent == self.job.newest_record:
             return
@@ -303,7 +300,7 @@ class JobHistory:
                 self._read_lease(worker)
             self._open_plan = plan_round(self.job.id, self.spec, record, self.chain.domain.record_digest(record))
             self._add_round(RecordedRound(len(self.rounds) + 1, plan, record))
-        self._step_losses = {key: loss for key, loss in self._step_losses.items() if self._find_loss_reporter(*key)}
+        self._stated = {key: stages for key, stages in self._stated.items() if self._find_members(*key)}
 
     def _add_round(self, round_: RecordedRound) -> None:
         """Add a round that has its record, and the votes that arrived before that record."""
@@ -313,7 +310,7 @@ class JobHistory:
             self._checkpoints.add((sum(round_.record.cursors), round_.record.checkpoint))
         for replica in round_.plan.replicas:
             first = self._runs[replica.run].cursors.start if replica.run in self._runs else replica.cursor
-            self._runs[replica.run] = _RecordedRun(replica.members[-1], range(first, round_.cursors(replica).stop))
+            self._runs[replica.run] = _RecordedRun(replica.members, range(first, round_.cursors(replica).stop))
         for verifier in list(self._waiting_votes):
             for vote in self._waiting_votes.pop(verifier):
                 self._add_vote(verifier, vote)
@@ -367,28 +364,23 @@ class JobHistory:
         return [account for account, keys in self._verifier_keys.items() if key in keys]
 
     def _add_update(self, signer: str, update: UpdateMessage) -> None:
-        """Keep the loss from a worker's message about a step, if that worker is the one who states it."""
-        lease = self.leases.get(update.worker)
-        if lease is None or lease.key != signer or update.loss is None:
-            return
-        step = (update.run, update.cursor)
-        if self._find_loss_reporter(*step) == update.worker and step not in self._step_losses:
-            self._step_losses[step] = update.loss / MICRONATS
+        """Keep the metrics from the first message about a step by the worker of each of its stages."""
+        lease, members = self.leases.get(update.worker), self._find_members(update.run, update.cursor)
+        if lease is not None and lease.key == signer and update.worker in members:
+            stages = self._stated.setdefault((update.run, update.cursor), {})
+            stages.setdefault(members.index(update.worker), update.read_metrics())
 
-    def _find_loss_reporter(self, run: str, cursor: int) -> LeaseId | None:
-        """Return the worker that states a step's loss: that of the last pipeline stage.
-
-        It is None for a step that is not recorded and cannot be recorded soon.
-        """
+    def _find_members(self, run: str, cursor: int) -> Sequence[LeaseId]:
+        """Return the worker of each stage of a step, or none if it is not recorded and cannot be recorded soon."""
         if run in self._runs and cursor in self._runs[run].cursors:
-            return self._runs[run].loss_reporter
+            return self._runs[run].members
         for replica in self._open_plan.replicas if self._open_plan else ():
             # A single replica runs up to `max_unrecorded_steps` ahead of its newest record. That record may be one that
             # this history has not read yet, so twice as many steps are allowed.
             max_ahead = 2 * max_unrecorded_steps(self.spec) if self.job.terms.replicas == 1 else replica.steps
             if replica.run == run and 0 <= cursor - replica.cursor < max_ahead:
-                return replica.members[-1]
-        return None
+                return replica.members
+        return ()
 
     def _add_verifier_message(self, verifier: str, signed: Signed[Message]) -> None:
         message = signed.message

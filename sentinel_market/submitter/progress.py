@@ -17,10 +17,7 @@ from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.incidents import describe_incidents
 from sentinel_market.submitter.pull import download_completions
 from sentinel_market.train.engine.inputs import read_corpus, train_batch
-from sentinel_market.train.evaluation.progress import (
-    TrainProgress,
-    add_losses,
-)
+from sentinel_market.train.evaluation.progress import TrainProgress, add_metrics
 from sentinel_market.train.evaluation.rewards import SampledGroup, choose_group, is_sample_due
 from sentinel_market.utils.errors import MalformedError, RecoverableError
 from sentinel_market.utils.text import short_address
@@ -56,7 +53,7 @@ def read_progress(history: JobHistory, statuses: Sequence[SeenStatus], wait: Wai
         wait=_add_advice(wait.text, history, statuses),
         is_stalled=wait.is_stalled,
     )
-    return add_losses(progress, history.spec, history.losses, history.held_out)
+    return add_metrics(progress, history.spec, history.metrics, history.held_out)
 
 
 def awaits_last_loss(job: Job, progress: JobProgress, spec: JobSpec) -> bool:
@@ -70,7 +67,7 @@ def awaits_last_loss(job: Job, progress: JobProgress, spec: JobSpec) -> bool:
     num_batches = math.ceil(spec.training.eval_sequences / spec.training.batch_size)
     evaluation_seconds = 2 * spec.parallelism.stages * num_batches * spec.rounds.audit_seconds
     timeout = max(_LAST_LOSS_SECONDS, spec.rounds.timeout_seconds) + evaluation_seconds
-    is_measured = any(steps == progress.steps for steps, _ in progress.held_out)
+    is_measured = any(point.steps == progress.steps for point in progress.held_out)
     return progress.recorded == progress.steps and not is_measured and job.time < job.ends_at + timeout
 
 

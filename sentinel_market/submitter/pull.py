@@ -20,6 +20,7 @@ from sentinel_market.submitter.receipt import Receipt, UpdateSigner
 from sentinel_market.submitter.records import paid_steps
 from sentinel_market.submitter.updates import UPDATES_FILE, index_updates, recorded_updates
 from sentinel_market.train.config.manifest import CheckpointManifest
+from sentinel_market.train.config.metrics import find_best
 from sentinel_market.train.data.tokenization.template_option import make_saved_template, read_template_option
 from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.engine.completions import Completions
@@ -79,7 +80,7 @@ def pull_result(
         best_steps = _write_best(history, staging / BEST_FOLDER, run, base_folder=base_folder)
         run = run.model_copy(update={"best_steps": best_steps, "merged": merge and run.model.method == "lora"})
         receipt.write(staging)
-        write_result(staging, run, history.losses_until(number), base_folder=base_folder)
+        write_result(staging, run, history.metrics_until(number), base_folder=base_folder)
     return read_record(folder)
 
 
@@ -113,16 +114,19 @@ def _make_receipt(history: JobHistory, record: int) -> Receipt:
 
 def _make_run_record(history: JobHistory, receipt: Receipt, source: RunSources) -> RunRecord:
     """Return the trainer's record of a receipt's checkpoint, still without files."""
-    losses, steps = history.losses_until(len(receipt.records)), sum(receipt.records[-1].cursors)
-    # If the coordinator has lost messages, the known losses may begin late or end early. Replicas that work side by
+    metrics, steps = history.metrics_until(len(receipt.records)), sum(receipt.records[-1].cursors)
+    # If the coordinator has lost messages, the known steps may begin late or end early. Replicas that work side by
     # side share a position, so the last position is up to `replicas` below `steps`.
-    is_last_loss_known = bool(losses) and max(losses) + history.job.terms.replicas >= steps
+    is_last_known = bool(metrics) and max(metrics) + history.job.terms.replicas >= steps
+    first, last = metrics.get(0, {}), metrics[max(metrics)] if is_last_known else {}
     return RunRecord(
         spec=receipt.spec.train_spec,
         source=source,
         end=receipt.end,
-        first_loss=losses.get(0),
-        last_loss=losses[max(losses)] if is_last_loss_known else None,
+        first_loss=first.get("loss"),
+        last_loss=last.get("loss"),
+        first_reward=first.get("reward"),
+        last_reward=last.get("reward"),
         held_out=tuple(point for point in history.held_out if point.steps <= steps),
         provenance=_describe_provenance(receipt),
         warnings=receipt.warnings(),
@@ -147,14 +151,14 @@ def _describe_provenance(receipt: Receipt) -> dict[str, str]:
 
 
 def _write_best(history: JobHistory, folder: Path, last: RunRecord, *, base_folder: Path) -> int | None:
-    """Write the checkpoint with the lowest held-out loss, and return its steps.
+    """Write the checkpoint with the best held-out result, and return its steps.
 
     Nothing is written if the best checkpoint is the first or the last, or if the coordinator no longer has it. Nor is
-    it written while the last checkpoint has no held-out loss to compare with, unless the job has ended early.
+    it written while the last checkpoint has no evaluation to compare with, unless the job has ended early.
     """
     has_ended_early = history.job.has_ended and history.job.recorded_steps < history.job.terms.steps
-    is_comparable = has_ended_early or last.held_out_loss is not None
-    best = min(reversed(last.held_out), key=lambda point: point.loss, default=None)
+    is_comparable = has_ended_early or last.held_out_after in last.held_out
+    best = find_best(last.held_out)
     if best is None or best.steps == 0 or best.checkpoint == last.checkpoint or not is_comparable:
         return None
     number = [record.checkpoint for record in history.records].index(best.checkpoint) + 1
@@ -163,7 +167,7 @@ def _write_best(history: JobHistory, folder: Path, last: RunRecord, *, base_fold
     with suppress(BlobMissingError):
         _save_checkpoint(history, folder, number)
         receipt.write(folder)
-        write_result(folder, run, history.losses_until(number), base_folder=base_folder)
+        write_result(folder, run, history.metrics_until(number), base_folder=base_folder)
         return run.steps
     rmtree(folder, ignore_errors=True)
     return None

@@ -6,6 +6,7 @@ steps count from 1 in messages to the user.
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -13,6 +14,7 @@ from statistics import fmean
 
 from sentinel_market.protocol.market import LeaseId, RoundRecord
 from sentinel_market.protocol.rounds import ReplicaPlan, RoundPlan
+from sentinel_market.train.config.metrics import StepMetrics
 from sentinel_market.utils.text import short_address
 
 StepId = tuple[int, int]
@@ -87,21 +89,36 @@ def find_unaudited(
     ]
 
 
-def losses_by_position(
-    steps: Iterable[tuple[RoundPlan, ReplicaPlan, range]], step_losses: Mapping[tuple[str, int], float]
-) -> dict[int, float]:
-    """Return the mean training loss of the replicas at each position.
+def metrics_by_position(
+    steps: Iterable[tuple[RoundPlan, ReplicaPlan, range]], stated: Mapping[tuple[str, int], Mapping[int, StepMetrics]]
+) -> dict[int, StepMetrics]:
+    """Return the metrics at each position, averaged over the replicas.
 
     Args:
         steps: The cursors that count, for each replica of each round.
-        step_losses: The losses that are known, by run (the id of a replica's series of steps) and cursor.
+        stated: The known metrics, by run (the id of a replica's series of steps) and cursor, and then by stage.
     """
-    losses = defaultdict(list)
+    found = defaultdict(list)
     for plan, replica, cursors in steps:
         for cursor in cursors:
-            if (replica.run, cursor) in step_losses:
-                losses[plan.position(replica, cursor)].append(step_losses[replica.run, cursor])
-    return {position: fmean(losses[position]) for position in sorted(losses)}
+            if metrics := _join_stages(stated.get((replica.run, cursor), {}), len(replica.members)):
+                found[plan.position(replica, cursor)].append(metrics)
+    return {position: _average(found[position]) for position in sorted(found)}
+
+
+def _join_stages(stages: Mapping[int, StepMetrics], num_stages: int) -> StepMetrics:
+    """Return the last stage's metrics. They get the whole model's `grad_norm` once every stage has stated its part."""
+    metrics = dict(stages.get(num_stages - 1, {}))
+    metrics.pop("grad_norm", None)
+    norms = [stage["grad_norm"] for stage in stages.values() if "grad_norm" in stage]
+    return metrics | {"grad_norm": math.hypot(*norms)} if len(norms) == num_stages else metrics
+
+
+def _average(replicas: Sequence[StepMetrics]) -> StepMetrics:
+    if len(replicas) == 1:
+        return replicas[0]
+    names = {name for metrics in replicas for name in metrics}
+    return {name: fmean([metrics[name] for metrics in replicas if name in metrics]) for name in names}
 
 
 def paid_steps(records: Iterable[RoundRecord]) -> dict[LeaseId, int]:

@@ -20,21 +20,23 @@ from pydantic import TypeAdapter, ValidationError
 from sentinel_market.train.compute.classes import class_settings
 from sentinel_market.train.compute.device import is_cpu
 from sentinel_market.train.config.manifest import CheckpointManifest, with_manifest
+from sentinel_market.train.config.metrics import HeldOutPoint, StepMetrics, find_best
 from sentinel_market.train.config.spec import TrainSpec
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.completions import grade_completions
 from sentinel_market.train.engine.inputs import held_out_batch, read_corpus, train_batch, training_config
+from sentinel_market.train.engine.metrics import step_metrics
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.placement import make_stage, require_free_memory
 from sentinel_market.train.engine.self_test import enter_implementation, require_implementation
-from sentinel_market.train.engine.step import evaluate, step_loss, train_pipeline_step
+from sentinel_market.train.engine.step import evaluate, train_pipeline_step
 from sentinel_market.train.engine.tensors import NonFiniteError
-from sentinel_market.train.evaluation.progress import PaceEstimator, TrainProgress, add_losses, add_rewards
+from sentinel_market.train.evaluation.progress import PaceEstimator, TrainProgress, add_metrics
 from sentinel_market.train.evaluation.rewards import SampledGroup, choose_group, is_sample_due
 from sentinel_market.train.models.base_model import require_base_model
 from sentinel_market.train.output.blobs import write_blob
 from sentinel_market.train.output.folder import prepare_base, staging_folder, write_result
-from sentinel_market.train.output.record import BEST_FOLDER, HeldOutPoint, RunRecord, RunSources, read_record
+from sentinel_market.train.output.record import BEST_FOLDER, RunRecord, RunSources, read_record
 from sentinel_market.train.output.store import read_verified_file
 from sentinel_market.train.planning.local import LocalPlan, list_local_plans, plan_locally
 from sentinel_market.train.planning.plan import PreparedRun
@@ -55,20 +57,19 @@ class RunState:
     """The saved progress of a run.
 
     Attributes:
-        losses: The training loss of each step, in nats.
+        metrics: The metrics of each step.
         checkpoint: The digest of the manifest of the checkpoint after those steps.
     """
 
     spec: TrainSpec
-    losses: tuple[float, ...]
+    metrics: tuple[StepMetrics, ...]
     held_out: tuple[HeldOutPoint, ...]
     checkpoint: str
 
     @property
     def best(self) -> HeldOutPoint | None:
-        """The trained checkpoint with the lowest held-out loss. In a tie it is the later one."""
-        trained = (point for point in reversed(self.held_out) if point.steps)
-        return min(trained, key=lambda point: point.loss, default=None)
+        """The trained checkpoint with the best held-out result."""
+        return find_best(point for point in self.held_out if point.steps)
 
 
 _STATE_FILE: Final = TypeAdapter(RunState)
@@ -118,10 +119,10 @@ class SavedRun:
 
 @dataclass(frozen=True)
 class _Trained:
-    """The state of each stage, and the losses of the steps that led to it. Ctrl-C cannot separate the two."""
+    """The state of each stage, and the metrics of the steps that led to it. Ctrl-C cannot separate the two."""
 
     checkpoints: Sequence[Checkpoint] = field(repr=False)
-    losses: tuple[float, ...] = ()
+    metrics: tuple[StepMetrics, ...] = ()
 
     def to_blobs(self) -> list[bytes]:
         return with_manifest([checkpoint.to_bytes() for checkpoint in self.checkpoints])
@@ -157,12 +158,12 @@ class LocalRun:
     @property
     def steps(self) -> int:
         """The steps of this run that are done."""
-        return len(self._trained.losses)
+        return len(self.metrics)
 
     @property
-    def losses(self) -> dict[int, float]:
-        """The training loss of each step, by the number of steps before it."""
-        return dict(enumerate(self._trained.losses))
+    def metrics(self) -> tuple[StepMetrics, ...]:
+        """The metrics of each step that is done."""
+        return self._trained.metrics
 
     @property
     def is_finished(self) -> bool:
@@ -234,12 +235,12 @@ class LocalRun:
             gc.collect()  # Their modules are reference cycles.
 
     def _read_progress(self) -> TrainProgress:
-        before, losses = self.spec.start.steps, self.losses
-        progress = TrainProgress(steps=before + self.spec.training.steps, step=before + self.steps)
-        return add_rewards(add_losses(progress, self.spec, losses, self.held_out), self.spec, losses, self._sample)
+        before = self.spec.start.steps
+        progress = TrainProgress(steps=before + self.spec.training.steps, step=before + self.steps, sample=self._sample)
+        return add_metrics(progress, self.spec, dict(enumerate(self.metrics)), self.held_out)
 
     def _restore(self, start_blobs: Sequence[bytes]) -> tuple[_Trained, tuple[HeldOutPoint, ...]]:
-        """Return the state and the held-out losses that an interrupted run has saved, or else those of the start."""
+        """Return the state and the evaluations that an interrupted run has saved, or else those of the start."""
         state = _read_own_state(self._saved, self.spec)
         if state is not None and (blobs := self._saved.read_blobs(state.checkpoint)):
             if state.spec.compute_class.id != self.spec.compute_class.id:
@@ -247,7 +248,7 @@ class LocalRun:
                     "The run began with another device, library or number of threads, so its last bits will differ "
                     "from an uninterrupted run's."
                 )
-            trained = _Trained([self._load_checkpoint(stage, blobs) for stage in self._stages], state.losses)
+            trained = _Trained([self._load_checkpoint(stage, blobs) for stage in self._stages], state.metrics)
             return trained, state.held_out
         if self._saved.folder.exists():
             log.warning(
@@ -272,7 +273,8 @@ class LocalRun:
                 position=self.steps,
                 grade=self._grade,
             )
-        self._trained = _Trained(checkpoints, (*self._trained.losses, step_loss(update)))
+        metrics = step_metrics(update, self._config) | {"grad_norm": update.grad_norm}
+        self._trained = _Trained(checkpoints, (*self.metrics, metrics))
         last_step = self._sample.step - self.spec.start.steps if self._sample else 0
         sampling = self.spec.training.sampling
         if sampling and batch.prompts and update.completions and is_sample_due(self.spec, self.steps, last_step):
@@ -280,14 +282,14 @@ class LocalRun:
             self._sample = choose_group(batch.prompts, update.completions, sampling, step=step)
 
     def _evaluate(self, blobs: Sequence[bytes]) -> None:
-        """Measure the held-out loss of the newest checkpoint, which has these blobs."""
+        """Evaluate the newest checkpoint, which has these blobs, on the held-out data."""
         if not self.spec.training.eval_sequences:
             return
         weights = [checkpoint.weights for checkpoint in self._trained.checkpoints]
         with class_settings(self.spec.compute_class.threads), suppress(NonFiniteError):
             batch = held_out_batch(self.spec, self._corpus)
             metrics = evaluate(self._stages, weights, batch, config=self._config, grade=self._grade)
-            self.held_out += (HeldOutPoint(self.steps, digest_blob(blobs[-1]), metrics.loss, metrics.accuracy),)
+            self.held_out += (HeldOutPoint(self.steps, digest_blob(blobs[-1]), **asdict(metrics)),)
 
     def _save(self, *, is_evaluated: bool) -> None:
         blobs = self._trained.to_blobs()
@@ -303,14 +305,14 @@ class LocalRun:
 
     def _make_state(self, blobs: Sequence[bytes]) -> RunState:
         checkpoint = digest_blob(blobs[-1])
-        return RunState(spec=self.spec, losses=self._trained.losses, held_out=self.held_out, checkpoint=checkpoint)
+        return RunState(spec=self.spec, metrics=self.metrics, held_out=self.held_out, checkpoint=checkpoint)
 
     def _write_best(self, folder: Path, state: RunState, *, source: RunSources, base_folder: Path) -> int | None:
         """Write the best checkpoint and return its steps, unless it is the newest or worse than the first."""
         best = state.best
         if best is None or best.steps == self.steps:
             return None
-        if state.held_out[0].loss < best.loss or not (blobs := self._saved.read_blobs(best.checkpoint)):
+        if state.held_out[0].merit > best.merit or not (blobs := self._saved.read_blobs(best.checkpoint)):
             return None
         record = _make_record(state, best.steps, best.checkpoint, source=source)
         _write_checkpoint(folder, record, state, blobs=blobs, base_folder=base_folder)
@@ -329,12 +331,15 @@ def _build_stages(spec: TrainSpec, plan: LocalPlan) -> list[StageModel]:
 
 
 def _make_record(state: RunState, steps: int, checkpoint: str, *, source: RunSources) -> RunRecord:
+    first, last = state.metrics[0], state.metrics[steps - 1]
     return RunRecord(
         spec=state.spec,
         source=source,
         end=state.spec.checkpoint_after([steps], checkpoint),
-        first_loss=state.losses[0],
-        last_loss=state.losses[steps - 1],
+        first_loss=first.get("loss"),
+        last_loss=last.get("loss"),
+        first_reward=first.get("reward"),
+        last_reward=last.get("reward"),
         held_out=tuple(point for point in state.held_out if point.steps <= steps),
     )
 
@@ -344,7 +349,7 @@ def _write_checkpoint(
 ) -> None:
     for blob in blobs:
         write_blob(folder, blob)
-    write_result(folder, record, dict(enumerate(state.losses[: record.steps])), base_folder=base_folder)
+    write_result(folder, record, dict(enumerate(state.metrics[: record.steps])), base_folder=base_folder)
 
 
 def plan_or_resume(run: PreparedRun, runs_folder: Path) -> LocalPlan:
@@ -358,7 +363,7 @@ def plan_or_resume(run: PreparedRun, runs_folder: Path) -> LocalPlan:
     # The user may have corrected a reward function since.
     training = replace(training, microbatch_size=microbatch_size, sampling=run.request.sampling)
     warning = (
-        f"This run was interrupted, and resumes after step {state.spec.start.steps + len(state.losses):,}. "
+        f"This run was interrupted, and resumes after step {state.spec.start.steps + len(state.metrics):,}. "
         f"To start it from the beginning, delete {saved.folder}."
     )
     return plan_locally(replace(run, warnings=(*run.warnings, warning)), training)

@@ -58,8 +58,8 @@ class Terminal:
         self.print(f"\n{plan}\n{'Result':{LABEL_COLUMNS}}{folder}\n")
 
     def show_result(self, folder: Path, record: RunRecord) -> None:
-        """Print the losses, the warnings, and how to use the folder."""
-        self.print("\n".join(["", *_describe_losses(record)]))
+        """Print the losses or rewards, the warnings, and how to use the folder."""
+        self.print("\n".join(["", *_describe_outcome(record)]))
         for warning in record.warnings:
             self.print_paragraph(warning)
         total_steps = record.spec.start.steps + record.spec.training.steps
@@ -133,7 +133,7 @@ class ProgressPrinter:
 
     def _is_step_due(self, progress: TrainProgress) -> bool:
         """A line is due after each tenth of the run, at its last step, and after a long silence."""
-        if progress.loss is None or progress.step <= self._printed_step:
+        if progress.value is None or progress.step <= self._printed_step:
             return False
         is_due = progress.step >= min(progress.steps, self._printed_step + progress.steps / _PROGRESS_LINES)
         return is_due or time.monotonic() - self._printed_at > _MAX_SILENT_SECONDS
@@ -157,21 +157,19 @@ def _describe_group(group: SampledGroup) -> str:
     return text
 
 
-def _describe_losses(record: RunRecord) -> list[str]:
-    before, after = record.initial_held_out_loss, record.held_out_loss
-    losses_by_name = {
-        "Training": {"at first": record.first_loss, "at the end": record.last_loss},
-        "Held-out": {"before": before, "after": after},
+def _describe_outcome(record: RunRecord) -> list[str]:
+    before, after = record.held_out_before, record.held_out_after
+    values_by_name = {
+        "Training": zip(("at first", "at the end"), record.first_and_last, strict=True),
+        "Held-out": zip(("before", "after"), (before.value, after.value), strict=True),
     }
     lines = []
-    for name, losses in losses_by_name.items():
-        known = {when: loss for when, loss in losses.items() if loss is not None}
-        values = [f"{1 - loss if record.has_rewards else loss:.3f} {when}" for when, loss in known.items()]
-        if values:
-            lines.append(f"{name} {'reward' if record.has_rewards else 'loss'}: {', '.join(values)}.")
-    if record.accuracy is not None and not record.has_rewards:
+    for name, values in values_by_name.items():
+        if known := [f"{value:.3f} {when}" for when, value in values if value is not None]:
+            lines.append(f"{name} {record.spec.training.main_metric}: {', '.join(known)}.")
+    if record.accuracy is not None:
         lines.append(f"Held-out pairs ranked correctly: {100 * record.accuracy:.0f} %. Chance is 50 %.")
-    if before is not None and after is not None and after > before:
+    if after.value is not None and after.merit < before.merit:
         lines.append("The model got worse. Train again with a lower --learning-rate, or fewer --epochs.")
     return lines
 

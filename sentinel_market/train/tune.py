@@ -18,8 +18,9 @@ from typing import Any
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.evaluation.metrics import AnswerComparison, choose_shown, evaluate_result
-from sentinel_market.train.evaluation.trackers import CurveReporter, read_curves, require_trackers
+from sentinel_market.train.evaluation.trackers import CurveReporter, require_trackers
 from sentinel_market.train.loop import LocalRun, plan_or_resume
+from sentinel_market.train.output.curve import read_curves
 from sentinel_market.train.output.folder import find_unused_folder, require_empty_folder
 from sentinel_market.train.output.record import RunRecord, read_record
 from sentinel_market.train.output.store import RunStore
@@ -145,10 +146,13 @@ def train(
         RunStore(settings.data_dir).save(run.spec, plan.source, plan.data)
         try:
             with ProgressPrinter(terminal) as printer:
+                reported = 0
                 for progress in run.train():
                     printer.show(progress)
                     if report_to:
-                        curves.report(read_curves(run.spec, run.losses, run.held_out))
+                        new_steps = dict(enumerate(run.metrics[reported:], reported))
+                        curves.report(read_curves(run.spec, new_steps, run.held_out))
+                        reported = run.steps
         except (KeyboardInterrupt, DivergedError, RewardError):
             terminal.print("\nTraining stops here.")
             try:

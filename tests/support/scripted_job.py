@@ -38,8 +38,8 @@ from sentinel_market.protocol.messages import (
     TensorMessage,
     UpdateMessage,
     VoteMessage,
+    encode_metrics,
     sign_message,
-    to_micronats,
 )
 from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.protocol.signing import SigningKey
@@ -52,13 +52,13 @@ from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.inputs import train_batch, training_config
+from sentinel_market.train.engine.metrics import step_metrics
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.payloads import encode_update, save_output
 from sentinel_market.train.engine.stage import Stage
 from sentinel_market.train.engine.step import (
     Update,
     run_passes,
-    step_loss,
     train_step,
     with_activations,
     with_output_gradients,
@@ -501,11 +501,11 @@ class _ScriptedStep:
                 outputs = update.outputs
                 if not model.is_first:
                     self._send_tensors(model, "backward", batch, outputs)
-                loss = to_micronats(step_loss(update)) if model.is_last else None
+                loss, metrics = encode_metrics(step_metrics(update, config))
                 fields = self._describe(model, batch, update, encode_update(update))
                 previous = self.run.previous[model.stage]
                 self.run.previous[model.stage] = self._send(
-                    UpdateMessage(**fields, previous=previous, loss=loss, compute_ms=1)
+                    UpdateMessage(**fields, previous=previous, loss=loss, metrics=metrics, compute_ms=1)
                 )
                 states[model.stage] = state
         except NonFiniteError:

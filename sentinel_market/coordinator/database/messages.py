@@ -234,6 +234,7 @@ def _build_row(signed: Signed[Message], author: Party, appended: NewMessage) -> 
         "replica": message.replica if isinstance(message, StepMessage) else None,
         "cursor": _find_cursor(message),
         "loss": message.loss if isinstance(message, UpdateMessage) else None,
+        "reward": dict(message.metrics).get("reward") if isinstance(message, UpdateMessage) else None,
         "blob": next(iter(message.blobs), None),
         "expires": isinstance(message, TensorMessage),
         "signature": signed.envelope.signature,

@@ -1,6 +1,6 @@
 """Read-only SQL queries that summarize a job's feed.
 
-The web page shows the results, and `services/retention.py` uses the validation losses to keep the best checkpoint.
+The web page shows the results, and `services/retention.py` uses the evaluations to keep the best checkpoint.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import statistics
 from collections import defaultdict
 from itertools import accumulate
-from typing import Final
+from typing import Final, Literal
 
 from sqlalchemy import ColumnElement, func, select
 
@@ -23,9 +23,10 @@ from sentinel_market.protocol.messages import (
     ReportMessage,
     Signed,
     VoteMessage,
-    find_agreed_losses,
+    find_agreed_points,
     open_envelope,
 )
+from sentinel_market.train.config.metrics import HeldOutPoint
 
 _MAX_ROWS_PER_POINT: Final = 64
 _MAX_VOTES: Final = 300
@@ -38,16 +39,18 @@ class ProgressRepository:
     def __init__(self, engine: DatabaseEngine) -> None:
         self._engine = engine
 
-    def list_training_losses(self, job_id: str, max_points: int) -> list[tuple[int, float]]:
-        """Return the training loss curve, downsampled to evenly spaced points.
+    def list_training_curve(
+        self, job_id: str, metric: Literal["loss", "reward"], max_points: int
+    ) -> list[tuple[int, float]]:
+        """Return the training loss or reward, downsampled to evenly spaced points.
 
-        A point is the number of steps of all replicas so far, and their mean loss in millionths of a nat. If a step
-        was done twice, the later loss counts.
+        A point is the number of steps of all replicas so far, and their mean value in millionths. If a step was done
+        twice, the later value counts.
         """
-        has_loss = (MESSAGES.c.job == job_id, MESSAGES.c.kind == "update", MESSAGES.c.loss.is_not(None))
-        losses_by_cursor: defaultdict[int, dict[int, int]] = defaultdict(dict)
+        has_value = (MESSAGES.c.job == job_id, MESSAGES.c.kind == "update", MESSAGES.c[metric].is_not(None))
+        values_by_cursor: defaultdict[int, dict[int, int]] = defaultdict(dict)
         with self._engine.begin() as connection:
-            highest = select(func.max(MESSAGES.c.cursor), func.max(MESSAGES.c.replica)).where(*has_loss)
+            highest = select(func.max(MESSAGES.c.cursor), func.max(MESSAGES.c.replica)).where(*has_value)
             newest_cursor, last_replica = (value or 0 for value in connection.execute(highest).one())
             # With many replicas, fewer points fit into the rows that are read. Half are kept for repeated steps.
             max_rows = _MAX_ROWS_PER_POINT * max_points
@@ -55,32 +58,32 @@ class ProgressRepository:
             stride = newest_cursor // num_points + 1
             sampled_cursors = [*range(0, newest_cursor, stride), newest_cursor]
             query = (
-                select(MESSAGES.c.cursor, MESSAGES.c.replica, MESSAGES.c.loss)
-                .where(*has_loss, MESSAGES.c.cursor.in_(sampled_cursors))
+                select(MESSAGES.c.cursor, MESSAGES.c.replica, MESSAGES.c[metric])
+                .where(*has_value, MESSAGES.c.cursor.in_(sampled_cursors))
                 .order_by(MESSAGES.c.cursor, MESSAGES.c.replica, MESSAGES.c.position)
                 .limit(max_rows)
             )
-            for cursor, replica, loss in connection.execute(query):
-                losses_by_cursor[cursor][replica] = loss
+            for cursor, replica, value in connection.execute(query):
+                values_by_cursor[cursor][replica] = value
 
         points = []
         steps = 0
         previous_cursor = -1
-        for cursor, loss_by_replica in losses_by_cursor.items():
-            # Each replica with a loss at this cursor has also done the steps since the previous sampled cursor.
-            steps += (cursor - previous_cursor) * len(loss_by_replica)
+        for cursor, value_by_replica in values_by_cursor.items():
+            # Each replica with a value at this cursor has also done the steps since the previous sampled cursor.
+            steps += (cursor - previous_cursor) * len(value_by_replica)
             previous_cursor = cursor
-            points.append((steps, statistics.fmean(loss_by_replica.values())))
+            points.append((steps, statistics.fmean(value_by_replica.values())))
         return points
 
-    def list_held_out_losses(self, job: Job, limit: int) -> list[HeldOutLossMessage]:
-        """Return the held-out losses on which a threshold of verifiers agree, from at most `limit` messages of each."""
+    def list_held_out_points(self, job: Job, limit: int) -> list[HeldOutPoint]:
+        """Return the evaluations on which a threshold of verifiers agree, from at most `limit` messages of each."""
         reports = [
             (verifier, HeldOutLossMessage.model_validate_json(text))
             for account in job.terms.verifiers
             for verifier, text in self._list_messages(job.id, "held_out_loss", limit, MESSAGES.c.party == account)
         ]
-        return find_agreed_losses(reports, job.terms.threshold)
+        return find_agreed_points(reports, job.terms.threshold)
 
     def list_newest_votes(self, job_id: str, *, recorded_steps: int, limit: int = _MAX_VOTES) -> list[VoteMessage]:
         """Return the newest votes that go no further than the recorded steps, ordered by their verifier."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Iterable, Sequence
-from typing import Final
+from typing import Final, Literal
 
 from fastapi import HTTPException
 
@@ -91,7 +91,7 @@ class ViewReader:
         spec = self._history.get_spec(job.id)
         record = None if indexed else self._chain.market.newest_record(job)
         recorded_cursor = min(record.cursors, default=0) if record is not None else 0
-        held_out = self._database.progress.list_held_out_losses(job, 10 * _MAX_POINTS)
+        held_out = self._database.progress.list_held_out_points(job, 10 * _MAX_POINTS)
         stride = len(held_out) // _MAX_POINTS + 1
         # Keep evenly spaced points, and always the last one.
         thinned = held_out[:-1][::stride] + held_out[-1:]
@@ -100,13 +100,15 @@ class ViewReader:
         parties = [job.submitter, *job.terms.verifiers, *(accusation.worker for accusation in accusations)]
         parties += [event.account for event in events if event.account is not None]
         parties += [slot.newest.worker for slot in job.slots if slot.newest is not None]
+        metric: Literal["loss", "reward"] = "loss" if spec is None else spec.training.main_metric
         progress = FeedProgress(
             record=record,
             wait=self._explain_wait(job, spec),
             # A cursor counts a replica's batches, so the last recorded step has `recorded_cursor - 1`.
             cursors=self._database.progress.get_newest_cursors(job.id, since=recorded_cursor - 1),
-            training_losses=self._database.progress.list_training_losses(job.id, _MAX_POINTS),
-            held_out_losses=[(point.steps, point.loss) for point in thinned],
+            metric=metric,
+            training_curve=self._database.progress.list_training_curve(job.id, metric, _MAX_POINTS),
+            held_out_curve=[(point.steps, point.value) for point in thinned if point.value is not None],
             accusations=accusations,
             rounds=self._history.list_rounds(job.id, limit=_MAX_ROUNDS)[::-1],
             votes=self._database.progress.list_newest_votes(job.id, recorded_steps=job.recorded_steps),

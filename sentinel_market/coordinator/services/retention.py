@@ -36,6 +36,7 @@ from sentinel_market.protocol.costs.storage import KEEP_DATA_SECONDS, KEEP_STEPS
 from sentinel_market.protocol.market import NO_CHECKPOINT, Job, RoundRecord
 from sentinel_market.protocol.messages import MAX_INDEX_BYTES
 from sentinel_market.train.config.manifest import CheckpointManifest
+from sentinel_market.train.config.metrics import find_best
 from sentinel_market.utils.errors import MalformedError
 
 log = logging.getLogger(__name__)
@@ -229,11 +230,10 @@ def _keep_only_results(coordinator: Coordinator, job: Job, last_checkpoint: str)
 
 
 def _list_best_checkpoints(coordinator: Coordinator, job: Job) -> set[str]:
-    """Return the checkpoint with the lowest held-out loss. If that is the untrained one, add the best trained one."""
-    losses = coordinator.database.progress.list_held_out_losses(job, _MAX_HELD_OUT_LOSSES)
-    ranked = sorted(losses, key=lambda held_out: (held_out.loss, -held_out.steps))
-    trained = [held_out for held_out in ranked if held_out.steps > 0]
-    return {held_out.checkpoint for held_out in ranked[:1] + trained[:1]}
+    """Return the checkpoint with the best held-out result. If that is the untrained one, add the best trained one."""
+    points = coordinator.database.progress.list_held_out_points(job, _MAX_HELD_OUT_LOSSES)
+    trained = [point for point in points if point.steps > 0]
+    return {best.checkpoint for best in (find_best(points), find_best(trained)) if best is not None}
 
 
 def evict_former_worker(coordinator: Coordinator, job: Job, worker_keys: Collection[str]) -> None:

@@ -1,8 +1,17 @@
-// A job: its loss and throughput, its verification, its workers, and its event log.
+// A job: its loss or reward and its throughput, its verification, its workers, and its event log.
 
 import { chart } from "./chart.js";
 import { element } from "./dom.js";
-import { capitalize, formatClock, formatCompact, formatCount, formatDuration, formatTime, plural } from "./format.js";
+import {
+  capitalize,
+  formatClock,
+  formatCompact,
+  formatCount,
+  formatDuration,
+  formatFigure,
+  formatTime,
+  plural,
+} from "./format.js";
 import {
   accountLink,
   badge,
@@ -26,10 +35,9 @@ import { screenChart, tensorName } from "./screen.js";
 
 const SHOWN_EVENTS = 8;
 
-const formatLoss = (loss) => loss.toFixed(3);
-// GRPO states 1 minus its mean reward as its loss.
-const curveName = (job) => (job.has_rewards ? "reward" : "loss");
-const curvePoints = (job, losses) => (job.has_rewards ? losses.map(([step, loss]) => [step, 1 - loss]) : losses);
+// A reward can have any size, and so can a worker's claim.
+const formatMetric = (value) =>
+  Math.abs(value) >= 0.01 && Math.abs(value) < 1000 ? value.toFixed(3) : formatFigure(value);
 
 export function renderJob([job], choices) {
   const { summary } = job;
@@ -40,7 +48,7 @@ export function renderJob([job], choices) {
     ` on ${formatTime(job.posted_at)}`,
   );
   const trail = [element("a", { href: "#/jobs" }, "Jobs")];
-  const main = [lossCard(job), distanceCard(job, choices), auditsCard(job), workersCard(job), eventsCard(job, choices)];
+  const main = [curveCard(job), distanceCard(job, choices), auditsCard(job), workersCard(job), eventsCard(job, choices)];
   const side = [modelCard(job), throughputCard(job), settingsCard(job), termsCard(job)];
   return {
     title: jobTitle(summary),
@@ -49,7 +57,7 @@ export function renderJob([job], choices) {
       notice(summary.state === "stalled" ? "bad" : "warn", job.waits_for),
       keyFigures(
         ["Verified steps", formatSteps(summary), progressBar(summary)],
-        lossFigure(job),
+        curveFigure(job),
         throughputFigure(job),
         timeFigure(job),
         [job.is_refunded ? "Refunded" : "In escrow", job.money_left, `${summary.spent} spent of ${summary.budget}`],
@@ -64,21 +72,21 @@ export function renderJob([job], choices) {
   };
 }
 
-function lossFigure(job) {
-  const title = `Validation ${curveName(job)}`;
-  const curve = curvePoints(job, job.held_out_loss);
+function curveFigure(job) {
+  const title = `Validation ${job.metric}`;
+  const curve = job.held_out_curve;
   if (!curve.length) return [title, "–", "Not measured yet"];
-  const [firstStep, firstLoss] = curve[0];
-  const detail = curve.length > 1 ? `From ${formatLoss(firstLoss)} at step ${firstStep}` : `At step ${firstStep}`;
-  return [title, formatLoss(curve.at(-1)[1]), detail];
+  const [firstStep, firstValue] = curve[0];
+  const detail = curve.length > 1 ? `From ${formatMetric(firstValue)} at step ${firstStep}` : `At step ${firstStep}`;
+  return [title, formatMetric(curve.at(-1)[1]), detail];
 }
 
-function throughputFigure({ tokens_per_second: rate, has_rewards: isSampled }) {
+function throughputFigure({ tokens_per_second: rate, metric }) {
   if (rate === null) return ["Throughput", "–", "Not measured yet"];
   return [
     "Throughput",
     `${formatCompact(rate)} tokens/s`,
-    isSampled ? "If completions have full length" : "Over the last rounds",
+    metric === "reward" ? "If completions have full length" : "Over the last rounds",
   ];
 }
 
@@ -90,18 +98,18 @@ function timeFigure(job) {
   return ["Time left", `≈ ${formatDuration(job.seconds_left)}`, `Deadline in ${untilDeadline}`];
 }
 
-function lossCard(job) {
-  const name = curveName(job);
-  if (!job.training_loss.length && !job.held_out_loss.length)
+function curveCard(job) {
+  const name = job.metric;
+  if (!job.training_curve.length && !job.held_out_curve.length)
     return card(capitalize(name), {}, emptyState(`The ${name} curve appears with the first step.`));
   return card(
     capitalize(name),
     { hint: `Workers report the training ${name} before it is verified. Verifiers measure the validation ${name}.` },
     chart(`The training and validation ${name} by step`, {
-      formatValue: formatLoss,
+      formatValue: formatMetric,
       series: [
-        { label: "Training", color: "accent", points: curvePoints(job, job.training_loss) },
-        { label: "Validation", color: "second", points: curvePoints(job, job.held_out_loss), dots: 7 },
+        { label: "Training", color: "accent", points: job.training_curve },
+        { label: "Validation", color: "second", points: job.held_out_curve, dots: 7 },
       ],
     }),
   );

@@ -291,6 +291,11 @@ class TrainingSection(Hyperparameters):
         """The rows of the data that one step of one replica reads: sequences, or prompts."""
         return self.batch_size // (1 if self.sampling is None else self.sampling.group_size)
 
+    @property
+    def main_metric(self) -> Literal["loss", "reward"]:
+        """The name of the metric that shows a run's progress, and ranks its checkpoints."""
+        return "loss" if self.sampling is None else "reward"
+
     def published_bytes(self, seq_len: int) -> int:
         """Return the most bytes that an update has for one sequence: its losses, or a completion with its scores."""
         return 4 * seq_len if self.sampling is None else 8 * self.sampling.max_tokens + 4 * len(self.sampling.rewards)

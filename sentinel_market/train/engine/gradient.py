@@ -39,8 +39,11 @@ def gradient_norm(gradient: Tensor) -> float:
     return math.sqrt(math.fsum(squared_block_norms(gradient).tolist()))
 
 
-def clip_gradient(gradient: Tensor, bound: float) -> Tensor:
+def clip_gradient(gradient: Tensor, bound: float) -> tuple[Tensor, float]:
     """Scale a gradient (fp32, shape [N]) down to the norm `bound`, by the formula of `torch.nn.utils.clip_grad_norm_`.
+
+    Returns:
+        The clipped gradient, and the norm before clipping.
 
     Raises:
         NonFiniteError: The norm is NaN or overflows.
@@ -49,4 +52,4 @@ def clip_gradient(gradient: Tensor, bound: float) -> Tensor:
     if not math.isfinite(norm):
         raise NonFiniteError("the norm of the gradient is NaN or Inf")
     factor = bound / (norm + 1e-6)
-    return gradient if factor >= 1 else gradient * factor
+    return (gradient if factor >= 1 else gradient * factor), norm

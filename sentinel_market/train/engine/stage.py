@@ -62,6 +62,9 @@ class Stage(StageLayout, ABC):
         parallel_microbatches: How many microbatches `compute_outputs` should get at once.
     """
 
+    grad_norm = 0.0
+    """The norm of the gradient before clipping, in the newest call of `compute_gradient`."""
+
     parallel_microbatches = 1
 
     def compute_outputs(
@@ -101,7 +104,8 @@ class Stage(StageLayout, ABC):
 
     def compute_gradient(self, config: TrainingConfig) -> Tensor:
         """Return the accumulated gradient, clipped: fp32, shape [N]. Raises NonFiniteError."""
-        return clip_gradient(self.accumulated_gradient(), config.clipping_bound(self.num_stages))
+        gradient, self.grad_norm = clip_gradient(self.accumulated_gradient(), config.clipping_bound(self.num_stages))
+        return gradient
 
     @abstractmethod
     def load_weights(self, weights: Tensor) -> None:

@@ -37,23 +37,26 @@ class Update:
     """The result of a step: the outputs of each microbatch, and the quantized gradient.
 
     The gradient is None where a pipeline stage hands on the outputs of a microbatch before its step is complete.
-    A step that samples has `completions` in place of outputs.
+    A step that samples has `completions` in place of outputs. `grad_norm` is the gradient's norm before clipping.
+    It is only for logging, so a blob or a claim does not hold it.
     """
 
     outputs: tuple[MicrobatchOutput, ...]
     gradient: QuantizedGradient | None
     completions: Completions | None = None
+    grad_norm: float = 0.0
 
 
 @dataclass(frozen=True)
 class Metrics:
     """The mean loss on a batch in nats, and the accuracy from 0 to 1 if the objective defines one.
 
-    For an objective that samples, the accuracy is the mean reward, and the loss is 1 minus that.
+    An objective that samples has only the mean reward, and not even that if the rewards skip every completion.
     """
 
-    loss: float
-    accuracy: float | None
+    loss: float | None = None
+    accuracy: float | None = None
+    reward: float | None = None
 
 
 def compute_update(
@@ -81,7 +84,7 @@ def compute_update(
     outputs = _run_loaded(model, batch, config, link)
     gradient = quantize_gradient(model.compute_gradient(config), config.bits)
     # The losses of sampled tokens follow from the rewards, so they are not published.
-    return Update(outputs if completions is None else (), gradient, completions)
+    return Update(outputs if completions is None else (), gradient, completions, model.grad_norm)
 
 
 def compute_gradient(
@@ -161,6 +164,8 @@ def train_pipeline_step(
 ) -> tuple[list[Checkpoint], Update]:
     """Run one step through all stages in this process. Return the state of each after it, and the last one's update.
 
+    The update has the `grad_norm` of the whole model.
+
     Raises:
         NonFiniteError: Training has diverged.
     """
@@ -182,7 +187,7 @@ def train_pipeline_step(
         )
         next_checkpoints.insert(0, checkpoint)
         updates.insert(0, update)
-    return next_checkpoints, updates[-1]
+    return next_checkpoints, replace(updates[-1], grad_norm=math.hypot(*(update.grad_norm for update in updates)))
 
 
 def forward_stage(model: Stage, weights: Tensor, batch: Batch, *, config: TrainingConfig) -> list[Tensor]:
@@ -216,16 +221,6 @@ def mean_loss(outputs: Sequence[MicrobatchOutput]) -> float:
     """Return the mean loss in nats over all targets in the outputs of a last stage. The sum is exact."""
     losses = torch.cat([output.losses for output in outputs if output.losses is not None])
     return math.fsum(losses.tolist()) / len(losses)
-
-
-def step_loss(update: Update) -> float:
-    """Return the training loss to log for the update of a last stage. Lower is better.
-
-    For a step that samples it is 1 minus the mean reward, because the loss of GRPO stays near 0 while it learns.
-    """
-    if update.completions is None:
-        return mean_loss(update.outputs)
-    return min(1.0, max(0.0, 1 - float(update.completions.scores.double().nan_to_num().mean())))
 
 
 def evaluate(
@@ -271,7 +266,6 @@ def score_batch(
 def summarize_scores(scores: Tensor, config: TrainingConfig) -> Metrics:
     """Return the metrics of the results of `score_batch`. The sums are exact."""
     if config.sampling is not None:
-        reward = math.fsum(scores.tolist()) / max(1, len(scores))
-        return Metrics(1 - reward, reward)
+        return Metrics(reward=math.fsum(scores.tolist()) / len(scores) if len(scores) else None)
     accuracy = TRAINING_OBJECTIVES[config.objective].compute_accuracy(scores)
     return Metrics(math.fsum(scores.tolist()) / len(scores), accuracy)

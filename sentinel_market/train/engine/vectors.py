@@ -236,7 +236,7 @@ def _gradient(name: str = "gradient") -> Tensor:
 def _clipping() -> Iterator[Tensor]:
     gradient = _gradient()
     yield torch.tensor(gradient_norm(gradient), dtype=torch.float64)
-    yield clip_gradient(gradient, 0.7)
+    yield clip_gradient(gradient, 0.7)[0]
 
 
 def _quantization(bits: int) -> Iterator[Tensor]:

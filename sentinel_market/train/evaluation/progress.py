@@ -7,9 +7,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import TypeVar
 
+from sentinel_market.train.config.metrics import HeldOutPoint, StepMetrics
 from sentinel_market.train.config.spec import TrainSpec
 from sentinel_market.train.evaluation.rewards import SampledGroup, warn_of_flat_rewards
-from sentinel_market.train.output.record import HeldOutPoint
 from sentinel_market.utils.text import escape_controls, format_duration
 
 P = TypeVar("P", bound="TrainProgress")
@@ -17,17 +17,16 @@ P = TypeVar("P", bound="TrainProgress")
 
 @dataclass(frozen=True, kw_only=True)
 class TrainProgress:
-    """The state of a run at one moment. `str` gives a line with the step, the loss, and the time left or the wait.
+    """The state of a run at one moment. `str` gives a line with the step, the loss or reward, and the time left.
 
     Steps count from the base model, so they include those of the runs that this one continues.
 
     Attributes:
         steps: The step at which the run is complete.
         step: The steps that are done.
-        loss: The training loss of the newest step, in nats per token, or per pair in DPO. It is None before the first.
-        held_out: A pair of a step and the held-out loss for each measurement, oldest first.
-        accuracy: In DPO, a pair of a step and the share of held-out pairs that were ranked correctly.
-        has_rewards: Whether the run is GRPO. Each loss is then 1 minus a mean reward.
+        loss: The training loss of the newest step, in nats per token, or per pair in DPO. GRPO has none.
+        reward: In GRPO, the mean reward of the newest step, unless the rewards have skipped every completion.
+        held_out: The evaluations, oldest first. Each has `steps`, and a `loss` or a `reward`, and in DPO an `accuracy`.
         sample: In GRPO, completions of a recent step.
         seconds_left: An estimate from the pace that was observed, or None during a wait and until two steps are seen.
         notes: Sentences about incidents, and warnings about rewards.
@@ -38,9 +37,8 @@ class TrainProgress:
     steps: int
     step: int = 0
     loss: float | None = None
-    held_out: tuple[tuple[int, float], ...] = ()
-    accuracy: tuple[tuple[int, float], ...] = ()
-    has_rewards: bool = False
+    reward: float | None = None
+    held_out: tuple[HeldOutPoint, ...] = ()
     sample: SampledGroup | None = None
     seconds_left: float | None = None
     notes: tuple[str, ...] = ()
@@ -50,38 +48,41 @@ class TrainProgress:
     @property
     def held_out_loss(self) -> float | None:
         """The newest held-out loss, or None before the first measurement."""
-        return self.held_out[-1][1] if self.held_out else None
+        return self.held_out[-1].loss if self.held_out else None
 
     @property
-    def reward(self) -> float | None:
-        """In GRPO, the mean reward of the newest step, from 0 to 1."""
-        return 1 - self.loss if self.has_rewards and self.loss is not None else None
+    def value(self) -> float | None:
+        """The loss or the reward of the newest step, or None before the first."""
+        return self.loss if self.reward is None else self.reward
 
     def __str__(self) -> str:
-        loss = "" if self.loss is None else f"  {describe_loss(self.loss, is_reward=self.has_rewards)}"
+        value = "" if self.value is None else f"  {_describe_value(self)}"
         time_left = f"  {format_duration(self.seconds_left)} left" if self.seconds_left else ""
         state = self.wait or ("stalled" if self.is_stalled else "")
-        return f"step {self.step}/{self.steps}{loss}{f'  {state}' if state else time_left}"
+        return f"step {self.step}/{self.steps}{value}{f'  {state}' if state else time_left}"
 
 
-def add_losses(progress: P, spec: TrainSpec, losses: Mapping[int, float], held_out: Iterable[HeldOutPoint]) -> P:
-    """Return the progress with the newest of the training losses, and with the held-out losses."""
+def add_metrics(
+    progress: P, spec: TrainSpec, metrics: Mapping[int, StepMetrics], held_out: Iterable[HeldOutPoint]
+) -> P:
+    """Return the progress with the newest step's loss or reward, the evaluations, and any warning about rewards.
+
+    Args:
+        metrics: The metrics of each step, by the number of this run's steps before it.
+    """
+    before, newest = spec.start.steps, metrics[max(metrics)] if metrics else {}
     points = sorted(held_out, key=lambda point: point.steps)
-    before = spec.start.steps
-    return replace(
-        progress,
-        loss=losses[max(losses)] if losses else None,
-        held_out=tuple((before + point.steps, point.loss) for point in points),
-        accuracy=tuple((before + point.steps, point.accuracy) for point in points if point.accuracy is not None),
-    )
+    progress = replace(progress, held_out=tuple(replace(point, steps=before + point.steps) for point in points))
+    if spec.training.sampling is None:
+        return replace(progress, loss=newest.get("loss"))
+    notes = (*progress.notes, *warn_of_flat_rewards(metrics, steps_before=before))
+    return replace(progress, reward=newest.get("reward"), notes=notes)
 
 
 def describe_changes(previous: TrainProgress, progress: TrainProgress, *, with_step: bool) -> list[str]:
-    """Return a line for each new held-out loss, note and wait, and optionally for the step. They are safe to print."""
-    known = dict(previous.held_out)
-    by_step = [
-        (steps, _describe_held_out(steps, loss, progress)) for steps, loss in progress.held_out if steps not in known
-    ]
+    """Return a line for each new evaluation, note and wait, and optionally for the step. They are safe to print."""
+    known = {point.steps for point in previous.held_out}
+    by_step = [(point.steps, _describe_held_out(point)) for point in progress.held_out if point.steps not in known]
     if with_step:
         by_step.insert(0, (progress.step, str(replace(progress, wait=None))))
     lines = [line for _, line in sorted(by_step, key=lambda item: item[0])]
@@ -93,24 +94,16 @@ def describe_changes(previous: TrainProgress, progress: TrainProgress, *, with_s
     return list(map(escape_controls, lines))
 
 
-def _describe_held_out(steps: int, loss: float, progress: TrainProgress) -> str:
-    accuracy = dict(progress.accuracy).get(steps)
-    when = f"after step {steps}" if steps else "before training"
-    ranked = "" if accuracy is None else f", {100 * accuracy:.0f} % of the pairs ranked correctly"
-    return f"held-out {describe_loss(loss, is_reward=progress.has_rewards)} {when}{ranked}"
+def _describe_held_out(point: HeldOutPoint) -> str:
+    when = f"after step {point.steps}" if point.steps else "before training"
+    if point.value is None:
+        return f"no held-out reward {when}, because the rewards skipped every completion"
+    ranked = "" if point.accuracy is None else f", {100 * point.accuracy:.0f} % of the pairs ranked correctly"
+    return f"held-out {_describe_value(point)} {when}{ranked}"
 
 
-def describe_loss(loss: float, *, is_reward: bool) -> str:
-    """Return "loss 0.250", or in GRPO "reward 0.750"."""
-    return f"reward {1 - loss:.3f}" if is_reward else f"loss {loss:.3f}"
-
-
-def add_rewards(progress: P, spec: TrainSpec, losses: Mapping[int, float], sample: SampledGroup | None) -> P:
-    """Return the progress with GRPO's sample and its warnings about rewards."""
-    if spec.training.sampling is None:
-        return progress
-    notes = (*progress.notes, *warn_of_flat_rewards(losses, steps_before=spec.start.steps))
-    return replace(progress, has_rewards=True, sample=sample, notes=notes, accuracy=())
+def _describe_value(measured: TrainProgress | HeldOutPoint) -> str:
+    return f"{'loss' if measured.reward is None else 'reward'} {measured.value:.3f}"
 
 
 class PaceEstimator:
@@ -126,7 +119,7 @@ class PaceEstimator:
             self._first_step = None
             return replace(progress, seconds_left=None)
         if self._first_step is None:
-            if progress.loss is not None:
+            if progress.value is not None:
                 self._first_step = progress.step
                 self._first_time = time.monotonic()
             return progress

@@ -1,7 +1,4 @@
-"""Sample completions of a GRPO run, and a warning when its rewards give no learning signal.
-
-A step states 1 minus its mean reward as its loss, because the loss of GRPO itself says nothing about progress.
-"""
+"""Sample completions of a GRPO run, and a warning when its rewards give no learning signal."""
 
 from __future__ import annotations
 
@@ -10,6 +7,7 @@ from dataclasses import dataclass
 from itertools import groupby
 from typing import Final
 
+from sentinel_market.train.config.metrics import StepMetrics
 from sentinel_market.train.config.spec import SamplingSection, TrainSpec
 from sentinel_market.train.data.vocabulary import read_completion
 from sentinel_market.train.engine.completions import Completions, Prompts
@@ -18,7 +16,8 @@ from sentinel_market.train.rewards.inputs import RewardRow
 _NUM_SAMPLES: Final = 5
 """A run shows about this many samples."""
 _FLAT_STEPS: Final = 5
-"""A reward that is the same in this many steps gets a warning."""
+_FLAT_SHARE: Final = 0.9
+"""A run gets a warning if this share of the groups has no gradient in each of `_FLAT_STEPS` consecutive steps."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,27 +69,30 @@ def choose_group(prompts: Prompts, completions: Completions, sampling: SamplingS
     )
 
 
-def warn_of_flat_rewards(losses: Mapping[int, float], *, steps_before: int) -> list[str]:
-    """Return a warning for each reward at which training has stood still. Later steps only add to the list.
+def warn_of_flat_rewards(metrics: Mapping[int, StepMetrics], *, steps_before: int) -> list[str]:
+    """Return a warning about the first steps in which training has stood still, if there are any.
 
     Args:
-        losses: The loss of each step, by the number of this run's steps before it.
+        metrics: The metrics of each step, by the number of this run's steps before it.
     """
-    warnings: dict[float, str] = {}
-    for loss, run in groupby(sorted(losses), key=losses.__getitem__):
-        positions = list(run)
-        if len(positions) >= _FLAT_STEPS and loss not in warnings:
-            first, last = (steps_before + positions[index] + 1 for index in (0, _FLAT_STEPS - 1))
-            warnings[loss] = f"Steps {first} to {last} all had the reward {1 - loss:.3g}. {_advise(1 - loss)}"
-    return list(warnings.values())
+    shares = {position: metrics[position].get("frac_reward_zero_std", 0) for position in sorted(metrics)}
+    for is_flat, run in groupby(shares, key=lambda position: shares[position] >= _FLAT_SHARE):
+        positions = list(run)[:_FLAT_STEPS]
+        if is_flat and len(positions) == _FLAT_STEPS:
+            return [
+                f"In steps {steps_before + positions[0] + 1} to {steps_before + positions[-1] + 1}, at least "
+                f"{100 * _FLAT_SHARE:.0f} % of the groups had equal rewards, and so no gradient. "
+                + _advise(metrics[positions[-1]])
+            ]
+    return []
 
 
-def _advise(reward: float) -> str:
-    if reward >= 1:
-        return "The task is solved, so further steps will add little; stop the run, or use harder prompts."
-    if reward <= 0:
-        return (
-            "Zero rewards give no learning signal; raise --max-tokens, add a reward that is easier to satisfy, or "
-            "fine-tune on example answers first."
-        )
-    return "Equal rewards within a group give no learning signal; check the rewards, or raise --temperature."
+def _advise(metrics: StepMetrics) -> str:
+    if "reward" not in metrics:
+        return "The rewards have skipped every completion; make a function return numbers."
+    if metrics.get("completions/clipped_ratio", 0) > 0.5:
+        return "Most completions reach the token limit; raise --max-tokens."
+    return (
+        f"If {metrics['reward']:.3g} is the best possible reward, stop the run or use harder prompts. Otherwise give "
+        "partial credit, raise --temperature, or fine-tune on example answers first."
+    )

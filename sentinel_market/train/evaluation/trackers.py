@@ -4,22 +4,20 @@ from __future__ import annotations
 
 import importlib.util
 import logging
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
 from sentinel_market.train.config.spec import TrainSpec
-from sentinel_market.train.output.record import HeldOutPoint
+from sentinel_market.train.output.curve import CurvePoint
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
 
 log = logging.getLogger(__name__)
 
 TENSORBOARD_FOLDER: Final = Path("runs")
-CurvePoint = tuple[str, int]
-"""The name of a curve, and the number of steps after which it was measured."""
 
 
 @dataclass(frozen=True)
@@ -39,22 +37,6 @@ def require_trackers(names: Collection[str]) -> None:
             raise ConfigError(f"report_to has {name!r:.60}; it must be tensorboard or wandb")
         if importlib.util.find_spec(name) is None:
             raise ConfigError(f"--report-to {name} needs a package that is not installed; run `pip install {name}`")
-
-
-def read_curves(
-    spec: TrainSpec, losses: Mapping[int, float], held_out: Iterable[HeldOutPoint]
-) -> dict[CurvePoint, float]:
-    """Return the known losses and accuracies, or GRPO's rewards. Steps include those of earlier runs."""
-    steps_before = spec.start.steps
-    points = {("train/loss", steps_before + position + 1): loss for position, loss in losses.items()}
-    for measured in held_out:
-        points["eval/loss", steps_before + measured.steps] = measured.loss
-        if measured.accuracy is not None:
-            points["eval/accuracy", steps_before + measured.steps] = measured.accuracy
-    if spec.training.sampling is None:
-        return points
-    losses_only = {point: loss for point, loss in points.items() if point[0].endswith("loss")}
-    return {(curve.replace("loss", "reward"), step): 1 - loss for (curve, step), loss in losses_only.items()}
 
 
 class CurveReporter:

@@ -93,7 +93,7 @@ def model_card(record: RunRecord) -> str:
         **_loading_fields(model, is_adapter=is_adapter),
         prompt=[{"role": "user", "content": "Your question"}] if record.source.chat else "The start of a text",
         adapter_note=_ADAPTER_NOTE if is_adapter else "",
-        curve="reward" if record.has_rewards else "loss",
+        curve=record.spec.training.main_metric,
         best_note=_BEST_NOTE if record.has_best else "",
         table="\n".join(f"| {name} | {value} |" for name, value in rows.items()),
     )
@@ -166,17 +166,15 @@ def _describe_trained_part(spec: TrainSpec) -> str:
 
 
 def _outcomes(record: RunRecord) -> dict[str, str]:
-    losses = {
-        "loss in the first step": record.first_loss,
-        "loss in the last step": record.last_loss,
-        "held-out loss before": record.initial_held_out_loss,
-        "held-out loss after": record.held_out_loss,
+    metric_name, (first, last) = record.spec.training.main_metric, record.first_and_last
+    values = {
+        f"{metric_name} in the first step": first,
+        f"{metric_name} in the last step": last,
+        f"held-out {metric_name} before": record.held_out_before.value,
+        f"held-out {metric_name} after": record.held_out_after.value,
     }
-    known = {name: loss for name, loss in losses.items() if loss is not None}
-    if record.has_rewards:
-        known = {name.replace("loss", "reward"): 1 - loss for name, loss in known.items()}
-    rows = {name: f"{value:.4f}" for name, value in known.items()}
-    if record.accuracy is not None and not record.has_rewards:
+    rows = {name: f"{value:.4f}" for name, value in values.items() if value is not None}
+    if record.accuracy is not None:
         rows["held-out pairs ranked correctly"] = f"{100 * record.accuracy:.0f} %"
     rows |= {f"metric {_as_code(metric.name)}": str(metric) for metric in record.metrics}
     return rows

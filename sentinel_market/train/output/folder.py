@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 from safetensors import SafetensorError
 from torch import Tensor
 
+from sentinel_market.train.config.metrics import StepMetrics
 from sentinel_market.train.config.spec import ModelSection, TrainSpec
 from sentinel_market.train.data.tokenization.chat_template import TemplateSource
 from sentinel_market.train.data.tokenizer import generation_config, load_tokenizer, saved_stop_ids
@@ -26,7 +27,7 @@ from sentinel_market.train.models.base_model import identify_weights, require_ba
 from sentinel_market.train.models.layout import has_frozen_embedding
 from sentinel_market.train.output.blobs import read_checkpoints
 from sentinel_market.train.output.card import model_card
-from sentinel_market.train.output.curve import curve_csv, curve_svg
+from sentinel_market.train.output.curve import curve_csv, curve_svg, read_curves
 from sentinel_market.train.output.record import (
     RECORD_FILE,
     SAMPLES_FILE,
@@ -98,20 +99,16 @@ def _staging(folder: Path) -> Iterator[Path]:
             path.replace(folder / path.name)
 
 
-def write_result(folder: Path, record: RunRecord, losses: Mapping[int, float], *, base_folder: Path) -> None:
+def write_result(folder: Path, record: RunRecord, metrics: Mapping[int, StepMetrics], *, base_folder: Path) -> None:
     """Write the files of a result into a folder that has the blobs of its checkpoint.
 
     Args:
-        losses: The training loss of each step, by the number of this run's steps before it.
+        metrics: The metrics of each step, by the number of this run's steps before it.
         base_folder: The folder of the base model's tokenizer, from `prepare_base`.
     """
-    name, held_out = "loss", record.held_out
-    if record.has_rewards:
-        name, losses = "reward", {position: 1 - loss for position, loss in losses.items()}
-        held_out = tuple(replace(point, loss=1 - point.loss, accuracy=None) for point in held_out)
-    for suffix, format_curve in (("csv", curve_csv), ("svg", curve_svg)):
-        curve = format_curve(losses, held_out, steps_before=record.spec.start.steps, name=name)
-        (folder / f"{name}.{suffix}").write_text(curve, encoding="utf-8")
+    name, curves = record.spec.training.main_metric, read_curves(record.spec, metrics, record.held_out)
+    (folder / f"{name}.csv").write_text(curve_csv(curves), encoding="utf-8")
+    (folder / f"{name}.svg").write_text(curve_svg(curves, name), encoding="utf-8")
     write_tokenizer(folder, base_folder, chat=record.source.chat, chat_template=record.source.saved_template)
     weights = [checkpoint.weights for checkpoint in read_checkpoints(folder, record.spec, record.checkpoint)]
     write_model(folder, record, trained_tensors(record.spec.model, weights))

@@ -10,13 +10,14 @@ from typing import Any, Final, Literal
 from blake3 import blake3
 from pydantic import BaseModel, ConfigDict, ValidationError
 
+from sentinel_market.train.config.metrics import HeldOutPoint
 from sentinel_market.train.config.spec import Digest, ModelSection, StartSection, TrainSpec
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
 
 RECORD_FILE: Final = "run.json"
 BEST_FOLDER: Final = "best"
-"""This subfolder is a complete result too. It is there if an earlier checkpoint had the lowest held-out loss."""
+"""This subfolder is a complete result too. It is there if an earlier checkpoint had the best held-out result."""
 SAMPLES_FILE: Final = "samples.jsonl"
 """Held-out prompts, with the answers of the model before and after training."""
 _READ_BYTES: Final = 1 << 20
@@ -54,23 +55,6 @@ class RunSources:
     options: dict[str, Any] = field(default_factory=dict)
 
 
-@dataclass(frozen=True)
-class HeldOutPoint:
-    """The evaluation of a checkpoint on the held-out data.
-
-    Attributes:
-        steps: The steps of this run that are in the checkpoint.
-        checkpoint: The digest that names the checkpoint.
-        loss: The held-out loss in nats. In GRPO it is 1 minus the mean reward.
-        accuracy: In DPO, the share of the held-out pairs that are ranked correctly. In GRPO, the mean reward.
-    """
-
-    steps: int
-    checkpoint: str
-    loss: float
-    accuracy: float | None = None
-
-
 @dataclass(frozen=True, kw_only=True)
 class TaskMetric:
     """The mean score of a reward on held-out examples, before and after the run.
@@ -102,7 +86,9 @@ class RunRecord(BaseModel):
         end: The folder's checkpoint, as the `start` of a run that continues from it.
         first_loss: The training loss of the first step in nats, if it is known.
         last_loss: The training loss of the last step in nats, if it is known.
-        held_out: The held-out losses, oldest first.
+        first_reward: In GRPO, which has no loss, the mean reward of the first step, if it is known.
+        last_reward: The same for the last step.
+        held_out: The evaluations on the held-out data, oldest first.
         best_steps: The steps of the checkpoint in the subfolder `best`, if there is one.
         merged: Whether the adapter is merged into the base model.
         provenance: More rows for the table of the model card, by title.
@@ -120,6 +106,8 @@ class RunRecord(BaseModel):
     end: StartSection
     first_loss: float | None = None
     last_loss: float | None = None
+    first_reward: float | None = None
+    last_reward: float | None = None
     held_out: tuple[HeldOutPoint, ...] = ()
     metrics: tuple[TaskMetric, ...] = ()
     best_steps: int | None = None
@@ -142,7 +130,7 @@ class RunRecord(BaseModel):
 
     @property
     def has_best(self) -> bool:
-        """Whether the subfolder `best` has an earlier checkpoint with the lowest held-out loss."""
+        """Whether the subfolder `best` has an earlier checkpoint with the best held-out result."""
         return self.best_steps is not None
 
     @property
@@ -152,24 +140,37 @@ class RunRecord(BaseModel):
         return model if model.is_on_hub else replace(model, name=self.source.model or model.name)
 
     @property
-    def initial_held_out_loss(self) -> float | None:
-        """The held-out loss before the run's first step, if it was measured."""
-        return next((point.loss for point in self.held_out if point.steps == 0), None)
+    def held_out_before(self) -> HeldOutPoint:
+        """The evaluation before the run's first step. Its values are None if there was none."""
+        return next((point for point in self.held_out if point.steps == 0), HeldOutPoint(0, self.spec.start.checkpoint))
+
+    @property
+    def held_out_after(self) -> HeldOutPoint:
+        """The evaluation of the folder's checkpoint. Its values are None if there was none."""
+        points = (point for point in self.held_out if point.checkpoint == self.checkpoint)
+        return next(points, HeldOutPoint(self.steps, self.checkpoint))
 
     @property
     def held_out_loss(self) -> float | None:
-        """The held-out loss of the folder's checkpoint, if it was measured. See `has_rewards`."""
-        return next((point.loss for point in self.held_out if point.checkpoint == self.checkpoint), None)
+        """The held-out loss of the folder's checkpoint, if it was measured."""
+        return self.held_out_after.loss
+
+    @property
+    def held_out_reward(self) -> float | None:
+        """In GRPO, the mean held-out reward of the folder's checkpoint, if it was measured."""
+        return self.held_out_after.reward
 
     @property
     def accuracy(self) -> float | None:
         """In DPO, the share of the held-out pairs that the folder's checkpoint ranks correctly, if measured."""
-        return next((point.accuracy for point in self.held_out if point.checkpoint == self.checkpoint), None)
+        return self.held_out_after.accuracy
 
     @property
-    def has_rewards(self) -> bool:
-        """Whether the run sampled and graded completions. Each of its losses is then 1 minus a mean reward."""
-        return self.spec.training.sampling is not None
+    def first_and_last(self) -> tuple[float | None, float | None]:
+        """The training loss of the first and of the last step, or in GRPO their rewards."""
+        if self.spec.training.main_metric == "reward":
+            return self.first_reward, self.last_reward
+        return self.first_loss, self.last_loss
 
     def to_bytes(self) -> bytes:
         """Return the content of `run.json`. Its checksum shows damage to the record itself."""

@@ -50,7 +50,7 @@ def read_earlier_run(folder: Path, store: RunStore, *, best: bool = False) -> Ea
     """Read the checkpoint of a result folder. Data that the store lacks is tokenized again.
 
     Args:
-        best: Take the checkpoint with the lowest held-out loss instead of the last one.
+        best: Take the checkpoint with the best held-out result instead of the last one.
 
     Raises:
         ConfigError: The folder is damaged, or the run's data is missing or has changed.

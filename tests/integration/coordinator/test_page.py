@@ -157,8 +157,8 @@ def test_the_job_shows_its_losses_its_workers_and_what_it_waits_for(slashed: Sla
     view = get_json(slashed.server, f"jobs/{slashed.number}")
     assert view["summary"]["state"] == "waiting" and view["waits_for"]
     assert dict(view["settings"])["Compute class"] == str(COMPUTE_CLASS)
-    assert view["training_loss"] == [[1, 3.0], [2, 2.5]]
-    assert view["held_out_loss"] == [[2, 2.5]]
+    assert view["training_curve"] == [[1, 3.0], [2, 2.5]]
+    assert view["held_out_curve"] == [[2, 2.5]]
     slots = [(slot["state"], slot["worker"]) for slot in view["grid"][0]]
     assert slots == [("waiting", slashed.honest.account), ("vacant", None)]
     assert [(finding["id"], finding["worker"], finding["status"]) for finding in view["findings"]] == [

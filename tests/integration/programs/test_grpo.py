@@ -15,7 +15,7 @@ from sentinel_market.protocol.messages import FindingMessage, HeldOutLossMessage
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.progress import SampleReader
 from sentinel_market.train.config.rewards import Reward
-from sentinel_market.train.config.spec import PPM, ModelSection
+from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.rewards.builtin import score_builtin
 from sentinel_market.train.rewards.inputs import Completion
 from tests.integration.programs.checks import assert_complete, assert_slashed, dropped_accounts
@@ -57,7 +57,7 @@ def test_a_cheat_in_sampling_is_slashed(market: Market, model: ModelSection, att
     (finding,) = market.messages(job_id, FindingMessage)
     assert (finding.message.cursor, finding.message.cause) == (1, "rule" if is_false_reward else "random audit")
     held_out = market.wait_until(lambda: market.messages(job_id, HeldOutLossMessage))[0].message
-    assert held_out.accuracy_ppm == pytest.approx(PPM - held_out.loss, abs=1)
+    assert held_out.loss is None and held_out.reward is not None
 
 
 @pytest.mark.soak

@@ -13,7 +13,6 @@ from sentinel_market.network.chain.submitter import close_and_refund
 from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.protocol.messages import (
     DIVERGED_REASON,
-    MICRONATS,
     ClaimDigests,
     FindingMessage,
     HeldOutLossMessage,
@@ -21,6 +20,7 @@ from sentinel_market.protocol.messages import (
     UpdateMessage,
     VoteMessage,
     sign_message,
+    to_micronats,
 )
 from sentinel_market.protocol.rounds import plan_round
 from sentinel_market.submitter import Client
@@ -87,7 +87,7 @@ class ScriptedJob:
             previous=self.job_id,
             claim=CLAIM,
             blob=self.market.client.put_blob(self.job_id, b"update"),
-            loss=loss * MICRONATS,
+            loss=to_micronats(loss),
             compute_ms=1,
         )
         self.publish(signer or self.worker, message)
@@ -95,7 +95,7 @@ class ScriptedJob:
     def held_out(self, party: Party, record: int, steps: int, loss: int) -> None:
         checkpoint = self.checkpoints[record - 2]
         self.publish(
-            party, HeldOutLossMessage(job=self.job_id, checkpoint=checkpoint, steps=steps, loss=loss * MICRONATS)
+            party, HeldOutLossMessage(job=self.job_id, checkpoint=checkpoint, steps=steps, loss=to_micronats(loss))
         )
 
     def agree_on_loss(self, record: int, steps: int, loss: int) -> None:
@@ -153,7 +153,7 @@ def test_only_the_first_message_of_the_right_signer_counts(
     history.refresh()
     assert (history.losses, history.steps_seen, history.findings) == ({0: 5.0}, 1, [])
     assert [(point.steps, point.loss) for point in history.held_out] == [(0, 4.0)]
-    assert len(history._step_losses) == 1
+    assert len(history._stated) == 1
 
 
 def test_a_verifier_that_names_the_hot_key_of_another_does_not_take_its_votes(script: ScriptedJob) -> None:

@@ -63,13 +63,25 @@ def store_updates(database: Database, updates: Iterable[UpdateMessage]) -> None:
 def test_the_loss_curve_of_many_replicas_reaches_the_last_step(database: Database) -> None:
     steps = product(range(3), range(80))
     store_updates(database, [make_update(cursor, 100 - cursor, replica) for cursor, replica in steps])
-    assert database.progress.list_training_losses(DIGEST, max_points=3)[-1] == (240, 98)
+    assert database.progress.list_training_curve(DIGEST, "loss", max_points=3)[-1] == (240, 98)
 
 
 def test_a_long_loss_curve_is_thinned_and_counts_the_steps_of_all_replicas(database: Database) -> None:
     steps = product(range(30), range(2))
     store_updates(database, [make_update(cursor, 100 - cursor + 2 * replica, replica) for cursor, replica in steps])
-    assert database.progress.list_training_losses(DIGEST, max_points=3) == [(2, 101), (22, 91), (42, 81), (60, 72)]
+    assert database.progress.list_training_curve(DIGEST, "loss", max_points=3) == [
+        (2, 101),
+        (22, 91),
+        (42, 81),
+        (60, 72),
+    ]
+
+
+def test_the_reward_curve_has_any_sign_and_skips_a_step_without_a_reward(database: Database) -> None:
+    stated = [(("reward", -5),), (("entropy", 1),), (("reward", 2**53 - 1),)]
+    changes = [{"loss": None, "metrics": metrics} for metrics in stated]
+    store_updates(database, [make_update(cursor, 0).model_copy(update=changes[cursor]) for cursor in range(3)])
+    assert database.progress.list_training_curve(DIGEST, "reward", max_points=9) == [(1, -5), (3, 2**53 - 1)]
 
 
 def test_an_offline_machine_keeps_its_name_but_not_its_place(database: Database) -> None:

@@ -358,12 +358,14 @@ def test_a_round_waits_for_all_replicas_and_merges_them(start_job: StartJob) -> 
     assert job.uploaded_steps == {6}
 
 
-@pytest.mark.parametrize("field", ["previous", "replica", "blob", "loss", "weights", "batch", "compute_class"])
+@pytest.mark.parametrize(
+    "field", ["previous", "replica", "blob", "loss", "metrics", "weights", "batch", "compute_class"]
+)
 def test_a_malformed_update_is_a_drop_that_voids_nothing(start_job: StartJob, field: str) -> None:
     job = start_job()
     job.train(2)
     job.storage.blobs[digest_blob(b"junk")] = b"junk"
-    value = {"replica": 1, "blob": digest_blob(b"junk"), "loss": 1}.get(field, "ab" * 32)
+    value = {"replica": 1, "blob": digest_blob(b"junk"), "loss": 1, "metrics": (("reward", 1),)}.get(field, "ab" * 32)
 
     def change(message: UpdateMessage) -> UpdateMessage:
         is_digest = hasattr(message.claim, field)

@@ -40,6 +40,7 @@ def test_a_long_evaluation_delays_no_vote_and_gives_the_loss_of_a_local_run(
 
     job.wait(32)
     local = evaluate(job.build_stages(), weights, held_out_batch(job.spec, corpus), config=training_config(job.spec))
+    assert local.loss is not None
     assert [message.loss for message in job.messages(HeldOutLossMessage)] == [to_micronats(local.loss)]
 
 
@@ -111,6 +112,21 @@ def test_a_restarted_verifier_uploads_the_best_checkpoint_that_it_has_measured(
 
     found = [(message.steps, message.loss) for message in job.messages(HeldOutLossMessage)]
     assert (found, job.uploaded_steps) == ([(0, 500_000), (3, 2_000_000), (5, 3_000_000)], {3, 5})
+
+
+@pytest.mark.parametrize("rewards", [(1e30, -2.0, -3.0), (-1e30, -2.0, None)])
+def test_the_best_checkpoint_has_the_highest_reward_of_any_sign_and_size(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch, rewards: tuple[float | None, ...]
+) -> None:
+    results = [Metrics(reward=reward) for reward in rewards]
+    monkeypatch.setattr("verifier.evaluation.summarize_scores", Mock(side_effect=results))
+    job = start_job(steps=5, eval_sequences=2, eval_steps=3)
+    job.train(3)
+    job.train(2)
+
+    first, *points = (message.to_point() for message in job.messages(HeldOutLossMessage))
+    assert abs(first.merit) > 9e9
+    assert ([point.reward for point in points], job.uploaded_steps) == (list(rewards[1:]), {3, 5})
 
 
 def test_held_out_data_that_keeps_crashing_the_process_is_given_up(

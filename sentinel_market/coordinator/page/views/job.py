@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import Literal
 
 from sentinel_market.coordinator.page.views.case import Accusation
 from sentinel_market.coordinator.page.views.rounds import (
@@ -22,10 +23,11 @@ from sentinel_market.coordinator.page.views.rounds import (
 from sentinel_market.protocol.history import Event, Round
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, RoundRecord
-from sentinel_market.protocol.messages import MICRONATS, VoteMessage
+from sentinel_market.protocol.messages import VoteMessage
 from sentinel_market.protocol.status import Status
 from sentinel_market.protocol.waits import Wait
 from sentinel_market.train.config.objectives import OBJECTIVES
+from sentinel_market.train.config.spec import PPM
 from sentinel_market.utils.amounts import show_amount
 
 
@@ -95,8 +97,8 @@ class JobDetailView:
         seconds_left: The remaining time, at the pace of `tokens_per_second`.
         settings: Pairs of a title and a value, like `terms`.
         grid: The slots, with a row for each replica and a column for each stage.
-        training_loss: Pairs of a step and a loss in nats, like `held_out_loss`.
-        has_rewards: Whether each loss is 1 minus a mean reward.
+        metric: The metric of both curves: the loss in nats, or in GRPO the mean reward.
+        training_curve: Pairs of a step and a value, like `held_out_curve`.
         tokens_per_second: The throughput of the last few rounds, over all replicas.
         throughput: Pairs of a round's last step and its tokens per second.
         audits: The newest paid steps, each as its replica, its number, and whether it was audited in every stage.
@@ -119,9 +121,9 @@ class JobDetailView:
     settings: list[tuple[str, str]]
     terms: list[tuple[str, str]]
     grid: list[list[SlotView]]
-    training_loss: list[tuple[int, float]]
-    held_out_loss: list[tuple[int, float]]
-    has_rewards: bool
+    metric: Literal["loss", "reward"]
+    training_curve: list[tuple[int, float]]
+    held_out_curve: list[tuple[int, float]]
     tokens_per_second: float | None
     throughput: list[tuple[int, float]]
     audits: list[tuple[int, int, bool]]
@@ -134,10 +136,11 @@ class JobDetailView:
 
 @dataclass(frozen=True, kw_only=True)
 class FeedProgress:
-    """A job's progress, from its newest round record and its feed. Losses are in millionths of a nat.
+    """A job's progress, from its newest round record and its feed.
 
     Attributes:
         cursors: For a worker's key and a replica, the number of batches read before its newest step.
+        training_curve: Pairs of a step and the `metric` in millionths.
         rounds: The newest rounds, oldest first.
         events: The newest events, newest first.
     """
@@ -145,8 +148,9 @@ class FeedProgress:
     record: RoundRecord | None
     wait: Wait
     cursors: Mapping[tuple[str, int], int]
-    training_losses: Sequence[tuple[int, float]]
-    held_out_losses: Sequence[tuple[int, float]]
+    metric: Literal["loss", "reward"]
+    training_curve: Sequence[tuple[int, float]]
+    held_out_curve: Sequence[tuple[int, float]]
     accusations: Sequence[Accusation]
     rounds: Sequence[Round]
     votes: Sequence[VoteMessage]
@@ -200,9 +204,9 @@ def build_job_view(job: Job, spec: JobSpec | None, progress: FeedProgress, *, fe
         settings=[] if spec is None else _list_training_settings(spec),
         terms=_list_terms(job),
         grid=_build_grid(job, progress),
-        training_loss=[(steps, round(loss / MICRONATS, 4)) for steps, loss in progress.training_losses],
-        held_out_loss=[(steps, round(loss / MICRONATS, 4)) for steps, loss in progress.held_out_losses],
-        has_rewards=spec is not None and spec.training.sampling is not None,
+        metric=progress.metric,
+        training_curve=[(steps, round(value) / PPM) for steps, value in progress.training_curve],
+        held_out_curve=list(progress.held_out_curve),
         tokens_per_second=tokens_per_second,
         throughput=throughput,
         audits=list_audits(voted),

@@ -82,7 +82,7 @@ def with_completions(claim: StepClaim, **tensors: Tensor) -> StepClaim:
     return replace(claim, update=replace(claim.update, completions=replace(claim.update.completions, **tensors)))
 
 
-def test_loss_and_gradient_equal_those_of_trl(folders: dict[str, Path], lora: ModelSection) -> None:
+def test_loss_gradient_and_metrics_equal_those_of_trl(folders: dict[str, Path], lora: ModelSection) -> None:
     # Each reward skips some completions, and both skip those that begin with a 1.
     rewards = (
         python_reward("None if text[:1] in '12' else text.count('7') - 1.5", weight=2),
@@ -95,6 +95,10 @@ def test_loss_and_gradient_equal_those_of_trl(folders: dict[str, Path], lora: Mo
     assert abs(comparison.trl_loss) > 1e-3
     assert comparison.loss == pytest.approx(comparison.trl_loss, rel=1e-4)
     assert comparison.gradient_distance < 1e-4
+    assert len(comparison.metrics) == 9
+    for name, (ours, theirs) in comparison.metrics.items():
+        # Our entropy is an estimate from the sampled tokens.
+        assert ours == pytest.approx(theirs, rel=0.1 if name == "entropy" else 1e-4), name
 
 
 @pytest.mark.parametrize("reward", [0.1, 1 / 3, -1e38, None])
@@ -174,8 +178,7 @@ def test_the_held_out_reward_does_not_depend_on_the_batch_size(lora: ModelSectio
         evaluate([job.model], [job.weights], held_out_batch(job.spec, corpus), config=job.config) for job in jobs
     )
     assert whole == in_parts
-    assert 0 < whole.loss < 1
-    assert whole.accuracy == pytest.approx(1 - whole.loss)
+    assert (whole.loss, whole.accuracy) == (None, None) and whole.reward
 
 
 def test_updates_and_evidence_carry_the_whole_claim(job: Job) -> None:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import csv
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import torch
 
+from sentinel_market.train.config.metrics import HeldOutPoint
 from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
@@ -24,12 +26,16 @@ from tests.support.models import write_model
 from tests.unit.submitter.support import chat_rows, write_rows
 
 
-def test_a_flat_reward_is_warned_of_once_and_the_warning_stays() -> None:
-    losses = dict(enumerate([0.5, 1, 1, 1, 1]))
-    assert warn_of_flat_rewards(losses, steps_before=10) == []
-    (warning,) = warn_of_flat_rewards(losses | {5: 1}, steps_before=10)
+def test_groups_without_a_gradient_are_warned_of_once_whatever_their_reward() -> None:
+    def warn(shares: list[float], rewards: list[float]) -> list[str]:
+        steps = [{"frac_reward_zero_std": share, "reward": rewards[step]} for step, share in enumerate(shares)]
+        return warn_of_flat_rewards(dict(enumerate(steps)), steps_before=10)
+
+    rewards = [float(step) for step in range(14)]
+    assert warn([0.5, 1, 1, 1, 1], rewards) == warn([0.5] * 9, [1.0] * 9) == []
+    (warning,) = warn([0.5, 1, 1, 0.9, 1, 1], rewards)
     assert "12 to 16" in warning
-    assert warn_of_flat_rewards(dict(enumerate([0.5, *[1] * 7, 0.5, *[1] * 5])), steps_before=10) == [warning]
+    assert warn([0.5, *[1] * 7, 0.5, *[1] * 5], rewards) == [warning]
 
 
 def test_progress_shows_rewards_and_the_most_varied_group(capsys: pytest.CaptureFixture[str]) -> None:
@@ -47,30 +53,38 @@ def test_progress_shows_rewards_and_the_most_varied_group(capsys: pytest.Capture
     )
     assert (group.prompt, group.reference, group.best, group.flat_groups) == ("second?", "two", ("goodgood", 0.75), 1)
 
-    progress = TrainProgress(steps=9, step=3, loss=0.25, held_out=((0, 0.875),), has_rewards=True, sample=group)
+    held_out = (HeldOutPoint(0, "", reward=-12.5), HeldOutPoint(2, ""))
+    progress = TrainProgress(steps=9, step=3, reward=0.75, held_out=held_out, sample=group)
     with ProgressPrinter(Terminal()) as printer:
         printer.show(progress)
         printer.show(replace(progress, step=4))
     output = capsys.readouterr().out
-    assert "reward 0.750" in output and "reward 0.125" in output and "loss" not in output
+    assert "reward 0.750" in output and "reward -12.500" in output and "loss" not in output
     assert output.count("goodgood") == 1 and "\x1b" not in output
 
 
-def test_a_run_without_rewards_warns_and_writes_its_curve_and_samples(
+def test_a_run_logs_rewards_of_any_sign_and_size_and_warns_without_a_gradient(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     byte_tokenizer().save_pretrained(write_model(tmp_path / "base"))
     write_rows(tmp_path / "rows.jsonl", chat_rows(40))
-    grpo = ("--objective", "grpo", "--reward", "exact", "--max-tokens", "12", "--group-size", "2")
+    Path("mine.py").write_text("def fine(completions, **kwargs):\n    return [-150.0] * len(completions)\n")
+    rewards = ("--reward", "exact", "--reward", "mine.py:fine weight=2")
+    grpo = ("--objective", "grpo", *rewards, "--max-tokens", "12", "--group-size", "2")
 
     output = CommandLine(tmp_path / "home")(
         "tune", "base", "rows.jsonl", *grpo, "--steps", "5", "--out", "out", "-y"
     ).output
 
-    assert warn_of_flat_rewards(dict.fromkeys(range(5), 1.0), steps_before=0)[0] in output
-    assert "4 of 4 groups" in output
-    lines = Path("out/reward.csv").read_text().splitlines()
-    assert (lines[0], lines[-1]) == ("step,training_reward,held_out_reward", "5,0.000000,0.000000")
-    assert {"reward.svg", "samples.jsonl"} <= read_record(Path("out")).files.keys()
+    assert "Training reward: -300.000 at first" in output
+    assert "steps 1 to 5" in output and "4 of 4 groups" in output
+    *_, row = csv.DictReader(Path("out/reward.csv").read_text().splitlines())
+    expected = {"reward": -300, "rewards/fine/mean": -150, "rewards/exact/mean": 0, "frac_reward_zero_std": 1}
+    assert {name: float(row[f"train/{name}"]) for name in expected} == expected
+    assert float(row["train/learning_rate"]) > float(row["train/grad_norm"]) == 0
+    record = read_record(Path("out"))
+    assert (record.last_reward, record.held_out_reward, record.last_loss) == (-300, -300, None)
+    assert "| held-out reward after | -300.0000 |" in Path("out/README.md").read_text()
+    assert {"reward.svg", "samples.jsonl"} <= record.files.keys()
     assert find_changes(Path("out")) == []

@@ -3,19 +3,35 @@
 from __future__ import annotations
 
 import csv
+import re
+from dataclasses import replace
 
 import pytest
 
-from sentinel_market.train.output.curve import curve_csv
-from sentinel_market.train.output.record import HeldOutPoint
+from sentinel_market.train.config.metrics import HeldOutPoint
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.output.curve import curve_csv, curve_svg, read_curves
+from tests.support.models import make_job_spec
 
 
 @pytest.mark.parametrize("steps_before", [0, 20])
-def test_steps_count_from_1_and_from_the_base_model(steps_before: int) -> None:
+def test_steps_count_from_1_and_from_the_base_model(steps_before: int, lora: ModelSection) -> None:
     held_out = [HeldOutPoint(steps=steps, checkpoint="a" * 64, loss=9.0 - steps) for steps in (0, 2)]
-    _, *rows = csv.reader(curve_csv({0: 5.0, 1: 4.0}, held_out, steps_before=steps_before).splitlines())
-    assert [[float(cell) if cell else None for cell in row] for row in rows] == [
-        [steps_before, None, 9],
-        [steps_before + 1, 5, None],
-        [steps_before + 2, 4, 7],
+    spec = make_job_spec(lora).train_spec
+    spec = replace(spec, start=replace(spec.start, steps=steps_before))
+    curves = read_curves(spec, {0: {"loss": 5.0, "invented": 1.0}, 1: {"loss": 4.0}}, held_out)
+    rows = list(csv.DictReader(curve_csv(curves).splitlines()))
+    assert list(rows[0]) == ["step", "train/loss", "train/learning_rate", "eval/loss"]
+    assert [(int(row["step"]), row["train/loss"], row["eval/loss"]) for row in rows] == [
+        (steps_before, "", "9"),
+        (steps_before + 1, "5", ""),
+        (steps_before + 2, "4", "7"),
     ]
+
+
+@pytest.mark.parametrize("rewards", [(-3.0, -1.0), (-1e40, 1e44), (0.0, 0.0), (1e-9, 2e-9)])
+def test_rewards_of_any_sign_and_size_are_inside_the_chart(rewards: tuple[float, float]) -> None:
+    chart = curve_svg({("eval/reward", step): reward for step, reward in enumerate(rewards)}, "reward")
+    heights = [float(y) for y in re.findall(r'cy="([^"]+)"', chart)]
+    assert len(heights) == 2 and all(0 < y < 300 for y in heights)
+    assert (heights[0] > heights[1]) == (rewards[0] < rewards[1])

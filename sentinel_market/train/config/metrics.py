@@ -1,0 +1,47 @@
+"""The logged metrics of training steps and of evaluations, and the choice of the best checkpoint."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+
+StepMetrics = Mapping[str, float]
+"""The metrics of one step under TRL's names, such as `loss`, `reward` and `grad_norm`. An undefined one is absent."""
+
+
+@dataclass(frozen=True)
+class HeldOutPoint:
+    """The evaluation of a checkpoint on the held-out data.
+
+    Attributes:
+        steps: The steps of this run that are in the checkpoint.
+        checkpoint: The digest that names the checkpoint.
+        loss: The held-out loss in nats. GRPO has none.
+        accuracy: In DPO, the share of the held-out pairs that are ranked correctly.
+        reward: In GRPO, the mean reward of greedy decoding, unless the rewards have skipped every completion.
+    """
+
+    steps: int
+    checkpoint: str
+    loss: float | None = None
+    accuracy: float | None = None
+    reward: float | None = None
+
+    @property
+    def value(self) -> float | None:
+        """The loss or the reward."""
+        return self.loss if self.reward is None else self.reward
+
+    @property
+    def merit(self) -> float:
+        """A number that is higher for a better checkpoint: the reward, the negative loss, or else -Inf."""
+        if self.reward is not None:
+            return self.reward
+        return -math.inf if self.loss is None else -self.loss
+
+
+def find_best(points: Iterable[HeldOutPoint]) -> HeldOutPoint | None:
+    """Return the point with the lowest loss or the highest reward, if any has one. The later one wins a tie."""
+    measured = (point for point in points if point.value is not None)
+    return max(measured, key=lambda point: (point.merit, point.steps), default=None)
