@@ -80,6 +80,7 @@ def test_a_job_is_pulled_replayed_audited_and_continued(market: Market, base: Mo
     assert (run.last_loss, run.held_out_loss) == (history.losses[9], history.held_out[-1].loss)
     rows = list(csv.DictReader((folder / "loss.csv").read_text().splitlines()))
     assert [float(row["train/loss"]) for row in rows[-10:]] == list(history.losses.values())
+    assert all(float(row["train/grad_norm"]) > 0 for row in rows[-10:])
     assert (float(rows[-1]["eval/loss"]), rows[-1]["step"]) == (run.held_out_loss, "10")
     assert spec.compute_class.id[:8] in (folder / "README.md").read_text()
     assert ElementTree.parse(folder / "loss.svg").getroot().tag.endswith("svg")
