@@ -21,6 +21,7 @@ from sentinel_market.train.data.errors import NoDataError
 from sentinel_market.train.data.loading.sources import Data, get_data_name, open_source
 from sentinel_market.train.data.packing import pack_documents, pack_pairs, separate_documents
 from sentinel_market.train.data.parsing.columns import ColumnMap
+from sentinel_market.train.data.parsing.reward_rows import as_json
 from sentinel_market.train.data.prompts import PromptTask
 from sentinel_market.train.data.report import DataReport, Span
 from sentinel_market.train.data.splitting import (
@@ -118,6 +119,7 @@ def prepare(
     encoder = Encoder(tokenizer)
     report = DataReport()
     column_map = ColumnMap.parse(mapping, prompt=prompt, completion=completion, pairs=pairs, prompts=task is not None)
+    column_map = replace(column_map, has_code=task is not None and task.sampling.has_code)
 
     # Steps 1 to 3: load, parse and tokenize.
     train_rows, held_out_rows = _read_splits(
@@ -298,5 +300,7 @@ def _make_sample(document: Document, encoder: Encoder) -> Sample:
     if document.is_chat and not encoder.template.is_raw:
         answer = answer.strip()
     num_answer_tokens = len(answer_ids) - 1  # With the reasoning, and without the end token.
-    row = replace(document.row, references=document.row.references or (answer,))
+    references = document.row.references or (answer,)
+    row = replace(document.row, prompt=document.row.prompt or prompt, references=references)
+    row = replace(row, columns=as_json(row.columns))
     return Sample(ids[:start], document.question or prompt, answer, num_answer_tokens, document.has_prompt, row)

@@ -89,7 +89,7 @@ class PromptTask:
             return f"its columns have over {MAX_ROW_BYTES:,} bytes; leave out large ones with --map ignore=COLUMN"
         for reward in self.sampling.rewards:
             if reward.needs_reference and not row.references:
-                return f"the reward '{reward}' needs a reference answer; select its column with --map completion=COLUMN"
+                return f"the reward '{reward}' needs a reference answer; select it with --completion '{{COLUMN}}'"
             if not reward.is_python and (reason := self._check_reference(reward, row.references, encoder)):
                 return reason
         return ""

@@ -50,6 +50,7 @@ class DataReport:
         dropped: For each reason, the locations of the rows that were dropped for it.
         notes: For each note to the user, the number of rows that it concerns. A note continues "In 3 rows, ...".
         left_out: A sentence for each file that is not used.
+        reward_columns: The columns that Python rewards get.
         unused_keys: The keys of chat messages that are not used.
         example: One training example as the model reads it.
         rejected_example: If that example is the chosen side of a pair, the rejected side without the prompt.
@@ -72,6 +73,7 @@ class DataReport:
     left_out: list[str] = field(default_factory=list)
     used_columns: set[str] = field(default_factory=set)
     unused_columns: set[str] = field(default_factory=set)
+    reward_columns: set[str] = field(default_factory=set)
     unused_keys: set[str] = field(default_factory=set)
     example: list[Span] = field(default_factory=list)
     rejected_example: list[Span] = field(default_factory=list)
@@ -94,6 +96,7 @@ class DataReport:
         self.left_out += other.left_out
         self.used_columns |= other.used_columns
         self.unused_columns |= other.unused_columns
+        self.reward_columns |= other.reward_columns
         self.unused_keys |= other.unused_keys
 
     def sentences(self) -> list[str]:
@@ -106,6 +109,8 @@ class DataReport:
             *_limit_sentences([_drop_sentence(reason, locations) for reason, locations in self.drops_by_count()]),
             *_limit_sentences([f"In {format_count(rows, 'row')}, {note}." for note, rows in notes]),
         ]
+        if self.reward_columns:
+            sentences.append(f"Columns for the reward functions: {_format_names(self.reward_columns)}.")
         if self.unused_columns:
             sentences.append(f"Columns not used: {_format_names(self.unused_columns)}.")
         if self.unused_keys:

@@ -54,11 +54,9 @@ def collect_scores(
         RewardError: The call has failed. To find the row, it was repeated on single completions.
     """
     keywords: Keywords = {name: [row.columns.get(name) for row in rows] for name in _column_names(rows)}
-    keywords["prompts"] = [row.prompt for row in rows]
-    keywords["completions"] = [
-        completion.text if isinstance(row.prompt, str) else [{"role": "assistant", "content": completion.text}]
-        for row, completion in zip(rows, completions, strict=True)
-    ]
+    turns = [_as_turn(row, completion.text) for row, completion in zip(rows, completions, strict=True)]
+    keywords["prompts"] = [prompt for prompt, _ in turns]
+    keywords["completions"] = [completion for _, completion in turns]
 
     def score(indices: Sequence[int]) -> list[float | None]:
         copies = {name: [deepcopy(cells[index]) for index in indices] for name, cells in keywords.items()}
@@ -84,6 +82,16 @@ def wrong_arguments(error: str, keywords: Keywords) -> CallError:
     names = shorten(", ".join(sorted(keywords)))
     reason = f"cannot be called ({shorten(error)}). Its keywords are {names}; take the unused ones with **kwargs"
     return CallError(reason, has_row=False)
+
+
+def _as_turn(row: RewardRow, text: str) -> tuple[object, object]:
+    """Return a prompt and its completion, as texts or as messages. A prefill moves to the start of the completion."""
+    prompt = row.prompt
+    if isinstance(prompt, str):
+        return prompt, text
+    if prompt and prompt[-1].get("role") == "assistant" and isinstance(prefill := prompt[-1].get("content"), str):
+        prompt, text = prompt[:-1], prefill + text
+    return prompt, [{"role": "assistant", "content": text}]
 
 
 def _column_names(rows: Sequence[RewardRow]) -> list[str]:

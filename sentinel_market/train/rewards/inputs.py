@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from pydantic import JsonValue, TypeAdapter, ValidationError
+from pydantic_core import to_json
 
 from sentinel_market.train.config.rewards import MAX_REFERENCE_BYTES, MAX_REFERENCES
 from sentinel_market.utils.errors import RewardError
@@ -28,7 +29,7 @@ class RewardRow:
 
     def to_bytes(self) -> bytes:
         """Return the row as JSON."""
-        return _ROW.dump_json(self, exclude_defaults=True)
+        return to_json(_ROW.dump_python(self, exclude_defaults=True))  # `dump_json` writes infinity as null.
 
     @classmethod
     def from_bytes(cls, data: bytes) -> RewardRow:

@@ -95,7 +95,7 @@ def test_a_row_that_cannot_earn_a_reward_is_dropped(base: Path) -> None:
         ({"rewards": ["format start=<|user|>"]}, "<|user|>"),
         ({"rewards": ["format start=<think> end=</think>"], "max_tokens": 32}, "final answer"),
         ({"data": [{"prompt": "Q", "answer": "seven"}]}, "'seven'"),
-        ({"data": [{"prompt": "Q"}]}, "--map completion="),
+        ({"data": [{"prompt": "Q"}]}, "--completion"),
         ({"data": [{"text": "Q"}]}, "--prompt"),
     ],
 )

@@ -76,13 +76,16 @@ def as_row(value: Any) -> Row:
     return {"messages" if isinstance(value, list) else "text": value}
 
 
-def without_filler_nulls(row: Row) -> Row:
-    """Remove the nulls inside the cells of a row that comes from Arrow.
+class ArrowRow(dict[str, Any]):
+    """A row from Arrow without the nulls inside its cells. Reward functions get the row as it is `stored`.
 
     Arrow gives all objects of a column the same keys, and fills in null. A tool call would then be trained with the
     arguments of all other tools too.
     """
-    return {column: _without_nulls(cell) for column, cell in row.items()}
+
+    def __init__(self, stored: Row) -> None:
+        super().__init__({column: _without_nulls(cell) for column, cell in stored.items()})
+        self.stored = stored
 
 
 def _without_nulls(value: Any) -> Any:
@@ -205,6 +208,6 @@ def _arrow_rows(path: Path, data: bytes) -> Iterator[Row]:
         else:
             batches = pyarrow.ipc.open_stream(data)
         for batch in batches:
-            yield from map(without_filler_nulls, batch.to_pylist())
+            yield from map(ArrowRow, batch.to_pylist())
     except (pyarrow.ArrowException, OSError, ValueError):
         raise ConfigError(f"{path} is not a complete {kind} file; copy or download it again") from None

@@ -18,12 +18,12 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 from sentinel_market.train.data.errors import short_reason
 from sentinel_market.train.data.loading.files import (
+    ArrowRow,
     Row,
     as_row,
     get_format_suffix,
     is_table,
     read_rows,
-    without_filler_nulls,
 )
 from sentinel_market.utils.errors import ConfigError
 
@@ -251,12 +251,12 @@ def _dataset_rows(name: str, dataset: datasets.Dataset) -> Iterator[Row]:
         if dataset.format["type"] != "custom":  # A transform of the user is part of the data; a format is not.
             dataset = dataset.with_format(None)
         class_names = {column: kind.names for column, kind in dataset.features.items() if hasattr(kind, "int2str")}
-        for row in dataset:
+        for row in map(ArrowRow, map(_as_json_types, dataset)):
             # A ClassLabel is stored as a number, and means its name. The number -1 means no class.
             for column in class_names.keys() & row.keys():
                 if type(row[column]) is int:
                     row[column] = class_names[column][row[column]] if row[column] >= 0 else None
-            yield without_filler_nulls(_as_json_types(row))
+            yield row
     except Exception as error:  # noqa: BLE001 (decoders and transforms can raise anything)
         raise ConfigError(f"{name} cannot be read ({short_reason(error)}); keep only its text columns") from None
 

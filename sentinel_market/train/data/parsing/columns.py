@@ -141,6 +141,7 @@ class ColumnMap:
         templates: The templates of the prompt and the completion. `main` has their flags as columns.
         pairs: Whether each row is a preference pair.
         prompts: Whether each row is a prompt. Its completion is then a reference answer, which may be missing.
+        has_code: Whether a Python function grades the prompts. It may read any column.
     """
 
     main: Layout = field(default_factory=dict)
@@ -149,6 +150,7 @@ class ColumnMap:
     templates: tuple[FieldTemplate, ...] = ()
     pairs: bool = False
     prompts: bool = False
+    has_code: bool = False
 
     @classmethod
     def parse(
@@ -246,19 +248,16 @@ def find_unseen_context(row: Row, layout: Layout, chat: str) -> list[str]:
         if layout.get(column) == "context" and not is_copy:
             values = (str(value).strip() for value in leaves(parse_stored(cell)) if not is_empty(value))
             unseen += [] if all(value in chat for value in values) else [column]
+    if any(map(CHOICE_COLUMN.fullmatch, unseen)):  # The other choices are in the question only by chance.
+        context = (column for column, meaning in layout.items() if meaning == "context")
+        return [column for column in context if column in unseen or CHOICE_COLUMN.fullmatch(column)]
     return unseen
 
 
 def propose_prompt(layout: Layout, unseen: Sequence[str]) -> str:
     """Return the `--prompt` option that appends unseen context to the prompt of a layout."""
-    # One of the choices can be in the question by chance.
-    has_choices = any(map(CHOICE_COLUMN.fullmatch, unseen))
     lines = [f"{{{column}}}" for name in ("prompt", "input") for column in layout if layout[column] == name]
-    for column in (column for column, meaning in layout.items() if meaning == "context"):
-        if has_choices and CHOICE_COLUMN.fullmatch(column):
-            lines.append(f"{column[-1].upper()}. {{{column}}}")
-        elif column in unseen:
-            lines.append(f"{{{column}}}")
+    lines += [f"{name[-1].upper()}. {{{name}}}" if CHOICE_COLUMN.fullmatch(name) else f"{{{name}}}" for name in unseen]
     return "--prompt " + shlex.quote(r"\n".join(lines))
 
 

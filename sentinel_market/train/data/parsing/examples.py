@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import compress, takewhile
 from typing import Any, Final
@@ -30,6 +31,7 @@ from sentinel_market.train.data.parsing.cells import (
     read_text,
 )
 from sentinel_market.train.data.parsing.columns import (
+    COMPLETION_COLUMNS,
     REJECTED_COLUMNS,
     VERDICT_COLUMNS,
     ColumnMap,
@@ -133,6 +135,23 @@ class RowReader:
         if all(message.role == "assistant" for message in messages):
             raise DropRowError("the conversation has no prompt")
         return self._make_chat(messages), answer
+
+    def read_references(self) -> tuple[str, ...]:
+        """Return the reference answers in a prompt's completion column, or none if they are no text.
+
+        A list holds alternatives, unless the column's name says that it is the model's output, as in SFT.
+        """
+        column, cell = self._first_cell("completion")
+        with suppress(DropRowError, RefuseDataError):
+            if isinstance(cell, list | dict) and as_message_list(cell):
+                texts = [message.content for message in self._messages.read_messages(cell)[-1:]]
+            elif _is_text_parts(cell):
+                texts = [self._messages.read_content(cell)]
+            else:
+                are_alternatives = isinstance(cell, list) and column.lower() not in COMPLETION_COLUMNS
+                texts = list(map(read_any_as_text, cell if are_alternatives else [cell]))
+            return tuple(filter(None, texts))
+        return ()
 
     def read_split(self) -> Split | None:
         """Return the split that the row's own column `split` names."""
@@ -300,7 +319,7 @@ class RowReader:
         """Read an answer that is a text, a list of parts, or any other JSON. `may_be_empty` allows `[]` and `{}`."""
         column = self._main_column("completion")
         cell = self._row[column]
-        is_json = isinstance(cell, list | dict) and not is_text_parts(cell)
+        is_json = isinstance(cell, list | dict) and not _is_text_parts(cell)
         if not is_json or not (cell or (may_be_empty and not self._column_map.pairs)):
             return self._read_plain("completion")
         kind = "a list" if isinstance(cell, list) else "an object"
@@ -314,7 +333,7 @@ class RowReader:
             raise DropRowError(
                 f"the column {column} contains the Python repr of a list of messages; save the table as JSONL"
             )
-        if isinstance(cell, list | dict) and not is_text_parts(cell):
+        if isinstance(cell, list | dict) and not _is_text_parts(cell):
             raise DropRowError(f"the column {column} holds a {type(cell).__name__}, not a string")
         if not (text := self._messages.read_content(cell)):
             raise DropRowError(f"the column {column} is empty")
@@ -453,6 +472,6 @@ def as_context(messages: Sequence[Message]) -> list[Message]:
     return [replace(message, learned=False) for message in messages]
 
 
-def is_text_parts(cell: Any) -> bool:
+def _is_text_parts(cell: Any) -> bool:
     """Return whether a cell is the content of a message in parts. Other lists can have a key "type" too."""
     return isinstance(cell, list) and any(isinstance(part, dict) and part.get("type") in TEXT_PARTS for part in cell)

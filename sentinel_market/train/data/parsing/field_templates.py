@@ -83,7 +83,7 @@ class FieldTemplate:
             value = parse_stored(value)
             with suppress(LookupError, ValueError):
                 if isinstance(value, list | dict):
-                    value = value[int(key) if isinstance(value, list) else key]
+                    value = value[int(key)] if isinstance(value, list) else value[key]
                     continue
             content = "no keys or items"
             if value and isinstance(value, list | dict):

@@ -99,6 +99,10 @@ class DocumentGroup:
         prompt = chosen.ids[: chosen.learned.argmax()]
         return cls(documents, (blake3(prompt.tobytes()).digest(),), location)
 
+    def with_identity(self, identity: bytes) -> DocumentGroup:
+        """Return a prompt's group such that only groups with the same further bytes count as its copies."""
+        return replace(self, fingerprints=(blake3(self.fingerprints[-1] + identity).digest(),))
+
     @property
     def num_tokens(self) -> int:
         """The positions that its documents fill."""

@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from sentinel_market.train.data.errors import DropRowError, RefuseDataError
 from sentinel_market.train.data.parsing.examples import ChatExample, Example, TextExample, TokenizedExample
 from sentinel_market.train.data.parsing.messages import Message
+from sentinel_market.train.data.parsing.reward_rows import chat_as_row
 from sentinel_market.train.data.tokenization.chat_template import KNOWN_END_TOKENS, ChatTemplate, strip_end_tokens
 from sentinel_market.train.data.tokenization.documents import Document, EncodedExample
 from sentinel_market.train.rewards.answers import MARKERS, PROMPT_END_TOKENS, Response, split_reasoning
@@ -175,6 +176,7 @@ class Encoder:
         if any(text.has_other_prompt for text in texts):
             notes.add("an answer lacks the end of the generation prompt; check that enable_thinking fits its reasoning")
         system = messages[0].content if messages[0].role == "system" else ""
+        answers = [index for index, message in enumerate(messages) if message.learned]
         documents = []
         for text in texts:
             # A prompt can end in or after the blank line of a think tag, whose tokens depend on the next character.
@@ -182,7 +184,9 @@ class Encoder:
             is_apart = self.template.is_raw or any("think>\n\n" in border for border in borders)
             tokenize = self._tokenize_per_span if is_apart else self._tokenize_with_mask
             ids, learned = tokenize(text.text, text.answers)
-            document = Document(ids, learned, is_chat=True, system=system, question=text.question)
+            row = chat_as_row(messages[: answers[0]], messages[answers[0]])
+            del answers[: len(text.answers)]
+            document = Document(ids, learned, is_chat=True, system=system, question=text.question, row=row)
             documents.append(replace(document, template_kwargs=chat.template_kwargs))
         return EncodedExample(documents, notes)
 

@@ -11,65 +11,63 @@ from typing import Final
 
 import numpy as np
 
-from sentinel_market.train.data.errors import DropRowError
 from sentinel_market.train.data.loading.files import Row
-from sentinel_market.train.data.parsing.cells import as_message_list, by_lower_name, get_role, is_empty
-from sentinel_market.train.data.parsing.columns import ColumnMap, Layout
-from sentinel_market.train.data.parsing.examples import ChatExample, RowReader
-from sentinel_market.train.data.parsing.messages import ROLES
-from sentinel_market.train.data.tokenization.documents import Document
+from sentinel_market.train.data.parsing.cells import as_message_list, by_lower_name, is_empty
+from sentinel_market.train.data.parsing.columns import CHAT_COLUMNS, PROMPT_COLUMNS, ColumnMap, Layout
+from sentinel_market.train.data.parsing.examples import RowReader
+from sentinel_market.train.data.parsing.reward_rows import chat_as_row
+from sentinel_market.train.data.tokenization.documents import Document, EncodedExample
 from sentinel_market.train.data.tokenization.encoder import Encoder
-from sentinel_market.train.rewards.inputs import RewardRow
 
-_PROMPT_COLUMNS: Final = ("prompt", "messages", "conversations", "instruction", "question", "problem")
 _REFERENCE_COLUMNS: Final = ("completion", "reference", "ground_truth", "answer", "solution", "output", "response")
-_NO_REFERENCE: Final = "\ue000"
-"""`RowReader` wants an answer. This character of Unicode's private area stands in for its column and its text."""
 
 
 def prompt_layout(row: Row, column_map: ColumnMap) -> Layout:
     """Return the used columns of a row, or nothing if it has no prompt."""
+    named = column_map.main | column_map.companions
     mapped = {meaning: column for column, meaning in column_map.main.items()}
-    spelled = {name: column for name, column in by_lower_name(row).items() if column not in column_map.companions}
+    spelled = {name: column for name, column in by_lower_name(row).items() if column not in named}
 
     def find(names: tuple[str, ...]) -> str:
         return next((spelled[name] for name in names if name in spelled and not is_empty(row[spelled[name]])), "")
 
-    prompt = mapped.get("prompt") or mapped.get("messages") or find(_PROMPT_COLUMNS)
-    reference = mapped.get("completion") or find(_REFERENCE_COLUMNS) or _NO_REFERENCE
-    messages = as_message_list(row.get(prompt))
-    main: Layout = {prompt: "prompt", reference: "completion"}
-    if reference == _NO_REFERENCE and messages and ROLES.get(get_role(messages[-1])) == "assistant":
-        main = {prompt: "messages"}
-    return replace(column_map, main=main).get_layout(with_stand_in(row, main))
+    prompt = mapped.get("prompt") or mapped.get("messages") or find(PROMPT_COLUMNS)
+    is_chat = "messages" in mapped or (prompt.lower() in CHAT_COLUMNS and as_message_list(row.get(prompt)))
+    main: Layout = {prompt: "messages" if is_chat else "prompt"}
+    if reference := mapped.get("completion") or find(_REFERENCE_COLUMNS):
+        main[reference] = "completion"
+    if not main.keys() <= row.keys():
+        return {}
+    unread = {"reasoning"}
+    if column_map.has_code:  # A column such as `label` is then an input of the function.
+        unread |= {"label", "unsupported"}
+        if prompt == "prompt":  # This is TRL's format, in which the prompt is complete.
+            unread |= {"context", "history", "tools"}
+    layout = column_map.with_companions(main, row)
+    return {column: meaning for column, meaning in layout.items() if meaning not in unread or column in named}
 
 
-def with_stand_in(row: Row, layout: Layout) -> Row:
-    """Return the row with a cell that stands in for a missing reference answer, if the layout needs one."""
-    return {**row, _NO_REFERENCE: _NO_REFERENCE} if _NO_REFERENCE in layout else row
-
-
-def encode_prompt(reader: RowReader, encoder: Encoder) -> Document:
-    """Return a document of the prompt and an end token, which has the reference answer as text.
+def encode_prompt(reader: RowReader, encoder: Encoder) -> EncodedExample:
+    """Return one document of the prompt and an end token, which has the reference answers as text.
 
     Raises:
         DropRowError: The row is faulty, or the chat template refuses it.
         RefuseDataError: The row asks for something that training does not support.
     """
-    chat = reader.read()
-    assert isinstance(chat, ChatExample)
-    last = max(index for index, message in enumerate(chat.messages) if message.role == "assistant")
-    if chat.messages[last].tool_calls:
-        raise DropRowError("its reference answer is a tool call, and rewards read only text")
-    context = chat.messages[:last]
-    ids = np.array([*encoder.encode_prompt(replace(chat, messages=context)), encoder.end_id], np.int32)
-    reference = chat.messages[last].content.removeprefix(_NO_REFERENCE)
-    return Document(
+    chat, answer = reader.read_prompt()
+    references = reader.read_references()
+    if not references and answer and answer.content and not answer.tool_calls:
+        references = (answer.content,)
+    first, last = chat.messages[0], chat.messages[-1]
+    ids = np.array([*encoder.encode_prompt(chat), encoder.end_id], np.int32)
+    document = Document(
         ids,
         learned=np.arange(len(ids)) == len(ids) - 1,
         is_chat=True,
-        system=context[0].content if context[0].role == "system" else "",
+        system=first.content if first.role == "system" else "",
         template_kwargs=chat.template_kwargs,
-        question=context[-1].content,
-        row=RewardRow(references=(reference,) if reference else ()),
+        question=next(message.content for message in reversed(chat.messages) if message.role != "assistant"),
+        row=replace(chat_as_row(chat.messages, answer), references=references),
     )
+    notes = {"the prompt ends with an assistant message, which the model continues"}
+    return EncodedExample([document], notes if last.role == "assistant" else set())

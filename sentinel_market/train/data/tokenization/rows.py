@@ -7,20 +7,24 @@ without examples is left out.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 from sentinel_market.train.data.errors import ColumnsError, DropRowError, NoDataError, RefuseDataError
-from sentinel_market.train.data.loading.files import Row
+from sentinel_market.train.data.loading.files import ArrowRow, Row
 from sentinel_market.train.data.loading.sources import DataFile, Split
 from sentinel_market.train.data.parsing.columns import ColumnMap, Layout, flatten_openai_input
 from sentinel_market.train.data.parsing.examples import RowReader, TextExample
 from sentinel_market.train.data.parsing.map_hints import explain_ambiguous_row, make_columns_error
+from sentinel_market.train.data.parsing.reward_rows import as_json, with_own_cells
 from sentinel_market.train.data.report import DataReport
-from sentinel_market.train.data.tokenization.documents import DocumentGroup, EncodedExample
+from sentinel_market.train.data.tokenization.documents import DocumentGroup
 from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenization.pairs import encode_pair, pair_layout, side_readers
-from sentinel_market.train.data.tokenization.prompts import encode_prompt, prompt_layout, with_stand_in
+from sentinel_market.train.data.tokenization.prompts import encode_prompt, prompt_layout
+from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
 
@@ -87,9 +91,12 @@ def _encode_file(file: DataFile, column_map: ColumnMap, encoder: Encoder) -> tup
     first_row: Row = {}
     has_layout = False
     template_problem = ""
+    # A folder's name would be uploaded, and would change the data's digest.
+    public_name = Path(file.name).name if Path(file.name).is_file() else file.name
     may_be_ambiguous = not (column_map.main or column_map.pairs or column_map.prompts)
-    for number, full_row in enumerate(map(flatten_openai_input, file.rows), 1):
+    for number, file_row in enumerate(file.rows, 1):
         report.rows += 1
+        full_row = flatten_openai_input(file_row)
         location = file.name if file.is_plain_file else f"row {number} of {file.name}"
         try:
             row = column_map.select(full_row)
@@ -108,7 +115,7 @@ def _encode_file(file: DataFile, column_map: ColumnMap, encoder: Encoder) -> tup
             continue
         has_layout = True
         try:
-            rows.append(_encode_row(row, layout, column_map, location=location, encoder=encoder, report=report))
+            encoded = _encode_row(row, layout, column_map, location=location, encoder=encoder, report=report)
         except DropRowError as error:
             report.drop(str(error), location)
             continue
@@ -117,6 +124,10 @@ def _encode_file(file: DataFile, column_map: ColumnMap, encoder: Encoder) -> tup
         except RecursionError:
             report.drop("it is nested too deeply", location)
             continue
+        stored = file_row.stored if isinstance(file_row, ArrowRow) else file_row
+        source = RewardRow(columns=stored, location=f"row {number} of {public_name}")
+        group = _with_reward_rows(encoded.group, row, layout, source=source, column_map=column_map, report=report)
+        rows.append(replace(encoded, group=group, is_plain_file=file.is_plain_file))
         report.unused_columns |= full_row.keys() & column_map.ignored
         for template in column_map.templates:
             report.notes.update(f"{{{name}}} is empty in {template.flag}" for name in template.find_empty(full_row))
@@ -124,7 +135,7 @@ def _encode_file(file: DataFile, column_map: ColumnMap, encoder: Encoder) -> tup
         raise ColumnsError(escape_controls(template_problem))
     if not has_layout:
         raise make_columns_error(file.name, first_row, column_map)
-    return [replace(row, is_plain_file=file.is_plain_file) for row in rows], report
+    return rows, report
 
 
 def _find_layout(row: Row, column_map: ColumnMap) -> Layout:
@@ -143,25 +154,40 @@ def _encode_row(
         encoded = encode_pair(row, layout, readers, encoder)
         group = DocumentGroup.from_pair(encoded.documents, location)
     elif column_map.prompts:
-        readers = [RowReader(with_stand_in(row, layout), layout, column_map)]
-        encoded = EncodedExample([encode_prompt(readers[0], encoder)])
+        readers = [RowReader(row, layout, column_map)]
+        encoded = encode_prompt(readers[0], encoder)
         group = DocumentGroup.from_pair(encoded.documents, location)
     else:
         readers = [RowReader(row, layout, column_map)]
         example = readers[0].read()
         encoded = encoder.encode(example)
         group = DocumentGroup.from_example(encoded.documents, location, example)
-    prompt = next((row[column] for column, role in layout.items() if role == "prompt" and column in row), "")
-    columns = {column: cell for column, cell in row.items() if column != "prompt"}
-    documents = [
-        replace(document, row=replace(document.row, prompt=prompt, columns=columns, location=location))
-        for document in group.documents
-    ]
-    group = replace(group, documents=documents)
     split = readers[0].read_split()
     used_columns = {column for reader in readers for column in reader.used_columns}
     report.used_columns |= row.keys() & {*layout, *used_columns}
-    report.unused_columns |= row.keys() - used_columns
+    if not column_map.has_code:
+        report.unused_columns |= row.keys() - used_columns
     report.unused_keys.update(*(reader.unused_keys for reader in readers))
     report.notes.update(encoded.notes.union(*(reader.notes for reader in readers)))
     return EncodedRow(group, split, is_text=isinstance(example, TextExample))
+
+
+def _with_reward_rows(
+    group: DocumentGroup, row: Row, layout: Layout, *, source: RewardRow, column_map: ColumnMap, report: DataReport
+) -> DocumentGroup:
+    """Give each document the cells of `source` for rewards and metrics. With a Python reward, they identify it too."""
+    if "input_ids" in layout.values():  # As Python lists, its cells would take many times the memory of the tokens.
+        return group
+    stored = {column: cell for column, cell in source.columns.items() if column not in column_map.ignored}
+    documents = []
+    for document in group.documents:
+        reward_row = replace(with_own_cells(document.row, row, layout, stored=stored), location=source.location)
+        if column_map.has_code:
+            columns = as_json(reward_row.columns)
+            lost = reward_row.columns.keys() - columns.keys()
+            report.notes.update(f"the column {name} has no JSON form, so no reward gets it" for name in lost)
+            report.reward_columns.update(columns)
+            reward_row = replace(reward_row, columns=columns)
+            group = group.with_identity(json.dumps(columns, sort_keys=True).encode())
+        documents.append(replace(document, row=reward_row))
+    return replace(group, documents=documents)
