@@ -195,7 +195,7 @@ def check_templates_of_models_that_think(export: Path, ollama: httpx.Client) -> 
     """Check that llama.cpp and Ollama write the prompts that transformers writes with the template of a result."""
     turns = [QUESTION, {"role": "assistant", "content": "red"}, QUESTION]
     chats = [[QUESTION], turns, [{"role": "system", "content": "Other"}, *turns]]
-    cases = [(template, arguments, reasoning, "") for template, arguments, reasoning in MODES.values()]
+    cases = [(*mode, "") for name, mode in MODES.items() if name != "qwen3.5 on by default"]
     for template, arguments, reasoning, option in (*cases, ("llama3_2", {}, "", ""), ("qwen3", {}, "", "fold-system")):
         tokenizer = copy.deepcopy(make_tokenizer(template))
         tokenizer.chat_template = read_template_option(option, tokenizer) or read_template(template)

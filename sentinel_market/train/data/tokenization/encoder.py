@@ -174,7 +174,7 @@ class Encoder:
         if any(text.has_empty_reasoning for text in texts):
             notes.add("an answer has no reasoning, so the model learns to leave its <think> block empty")
         if any(text.has_other_prompt for text in texts):
-            notes.add("an answer lacks the end of the generation prompt; check that enable_thinking fits its reasoning")
+            notes.add("an answer lacks the end of the generation prompt; check its reasoning and enable_thinking")
         system = messages[0].content if messages[0].role == "system" else ""
         answers = [index for index, message in enumerate(messages) if message.learned]
         documents = []
