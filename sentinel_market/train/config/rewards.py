@@ -80,8 +80,8 @@ class Reward:
         for name in _SETTINGS:
             value = getattr(self, name)
             if value != 1 if name == "weight" else value:
-                text = str(value)
-                words.append(f"{name}={_quote(text.removesuffix('.0') if name == 'weight' else text)}")
+                text = str(value).removesuffix(".0") if name == "weight" else str(value)
+                words.append(f"{name}={_quote(text)}")
         return " ".join(words)
 
     @property
