@@ -20,7 +20,7 @@ from sentinel_market.protocol.rounds import audit_rate
 from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.train.engine.pipeline import boundary_shape, decode_published
 from sentinel_market.train.engine.stage import Stage
-from sentinel_market.utils.errors import ProcessFailedError
+from sentinel_market.utils.errors import ProcessFailedError, RewardError
 from sentinel_market.utils.files import write_atomically
 from sentinel_market.verification.audit import AuditResult, audit_claim
 from sentinel_market.verification.draw import is_drawn
@@ -66,6 +66,11 @@ class StageFault:
     audit: FailedAudit | None = None
     screen: ScreenHistory | None = None
 
+    @property
+    def is_excused(self) -> bool:
+        """Whether the job's own code can explain it, so that the worker loses only its slot."""
+        return self.cause == "reward"
+
 
 class StepChecker:
     """The state of one verifier's checks in one job: the screen's baselines, and its secret for the draws."""
@@ -76,6 +81,7 @@ class StepChecker:
         self._stages = stages
         self._qualifications = qualifications
         self._config = training_config(spec)
+        self._has_code = spec.has_code
         self._audit_rate = audit_rate(spec)
         # Workers must not know which steps are drawn for an audit, nor which rows of a large tensor are screened.
         self._secret = secrets.token_bytes(32)
@@ -83,17 +89,23 @@ class StepChecker:
         self._baselines: dict[TensorStream, Baseline] = {}
         self._screen_logs: dict[int, ScreenLog] = defaultdict(dict)  # The key is the replica.
         # A round is checked again when a worker becomes a suspect. So remember the steps that have entered the
-        # baselines, and the results of audits. Both are keyed by the digest of the signed message.
+        # baselines, and the results of audits and gradings. All are keyed by the digest of the signed message.
         self._screened: set[str] = set()
         self._results: dict[str, AuditResult] = {}
+        self._gradings: dict[str, str | RewardError | None] = {}
 
     def begin_round(self) -> None:
         """Forget the results of the previous round."""
         self._screened.clear()
         self._results.clear()
+        self._gradings.clear()
 
     def check_step(self, step: SignedStep, *, suspects: Collection[LeaseId]) -> StageFault | None:
-        """Screen a step, audit each stage that has a cause or is held by a suspect, and return the fault or None."""
+        """Screen a step, audit each stage that has a cause or is held by a suspect, and return the fault or None.
+
+        Raises:
+            RewardError: The step has passed its audit, but a reward does not work on this machine.
+        """
         published = [update.claim.update for update in step.updates]
         shapes = [
             boundary_shape(self._stages[0], microbatch) for microbatch in step.updates[0].claim.batch.microbatches
@@ -112,12 +124,16 @@ class StepChecker:
         for update in step.updates:
             if cause := self._find_cause(update, screening, suspects):
                 causes[update.stage] = cause
-        if false_scores := find_false_scores(step.updates[0].claim, self._config):
-            causes[0] = "rule", false_scores
+        # The audit comes first, so that a reward cannot hide false completions or a false gradient.
+        if objection := self._grade(step.updates[0]):
+            causes[0] = "rule", str(objection)
         if fault := self._audit_stages(step, causes, screen_log, flags=screening.flags):
             return fault
-        if false_scores:
-            return StageFault(stage=0, cursor=step.cursor, reason=false_scores)
+        if isinstance(objection, RewardError):
+            raise objection
+        if objection:
+            kind: Cause = "reward" if self._has_code else "rule"  # Built-in rewards are the same on all machines.
+            return StageFault(stage=0, cursor=step.cursor, reason=objection, cause=kind)
 
         for update in filter(self.has_passed, step.updates):
             self._qualifications.add(update)
@@ -155,6 +171,16 @@ class StepChecker:
     def is_drawn(self, message: StepMessage) -> bool:
         """Return whether the secret draw selects a worker's step."""
         return is_drawn(self._secret, str(message.worker), f"{message.run}/{message.cursor}", rate=self._audit_rate)
+
+    def _grade(self, update: SignedStepClaim) -> str | RewardError | None:
+        """Return the result or the error of `find_false_scores`, which runs once for a step in a round."""
+        digest = update.signed.digest
+        if digest not in self._gradings:
+            try:
+                self._gradings[digest] = find_false_scores(update.claim, self._config)
+            except RewardError as error:
+                self._gradings[digest] = error
+        return self._gradings[digest]
 
     def _find_cause(
         self, update: SignedStepClaim, screening: Screening, suspects: Collection[LeaseId]

@@ -8,7 +8,7 @@ wins. `verifier.loop` calls `decide_round_ends` whenever it has checked all avai
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, LeaseId
@@ -22,6 +22,7 @@ class RoundState:
     Attributes:
         results: The accepted steps of each replica that works in this round.
         faulty: The workers of which this verifier has found a false or malformed step, each with the reason.
+        dismissed: The workers whose step was refused for a Python reward, each with the reason.
         expected: The workers from which steps can still come. One that has left may be finishing the round.
         timed_out: The workers that have kept it waiting for too long, each with the reason.
         compute_ms: The milliseconds that each worker states for its newest step. The roster groups similar speeds.
@@ -31,6 +32,7 @@ class RoundState:
 
     results: Sequence[ReplicaResult]
     faulty: Mapping[LeaseId, str]
+    dismissed: Mapping[LeaseId, str] = field(default_factory=dict)
     expected: Collection[LeaseId]
     timed_out: Mapping[LeaseId, str]
     compute_ms: Mapping[LeaseId, int]
@@ -63,11 +65,15 @@ class RoundEnd:
 
 def decide_round_ends(spec: JobSpec, plan: RoundPlan, job: Job, *, state: RoundState) -> list[RoundEnd]:
     """Return the ends of the round that are due, the preferred one first."""
+    # The contract burns the deposit of a dropped worker without pay. So such a worker gets time to leave instead.
+    working = {member for result in state.results if result.steps for member in result.plan.members}
+    paid = {worker for worker, lease in job.holders.items() if lease.earned or (lease.price and worker in working)}
+    dropped = {worker: reason for worker, reason in state.dismissed.items() if worker in paid} | dict(state.faulty)
     ends = []
     if state.timed_out and state.failure is None:
-        ends.append(_end_if_due(spec, plan, job, state=state, dropped={**state.timed_out, **state.faulty}))
+        ends.append(_end_if_due(spec, plan, job, state=state, dropped={**state.timed_out, **dropped}))
     # Clocks differ. So a verifier also signs the record without any timeouts.
-    ends.append(_end_if_due(spec, plan, job, state=state, dropped=state.faulty))
+    ends.append(_end_if_due(spec, plan, job, state=state, dropped=dropped))
     return [end for end in ends if end is not None]
 
 

@@ -24,13 +24,13 @@ from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.inputs import held_out_batch, training_config
 from sentinel_market.train.engine.step import score_batch, summarize_scores
 from sentinel_market.train.engine.tensors import NonFiniteError
-from sentinel_market.utils.errors import ProcessFailedError
+from sentinel_market.utils.errors import ProcessFailedError, RewardError
 from sentinel_market.utils.files import write_atomically
 from verifier.checkpoints import CheckpointManager
 from verifier.replica import JobContext
 
 _MAX_FAILURES: Final = 2
-"""After this many evaluations that give NaN or Inf, or in which the job's process fails, there are no more."""
+"""After this many evaluations that give NaN or Inf, or in which a reward or the process fails, there are no more."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,9 +51,14 @@ class _PendingEvaluation:
 
 
 class HeldOutEvaluator:
-    """The evaluations of one verifier in one job, oldest first."""
+    """The evaluations of one verifier in one job, oldest first.
+
+    Attributes:
+        failure: The error of a reward that keeps failing on a held-out row, which ends the job as it ends a local run.
+    """
 
     def __init__(self, context: JobContext, checkpoints: CheckpointManager) -> None:
+        self.failure: str | None = None
         self._checkpoints = checkpoints
         self._context = context
         self._session = session = context.session
@@ -138,6 +143,11 @@ class HeldOutEvaluator:
         except NonFiniteError:
             self._pending.popleft()
             self._count_failure()
+            return None
+        except RewardError as error:  # The part is tried again, because a busy machine can exceed a time limit.
+            self._count_failure()
+            if self._failures >= _MAX_FAILURES:
+                self.failure = str(error)
             return None
         except ProcessFailedError:
             require_working_devices(self._session.participant.devices)

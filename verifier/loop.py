@@ -39,7 +39,7 @@ from verifier.obstacles import StorageCheck
 from verifier.peers import Peers
 from verifier.replica import JobContext, ReplicaTracker, StepStatus
 from verifier.reporter import Reporter
-from verifier.timeouts import LOST_CONTACT, Deadline, WorkerClocks, find_liable
+from verifier.timeouts import LOST_CONTACT, STAYED, Deadline, WorkerClocks, find_liable
 from verifier.votes import RecordSender, publish_vote
 
 log = logging.getLogger(__name__)
@@ -370,38 +370,44 @@ class JobVerifier:
 
     def _publish_fault(self, tracker: ReplicaTracker) -> None:
         assert tracker.fault is not None
+        # A dismissed worker that stays must not get new time in each round that another replica ends.
+        is_repeated = tracker.dismissed_worker in self._reporter.accused
         self._reporter.publish(tracker.members[tracker.fault.stage], tracker.replica_plan, tracker.fault)
         if tracker.fault.cause == "first step":
             log.warning("%s", self._context.process.describe_mismatch())
-        # The other stages may have waited for the guilty one.
-        self._clocks.excuse(tracker.replica_plan.members)
+        if not is_repeated:  # The other stages may have waited for the guilty one.
+            self._clocks.excuse(tracker.replica_plan.members)
 
     def _find_due_round_ends(self, current: _Round, snapshot: JobSnapshot) -> list[RoundEnd]:
         """Gather the state of all replicas, and return the records that this verifier should sign now."""
         trackers = current.trackers
-        faulty = {}
+        faulty: dict[LeaseId, str] = {}
+        dismissed: dict[LeaseId, str] = {}
         timed_out = {}
         compute_ms: dict[LeaseId, int] = {}
         expected = set(snapshot.job.holders)
         for tracker in trackers:
             compute_ms |= tracker.compute_ms
             members = tracker.replica_plan.members
-            if tracker.fault is not None:
-                faulty[members[tracker.fault.stage]] = tracker.fault.reason
+            if (fault := tracker.fault) is not None:
+                (dismissed if fault.is_excused else faulty)[members[fault.stage]] = fault.reason
             if (wait := self._find_wait(tracker, snapshot)) is None:
                 if tracker.is_open:
                     expected.difference_update(members)
                 continue
             expected.update(members)
-            if wait.is_overdue and (tracker.has_tried_awaited_step or self._is_gone(wait, snapshot)):
+            if wait.is_overdue and wait.worker in dismissed:
+                timed_out[wait.worker] = STAYED
+            elif wait.is_overdue and (tracker.has_tried_awaited_step or self._is_gone(wait, snapshot)):
                 timed_out[wait.worker] = wait.deadline.reason
         state = RoundState(
             results=[self._payable_result(current, tracker, snapshot) for tracker in trackers],
             faulty=faulty,
+            dismissed=dismissed,
             expected=expected,
             timed_out=timed_out,
             compute_ms=compute_ms,
-            failure=current.failure,
+            failure=current.failure or self._evaluator.failure,
             seconds=self._clock.now() - current.began_at,
         )
         return decide_round_ends(self._spec, snapshot.plan, snapshot.job, state=state)
@@ -419,8 +425,8 @@ class JobVerifier:
         return tracker.result() if is_in_time and is_trusted else replace(tracker.result(), steps=0)
 
     def _find_wait(self, tracker: ReplicaTracker, snapshot: JobSnapshot) -> _Wait | None:
-        """Return the wait for a replica's next message, or None if none is expected any more."""
-        if (worker := tracker.awaited_worker) is None:
+        """Return the wait for a replica's next message or for a dismissed worker's departure, or None."""
+        if (worker := tracker.awaited_worker or self._find_overstaying(tracker, snapshot)) is None:
             return None
         holders = snapshot.job.holders
         members = [snapshot.leases[member] for member in tracker.replica_plan.members]
@@ -438,6 +444,14 @@ class JobVerifier:
         if not is_staffed and (not liable or self._clocks.is_disputed(deadline)):
             return None
         return wait
+
+    def _find_overstaying(self, tracker: ReplicaTracker, snapshot: JobSnapshot) -> LeaseId | None:
+        """Return a replica's dismissed worker, if it still holds its slot although the contract lets it leave."""
+        job, worker = snapshot.job, tracker.dismissed_worker
+        if worker is None or worker not in job.holders:
+            return None
+        min_hold_period = self._session.participant.chain.deployment.min_hold_period
+        return worker if job.time >= job.holders[worker].claimed_at + min_hold_period else None
 
     def _is_gone(self, wait: _Wait, snapshot: JobSnapshot) -> bool:
         """Return whether an overdue worker has lost contact without having said that the job has failed there."""

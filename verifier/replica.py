@@ -23,7 +23,7 @@ from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.step import train_pipeline_step
 from sentinel_market.train.engine.tensors import NonFiniteError
-from sentinel_market.utils.errors import MalformedError
+from sentinel_market.utils.errors import MalformedError, RewardError
 from sentinel_market.verification.screen_log import ScreenLog
 from verifier.checker import StageFault, StepChecker
 from verifier.collector import SignedStep, StepCollector
@@ -73,7 +73,7 @@ class ReplicaTracker:
         unaudited: The worker and the cursor of each update that was accepted without an audit.
         compute_ms: The milliseconds that each worker states for its newest accepted step.
         fault: The refused step, or None.
-        failure: The job's own failure: the next step gives NaN or Inf here too, or is too slow here too.
+        failure: The job's own failure: here too, the next step gives NaN or Inf, is too slow, or a reward fails.
     """
 
     def __init__(
@@ -122,6 +122,11 @@ class ReplicaTracker:
         return self.replica_plan.members[stage] if self.is_open and stage is not None else None
 
     @property
+    def dismissed_worker(self) -> LeaseId | None:
+        """The worker whose step is refused with an excuse, or None. It must give up its slot."""
+        return self.replica_plan.members[self.fault.stage] if self.fault and self.fault.is_excused else None
+
+    @property
     def awaited_message(self) -> tuple[int, int]:
         """A value that changes with each message that arrives."""
         return self.cursor, self._step.num_missing
@@ -164,8 +169,12 @@ class ReplicaTracker:
         # Screen the step, and audit it if there is a cause.
         signed_step = step.complete_step()
         updates = signed_step.updates
-        if fault := self._context.checker.check_step(signed_step, suspects=suspects):
-            return self._refuse(fault)
+        try:
+            if fault := self._context.checker.check_step(signed_step, suspects=suspects):
+                return self._refuse(fault)
+        except RewardError as error:
+            self.failure = str(error)
+            return StepStatus.FAILED
 
         # Replay the optimizer with the published gradients.
         states = []
@@ -237,7 +246,7 @@ class ReplicaTracker:
         return StepStatus.REFUSED
 
     def _check_divergence(self, stage: int) -> StepStatus:
-        """Test a worker's report of NaN or Inf by computing the whole step here.
+        """Test a worker's report of NaN, Inf or a failed reward by computing the whole step here.
 
         This comes before any audit: if the step does overflow, the audit of an honest input could overflow too.
         """
@@ -245,19 +254,23 @@ class ReplicaTracker:
             return StepStatus.FAILED
         if self.audit_awaited_inputs() is StepStatus.REFUSED:
             return StepStatus.REFUSED
+        if self._context.session.spec.has_code:  # Other scores can also make a step overflow.
+            reason = "it said that the step fails, but it works at the verifier"
+            return self._refuse(StageFault(stage=stage, cursor=self.cursor, reason=reason, cause="reward"))
         reason = "it said that training has diverged, but the step is finite"
         return self._refuse(StageFault(stage=stage, cursor=self.cursor, reason=reason))
 
     def _compute_step(self) -> bool:
-        """Compute the next step in all stages, and return whether it is finite. Otherwise the job has failed."""
+        """Compute the next step in all stages, and return whether that works. Otherwise the job has failed."""
         stages = self._context.stages
         position = self._round_plan.position(self.replica_plan, self.cursor)
         try:
             train_pipeline_step(stages, self.states, self._step.batch, config=self._config, position=position)
         except NonFiniteError:
             self.failure = DIVERGED_REASON
-            return False
-        return True
+        except RewardError as error:
+            self.failure = str(error)
+        return self.failure is None
 
     def _begin_step(self) -> StepCollector:
         context = self._context

@@ -10,17 +10,20 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.network.stalls import BlockClock, StallWatch
 from sentinel_market.node.availability import Availability
+from sentinel_market.node.feed import Feed
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.presence import Presence
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Lease
+from sentinel_market.protocol.messages import VERDICTS_TOPIC, FindingMessage
 from sentinel_market.protocol.rounds import ReplicaPlan
-from sentinel_market.protocol.status import SeenStatus
+from sentinel_market.protocol.status import RENEWALS_PER_CONTACT_PERIOD, SeenStatus
 from sentinel_market.protocol.waits import CONTACT_PERIODS_TO_LEAVE, Wait, verifier_silence
 from sentinel_market.utils.errors import RecoverableError, StoppedError, TransactionRejectedError
 from worker.job_selection import Standstill, find_standstill
@@ -76,6 +79,8 @@ class LeaseManager:
         self._last_round: ReplicaPlan | None = None
         self._verifiers_missed_at: float | None = None
         self._next_search = 0.0
+        self._verdicts = Feed(participant.coordinator, job.id, VERDICTS_TOPIC)
+        self._next_verdicts = 0.0
         blocks = BlockClock(participant.chain.network, participant.clock.now, participant.clock.wall_time)
         self._watch = StallWatch(job, blocks, record_times=[job.time])
         self._wait = Wait()  # The one that was logged last.
@@ -128,6 +133,8 @@ class LeaseManager:
         except JobNotWorthwhileError as error:
             self.leave(error)
         self._watch_verifiers(are_missing=statuses is not None and not is_verified)
+        if spec.has_code and is_held and not job.holders[self.lease.id].earned:
+            self._leave_if_dismissed(snapshot)
         if self._participant.stopping.is_set():
             self._stop()
         elif (pause := self._availability.reason) is not None:
@@ -199,6 +206,21 @@ class LeaseManager:
         elif may_leave and now - self._verifiers_missed_at > (CONTACT_PERIODS_TO_LEAVE - 1) * self._contact_seconds:
             self.leave(JobIdleError("too few of its verifiers are in contact"))
             self.excuse()
+
+    def _leave_if_dismissed(self, snapshot: JobSnapshot) -> None:
+        """Leave once enough verifiers have refused a step for a reward. A drop would burn an unpaid lease's deposit."""
+        if self.reason is not None or self._participant.clock.now() < self._next_verdicts:
+            return
+        with suppress(RecoverableError):
+            self._verdicts.poll()
+        self._next_verdicts = self._participant.clock.now() + self._contact_seconds / RENEWALS_PER_CONTACT_PERIOD
+        signers = {
+            signed.signer
+            for signed in self._verdicts.messages(FindingMessage)
+            if (signed.message.accused, signed.message.cause) == (self.lease.id, "reward")
+        }
+        if sum(not signers.isdisjoint(keys) for keys in snapshot.verifier_keys) >= self.job.terms.threshold:
+            self.leave(JobIdleError("a reward function gives its verifiers another result than this machine"))
 
     def _log_wait(self, spec: JobSpec, statuses: Sequence[SeenStatus] | None) -> None:
         wait = self._watch.explain(self.job, spec, "The coordinator does not answer." if statuses is None else statuses)

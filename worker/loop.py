@@ -40,7 +40,7 @@ from sentinel_market.train.engine.payloads import (
 from sentinel_market.train.engine.step import Update, train_step
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.utils.errors import CoordinatorUnavailableError, RecoverableError
+from sentinel_market.utils.errors import CoordinatorUnavailableError, RecoverableError, RewardError
 from worker.lease import LeaseManager
 from worker.link import StepLink
 from worker.pay_tracker import PayTracker, StepId
@@ -127,8 +127,8 @@ class TrainingRun:
                         next_state, update = train_step(
                             model, state, batch, config=config, position=position, link=link
                         )
-                except NonFiniteError as error:
-                    log.warning("Job %d, step %d: training diverged: %s.", self._job.number, self._cursor + 1, error)
+                except (NonFiniteError, RewardError) as error:
+                    log.warning("Job %d: step %d has failed: %s.", self._job.number, self._cursor + 1, error)
                     self._session.publish(DivergedMessage(**self._step_fields()), label=self._step_id())
                     self._wait_until_run_is_over()
                 seconds = self._clock.now() - start - self._waited_seconds

@@ -385,6 +385,7 @@ class Worker:
         if self._trainer is not None and (self._trainer_job_id, self._trainer.stage) == (job.id, stage):
             return self._trainer
         participant, policy = self._participant, self._options.policy
+        policy.require_sandbox(spec)
         policy.require_model_access(spec.model, job.submitter)
         self.close()
         log.info("Job %d: loading %s.", job.number, escape_controls(spec.model.name))

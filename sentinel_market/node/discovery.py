@@ -97,6 +97,7 @@ class ListingHeartbeat:
             hourly_price=self._policy.hourly_price,
             max_stake=self._max_stake(),
             private_submitters=self._policy.private_submitters,
+            sandbox=self._policy.sandbox,
             bases=tuple(base.revision for base in list_downloaded_models()[-MAX_LISTED_BASES:]),
             is_busy=self._is_busy,
         )

@@ -1,4 +1,4 @@
-"""The owner's policy for accepting jobs: minimum pay, resource limits, and access to models.
+"""The owner's policy for accepting jobs: minimum pay, resource limits, code, and access to models.
 
 Any job may use a public model, which is one whose weights this machine has downloaded without a token. Every other
 model serves only the submitters that the owner names, because a job's checkpoints and gradients reveal its weights.
@@ -13,12 +13,14 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from sentinel_market.node.hours import WorkingHours
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import ANY_SUBMITTER, Machine, is_private_submitter
 from sentinel_market.train.config.spec import ComputeClass, ModelSection
 from sentinel_market.train.models.architecture import with_architecture
 from sentinel_market.train.models.base_model import with_config
 from sentinel_market.train.models.hub import HubUnreachableError, download_small_files, is_served_without_token
 from sentinel_market.train.models.store import is_public_model
+from sentinel_market.train.rewards.sandbox import SANDBOX_VERSION, require_working_sandbox
 from sentinel_market.utils.errors import ConfigError
 
 DEFAULT_MAX_DISK_BYTES: Final = 100 * 10**9
@@ -43,6 +45,7 @@ class JobPolicy:
         hourly_price: The minimum pay for an hour of work.
         max_stake: The maximum stake that a worker reserves for a slot. None means no limit.
         private_submitters: The accounts whose jobs may use added folders, and gated or private models.
+        no_code: Whether to refuse jobs with Python rewards.
         max_disk_bytes: The disk quota of downloaded base models.
         max_bandwidth: The limit on blobs and model downloads in each direction, in bits per second.
         hours: The schedule in which a worker takes jobs.
@@ -53,6 +56,7 @@ class JobPolicy:
     hourly_price: int = 0
     max_stake: int | None = None
     private_submitters: tuple[str, ...] = ()
+    no_code: bool = False
     max_disk_bytes: int = DEFAULT_MAX_DISK_BYTES
     max_bandwidth: int | None = None
     hours: WorkingHours = field(default_factory=WorkingHours)
@@ -109,6 +113,21 @@ class JobPolicy:
         if self.listed_classes and wanted not in self.listed_classes:
             own = " and ".join(map(str, self.listed_classes))
             raise ConfigError(f"it needs the compute class {wanted}, and this machine has {own}")
+
+    @property
+    def sandbox(self) -> str:
+        """The version of the sandbox that the program advertises, or "" if it runs no code."""
+        return "" if self.no_code else SANDBOX_VERSION
+
+    def require_sandbox(self, spec: JobSpec) -> None:
+        """Raise ConfigError if a job has Python rewards, and this machine may not or cannot run them."""
+        if not spec.has_code:
+            return
+        if self.no_code:
+            raise ConfigError("it has Python rewards, and this machine runs with --no-code")
+        if spec.sandbox != self.sandbox:
+            raise ConfigError(f"it needs the sandbox {spec.sandbox!r}, and this machine has {self.sandbox!r}")
+        require_working_sandbox()
 
 
 def require_public_model(model: ModelSection) -> None:

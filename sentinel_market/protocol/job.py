@@ -16,6 +16,7 @@ from typing import Annotated, Any, Final, Literal
 from pydantic import Field, TypeAdapter, ValidationError, with_config
 
 from sentinel_market.protocol.limits import MAX_AUDIT_SECONDS, MAX_ROUND_SECONDS
+from sentinel_market.protocol.listing import SandboxVersion
 from sentinel_market.train.config.spec import (
     STRICT,
     ComputeClass,
@@ -80,11 +81,16 @@ class RoundsSection:
 @with_config(STRICT)
 @dataclass(frozen=True, kw_only=True, slots=True)
 class JobSpec(TrainSpec):
-    """The content of a job file. Its `digest` is stored on the chain with the job's terms."""
+    """The content of a job file. Its `digest` is stored on the chain with the job's terms.
+
+    Attributes:
+        sandbox: The version of the sandbox for its Python rewards. It extends the compute class of such a job only.
+    """
 
     version: int = PROTOCOL_VERSION
     rounds: RoundsSection
     verification: VerificationSection = field(default_factory=VerificationSection)
+    sandbox: Annotated[SandboxVersion, Field(exclude_if=operator.not_)] = ""
 
     @classmethod
     def from_train_spec(cls, spec: TrainSpec, *, rounds: RoundsSection, verification: VerificationSection) -> JobSpec:
@@ -136,6 +142,11 @@ class JobSpec(TrainSpec):
             SpecError: The job file is invalid. The message lists all problems.
         """
         return self.from_bytes(self.to_bytes())
+
+    @property
+    def has_code(self) -> bool:
+        """Whether a reward is a Python function."""
+        return self.training.sampling is not None and self.training.sampling.has_code
 
     @property
     def audits_every_step(self) -> bool:

@@ -42,6 +42,7 @@ def check_name(name: str) -> str:
 
 
 ListedRole = Literal["worker", "verifier"]
+SandboxVersion = Annotated[str, Field(pattern=r"^[ -~]{0,40}$")]
 _Submitter = Annotated[str, Field(pattern=r"^(\*|0x[0-9a-fA-F]{40})$")]
 _Revision = Annotated[str, Field(pattern=r"^[0-9a-f]{40}$")]
 _Amount = Annotated[int, Field(ge=0, lt=MAX_AMOUNT)]
@@ -86,6 +87,7 @@ class Listing(JsonModel):
         hourly_price: The minimum pay for an hour of its work.
         max_stake: The most that a worker can and will reserve for one slot.
         private_submitters: The accounts whose jobs may use a model that is not public.
+        sandbox: The version of its sandbox for Python rewards, or "" if it takes no job with code.
         bases: The Hub revisions of the base models in its cache.
         is_busy: Whether it has no room for another job now.
     """
@@ -97,6 +99,7 @@ class Listing(JsonModel):
     hourly_price: _Amount
     max_stake: _Amount = 0
     private_submitters: Annotated[tuple[_Submitter, ...], Field(max_length=MAX_PRIVATE_SUBMITTERS)] = ()
+    sandbox: SandboxVersion = ""
     bases: Annotated[tuple[_Revision, ...], Field(max_length=MAX_LISTED_BASES)] = ()
     is_busy: bool = False
 

@@ -54,7 +54,7 @@ _MAX_METRIC: Final = 2**53 - 1
 _Metric = Annotated[int, Field(ge=-_MAX_METRIC, le=_MAX_METRIC)]
 _MetricName = Annotated[str, Field(pattern=r"^[a-z0-9_/]{1,32}$")]
 _OMIT_NONE: Final = Field(exclude_if=lambda value: value is None)
-Cause = Literal["first step", "screen", "rule", "random audit", "suspect"]
+Cause = Literal["first step", "screen", "rule", "random audit", "suspect", "reward"]
 """The trigger of an audit.
 
 - first step: The first step of each lease is audited, and qualifies its machine.
@@ -62,6 +62,7 @@ Cause = Literal["first step", "screen", "rule", "random audit", "suspect"]
 - rule: The step broke a rule that every honest step follows.
 - random audit: The step was drawn at random.
 - suspect: A finding names the step or its worker, or a later stage could not use its output.
+- reward: A Python reward has given the worker other scores, or has failed only there. That proves no fault.
 """
 MAX_SCREEN_POINTS: Final = 48
 _MAX_MILLIONTHS: Final = 10**10
@@ -198,7 +199,7 @@ class TensorMessage(StepMessage):
 
 
 class DivergedMessage(StepMessage):
-    """The worker got NaN or Inf in this step, and signs no result."""
+    """The worker got NaN or Inf in this step, or a reward has failed, so it signs no result."""
 
     kind: Literal["diverged"] = "diverged"
 

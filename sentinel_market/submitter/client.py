@@ -647,7 +647,9 @@ class Client:
                 f"{ended}, because training diverged to NaN or Inf; start again with a lower --learning-rate"
             )
         if history is not None and history.failure:
-            raise FatalError(f"{ended}, because the verifiers could not continue: {history.failure}")
+            command = f"sentinel job continue {job.number} --reward FILE.py:FUNCTION"
+            way_out = f". To resume with a corrected function, run `{command}`" if history.spec.has_code else ""
+            raise FatalError(f"{ended}, because the verifiers could not continue: {history.failure}{way_out}")
         if job.closes_for_lack_of_workers:
             raise FatalError(f"{ended}, because it had no worker for a day; offer more with --highest-price")
         cause = "reached its deadline" if job.closes_at >= job.terms.deadline else "was closed"

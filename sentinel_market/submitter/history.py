@@ -219,7 +219,7 @@ class JobHistory:
 
     def unaudited_until(self, record: int) -> list[UnauditedSteps]:
         """Return the unaudited steps of workers that failed an audit, within the first `record` records."""
-        accused = {finding.accused for finding in self.findings}
+        accused = {finding.accused for finding in self.findings if finding.cause != "reward"}
         failed = {worker: lease.worker for worker, lease in self.leases.items() if worker in accused or lease.slashed}
         # A verifier can claim any audit, so one alone must not clear a step.
         audits = Counter(step for vote in self._votes.values() for step in vote.audited)

@@ -18,6 +18,7 @@ _CAUSES: Final = {
     "rule": "{worker} broke a rule",
     "random audit": "{worker} was drawn for a random audit",
     "suspect": "{worker} was audited as a suspect",
+    "reward": "a reward function gave {worker} another result than a verifier",
 }
 
 

@@ -19,7 +19,7 @@ from sentinel_market.submitter.pull import download_completions
 from sentinel_market.train.engine.inputs import read_corpus, train_batch
 from sentinel_market.train.evaluation.progress import TrainProgress, add_metrics
 from sentinel_market.train.evaluation.rewards import SampledGroup, choose_group, is_sample_due
-from sentinel_market.utils.errors import MalformedError, RecoverableError
+from sentinel_market.utils.errors import MalformedError, RecoverableError, RewardError
 from sentinel_market.utils.text import short_address
 
 _LAST_LOSS_SECONDS: Final = 120
@@ -133,7 +133,7 @@ class SampleReader:
         if not is_sample_due(spec, step := sum(record.cursors), self._tried_step):
             return self._sample
         self._tried_step = step
-        with suppress(RecoverableError, MalformedError):  # A sample is not worth an interruption.
+        with suppress(RecoverableError, MalformedError, RewardError):  # A sample is not worth an interruption.
             signed = history.coordinator.get_message(history.job.id, record.work[0].newest_update)
             update = None if signed is None else signed.message
             if not isinstance(update, UpdateMessage) or update.replica >= spec.parallelism.replicas:

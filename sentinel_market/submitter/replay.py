@@ -31,10 +31,10 @@ from sentinel_market.train.models.layout import get_parameter_specs
 from sentinel_market.train.output.blobs import read_blob, read_checkpoints
 from sentinel_market.train.output.record import read_record
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.utils.errors import ConfigError, MalformedError
+from sentinel_market.utils.errors import ConfigError, MalformedError, RewardError
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import StepClaim
-from sentinel_market.verification.rules import require_signed_claim
+from sentinel_market.verification.rules import find_false_scores, require_signed_claim
 
 
 @dataclass(frozen=True)
@@ -157,12 +157,19 @@ class _Replay:
                 require_signed_claim(
                     model, claim, message.claim, config=self.config, class_id=self.spec.compute_class.id
                 )
-                audit = audit_claim(model, claim, self.config)
-                if not audit.passed:
+                if reason := self._find_defect(model, claim):
                     name = describe_steps([step], self.spec.parallelism.replicas)
-                    self.failed_audits.append(f"{name} fails its audit: {audit.reason}")
+                    self.failed_audits.append(f"{name} fails its audit: {reason}")
             assert update.gradient is not None
             # The position is the step's place in the learning rate schedule.
             position = round_.plan.position(replica, message.cursor)
             checkpoint = apply_gradient(model, checkpoint, update.gradient, config=self.config, position=position)
         return checkpoint
+
+    def _find_defect(self, model: Stage, claim: StepClaim) -> str | None:
+        """Audit a step, grade it again in the sandbox, and return how it differs, or None."""
+        audit = audit_claim(model, claim, self.config)
+        try:
+            return find_false_scores(claim, self.config) if audit.passed else audit.reason
+        except RewardError as error:
+            return str(error)

@@ -6,6 +6,7 @@ worker can produce, such as a negative loss. Each objective adds its own rules. 
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import asdict
 
 import torch
@@ -24,7 +25,8 @@ from sentinel_market.train.engine.objectives import TRAINING_OBJECTIVES
 from sentinel_market.train.engine.pipeline import boundary_shape
 from sentinel_market.train.engine.stage import Stage
 from sentinel_market.train.engine.tensors import require_tensor
-from sentinel_market.utils.errors import MalformedError
+from sentinel_market.train.rewards.functions import Source
+from sentinel_market.utils.errors import MalformedError, RewardError
 from sentinel_market.verification.claims import StepClaim, digest_claim
 
 MAX_NORM_FACTOR = 2.0
@@ -82,15 +84,31 @@ def find_broken_rule(model: Stage, claim: StepClaim, config: TrainingConfig) -> 
 def find_false_scores(claim: StepClaim, config: TrainingConfig) -> str | None:
     """Grade the completions of a well-formed claim again, and return how its scores differ, or None.
 
+    If they differ or a reward fails, it grades once more, because a function can exceed its time on a busy machine.
+
     Raises:
-        RewardError: A reward has failed on this machine.
+        RewardError: A reward has failed on this machine, or has given two different results.
     """
     prompts, completions = claim.batch.prompts, claim.update.completions
     if prompts is None or completions is None or config.sampling is None:
         return None
-    signed, own = completions.scores, grade_completions(prompts, completions.tokens, config.sampling)
-    num_false = int((~signed.isclose(own, rtol=0, atol=0, equal_nan=True)).any(dim=1).sum())
-    return f"the rewards of {num_false} of its {len(own)} completions differ from the verifier's" if num_false else None
+    first = None
+    with suppress(RewardError):
+        first = grade_completions(prompts, completions.tokens, config.sampling)
+        if not _differs(first, completions.scores).any():
+            return None
+    second = grade_completions(prompts, completions.tokens, config.sampling)
+    if not (num_false := int(_differs(second, completions.scores).any(dim=1).sum())):
+        return None
+    if first is not None and (varies := _differs(first, second).any(dim=0)).any():
+        reward = config.sampling.rewards[varies.tolist().index(True)]
+        function = Source(reward.file, reward.function, reward.source).describe()
+        raise RewardError(f"{function} has given the same completions different scores in two calls")
+    return f"the rewards of {num_false} of its {len(second)} completions differ from a second grading"
+
+
+def _differs(scores: Tensor, other: Tensor) -> Tensor:
+    return ~scores.isclose(other, rtol=0, atol=0, equal_nan=True)
 
 
 def can_qualify(claim: StepClaim) -> bool:

@@ -29,6 +29,7 @@ from sentinel_market.train.config.spec import (
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.rewards.sandbox import SANDBOX_VERSION
 from sentinel_market.verification.cases import Case, collect_cases
 from tests.support.coordinator import RunningCoordinator
 from tests.support.localnet import UNIT, LocalNet, Party, TestNetwork
@@ -74,7 +75,7 @@ def make_spec(
     """Return a short job on `corpus`, which is `chats()` by default. Further arguments are training settings."""
     corpus = corpus or chats()
     settings = {"batch_size": 4, "microbatch_size": 2, "learning_rate": 0.003, "eval_steps": 5} | training
-    return JobSpec(
+    spec = JobSpec(
         name="test",
         model=replace(model, name=Path(model.name).name),
         data=DataSection(digest=corpus.digest, size=len(corpus.to_bytes())),
@@ -83,7 +84,8 @@ def make_spec(
         verification=VerificationSection(audit=audit, num_audits=num_audits),
         rounds=rounds or RoundsSection(steps=2),
         compute_class=compute_class or cpu_class(),
-    ).checked()
+    )
+    return replace(spec, sandbox=SANDBOX_VERSION if spec.has_code else "").checked()
 
 
 @dataclass

@@ -49,6 +49,7 @@ from sentinel_market.train.config.spec import ComputeClass, ModelSection
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.batches import Batch
 from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.completions import Completions
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.inputs import train_batch, training_config
@@ -65,7 +66,7 @@ from sentinel_market.train.engine.step import (
 )
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.utils.errors import CoordinatorUnavailableError
+from sentinel_market.utils.errors import CoordinatorUnavailableError, RewardError
 from sentinel_market.verification.claims import StepClaim, digest_claim
 from tests.support.in_memory import JOB, ManualClock, MemoryChain, MemoryCoordinator, Storage
 from tests.support.models import chats, make_job_spec, with_corpus
@@ -79,7 +80,7 @@ M = TypeVar("M", bound=Message)
 StartJob = Callable[..., "ScriptedJob"]
 """The type of the fixtures `post_job` and `start_job`."""
 Lie = tuple[str, Callable[[Tensor], Tensor]]
-"""The output to falsify (`gradient`, `activation` or `input_gradient`), and the change."""
+"""The output to falsify (`gradient`, `activation`, `input_gradient` or a field of `Completions`), and the change."""
 
 ROUNDS = RoundsSection(steps=4, seconds=900, step_seconds=100, timeout_seconds=120)
 PRICE = 1000
@@ -134,6 +135,10 @@ class LocalStage(Stage):
 
     def sample(self, *args: Any) -> tuple[Tensor, Tensor]:
         return self._model.sample(*args)
+
+    def compute_completions(self, *args: Any, **kwargs: Any) -> Completions:
+        completions = super().compute_completions(*args, **kwargs)
+        return replace(completions, **{kind: self._falsify(kind, value) for kind, value in vars(completions).items()})
 
     def accumulated_gradient(self) -> Tensor:
         return self._model.accumulated_gradient()
@@ -508,7 +513,7 @@ class _ScriptedStep:
                     UpdateMessage(**fields, previous=previous, loss=loss, metrics=metrics, compute_ms=1)
                 )
                 states[model.stage] = state
-        except NonFiniteError:
+        except (NonFiniteError, RewardError):
             self._send(DivergedMessage(**self._fields(model)))
 
     def _send_tensors(self, model: Stage, direction: Any, batch: Batch, outputs: Sequence[MicrobatchOutput]) -> None:

@@ -15,12 +15,14 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Machine
 from sentinel_market.protocol.rounds import audit_rate, audited_share, max_round_steps
 from sentinel_market.train.config.boundaries import ActivationBits, boundary_bytes
+from sentinel_market.train.config.hardware import Hardware
 from sentinel_market.train.config.spec import (
     MAX_BATCH_SIZE,
     ModelSection,
     TrainingSection,
 )
 from sentinel_market.train.planning.workload import Streaming, Workload, count_evaluations, disk_seconds, largest_share
+from sentinel_market.train.rewards.sandbox import time_limit_seconds
 
 CHECKPOINT_BYTES_PER_PARAMETER: Final = 12
 """A checkpoint holds each trained weight and its two moments in fp32."""
@@ -58,6 +60,14 @@ class JobWorkload(Workload):
     def checkpoint_bytes(self) -> int:
         """The size of the largest stage's checkpoint."""
         return CHECKPOINT_BYTES_PER_PARAMETER * self.num_trained
+
+    def code_seconds(self, num_completions: int) -> float:
+        """Return the sandbox's time limit for all Python rewards. A stranger's function may use all of it."""
+        rewards = self.sampling.rewards if self.sampling else ()
+        return sum(reward.is_python for reward in rewards) * time_limit_seconds(num_completions)
+
+    def sampling_seconds(self, num_prompts: int, num_completions: int, machine: Hardware) -> float:
+        return super().sampling_seconds(num_prompts, num_completions, machine) + self.code_seconds(num_completions)
 
     def audit_seconds(self, batch_size: int) -> float:
         """Return how long an audit takes, which is one stage's step on the verifier's machine."""
@@ -152,9 +162,11 @@ def round_checking_seconds(workload: JobWorkload, spec: JobSpec) -> float:
 
 
 def _step_checking_seconds(workload: JobWorkload, spec: JobSpec) -> float:
-    audits = count_audits(spec) / spec.training.steps * workload.audit_seconds(spec.training.batch_size)
-    grading = workload.grading_seconds(spec.training.batch_size)  # The rules grade every step again.
-    return spec.parallelism.stages * (max(audits, grading) + workload.optimizer_seconds())
+    share, batch_size = count_audits(spec) / spec.training.steps, spec.training.batch_size
+    # Every step is graded again. The time of an audit includes that.
+    checking = max(share * workload.audit_seconds(batch_size), workload.grading_seconds(batch_size))
+    checking += (1 - share) * workload.code_seconds(batch_size)
+    return spec.parallelism.stages * (checking + workload.optimizer_seconds())
 
 
 def evaluation_seconds(workload: JobWorkload, spec: JobSpec, max_sequences: int = MAX_BATCH_SIZE) -> float:

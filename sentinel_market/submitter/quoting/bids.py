@@ -196,7 +196,10 @@ def _find_exclusion(
 
 
 def _find_misfit(spec: JobSpec, listing: Listing) -> Obstacle | None:
-    """Return an obstacle if a machine lacks the memory, the disk or the speed for the job."""
+    """Return an obstacle if a machine lacks the sandbox, the memory, the disk or the speed for the job."""
+    if spec.has_code and listing.sandbox != spec.sandbox:
+        reason = f"not running Python rewards in the sandbox {spec.sandbox}"
+        return Obstacle(reason, "use built-in rewards, or train on this machine with --local")
     machine, is_worker = listing.machine, listing.role == "worker"
     need = choose_memory_plan(estimates.memory_plans(spec, machine, listing.role))
     if shortage := find_memory_shortage(spec, need, machine):

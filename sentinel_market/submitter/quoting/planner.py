@@ -27,6 +27,7 @@ from sentinel_market.train.config.options import given_or
 from sentinel_market.train.config.spec import ComputeClass, ParallelismSection, TrainSpec
 from sentinel_market.train.engine.checks import find_unportable_feature, require_trainable
 from sentinel_market.train.planning.fitting import draft_specs
+from sentinel_market.train.rewards.sandbox import SANDBOX_VERSION
 from sentinel_market.utils.errors import ConfigError, Obstacle
 
 _ACCEPTABLE_SECONDS: Final = 3600
@@ -254,4 +255,5 @@ def _draft_jobs(
 
     for spec in draft_specs(workload, options, write=write, fit=fit):
         job = JobSpec.from_train_spec(spec, rounds=RoundsSection(steps=1), verification=verification)
+        job = replace(job, sandbox=SANDBOX_VERSION if job.has_code else "")
         yield fit_to_verifier(fit(spec), job, options).checked()

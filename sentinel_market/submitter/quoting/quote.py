@@ -15,6 +15,7 @@ from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms, total_cost
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, NetworkRules
+from sentinel_market.submitter.quoting.rewards import require_room_for_code, require_same_scores
 from sentinel_market.submitter.quoting.summary import describe_job
 from sentinel_market.train.engine.tensors import digest_tensors
 from sentinel_market.train.models.hub import hub_restriction
@@ -103,13 +104,15 @@ def make_quote(run: PreparedRun, rules: NetworkRules, earlier: EarlierJob | None
         earlier: The checkpoint that the run continues, if any.
 
     Raises:
-        UserError: No machines that are online can take the job, or an option is outside the network's bounds.
+        UserError: No machines that are online can take the job, an option is outside the network's bounds, or a
+            Python reward does not work in the sandbox.
     """
     model = run.request.model
     restriction = hub_restriction(model)
     is_private = bool(restriction) or (model.is_pretrained and not model.is_on_hub)
     rules = replace(rules, online=replace(rules.online, is_model_private=is_private))
     request = JobRequest(**vars(run.request), rules=rules, absent_verifiers=earlier.absent if earlier else ())
+    require_room_for_code(request.sampling)
     plan = plan_job(request)
     terms = plan_terms(plan, request.options, rules)
 
@@ -119,6 +122,7 @@ def make_quote(run: PreparedRun, rules: NetworkRules, earlier: EarlierJob | None
         warnings.append(f"If you start, job {job.number} is closed, and the rest of its budget is refunded.")
     run = replace(run, request=request, warnings=(*run.warnings, *warnings, *check_precision(plan.workload)))
     completed = complete_plan(run, plan.spec)
+    require_same_scores(completed)
     return Quote(**vars(completed), terms=terms, plan=plan, fingerprint=_fingerprint(run, job), earlier_job=job)
 
 
@@ -133,14 +137,15 @@ def quote_continuation(earlier: EarlierJob, changes: Mapping[str, Any], rules: N
 
 
 def _fingerprint(run: PreparedRun, earlier_job: Job | None) -> str:
-    """Return the digest of the model, the data, the options, and the job, checkpoint or adapter to start from."""
+    """Return the digest of the model, the data, the options, the code, and the checkpoint to start from."""
     request, model = run.request, run.request.model
     origin = earlier_job.id if earlier_job else request.start.checkpoint
     if run.adapter is not None:
         origin = digest_tensors(run.adapter.tensors)
     options = request.options
     settings = options.result_values() | {name: getattr(options, name) for name in _IN_FINGERPRINT}
-    content = [model.name, model.revision, model.architecture, request.data.digest, origin, settings]
+    sources = [grader.reward.source for grader in run.graders]
+    content = [model.name, model.revision, model.architecture, request.data.digest, origin, settings, sources]
     return digest_blob(json.dumps(content, sort_keys=True).encode())
 
 

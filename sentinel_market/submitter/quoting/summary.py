@@ -29,9 +29,13 @@ def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: i
     speed = format_speed(workload.flops(workload.worker))
     needs_copy = spec.model.is_pretrained and not spec.model.is_on_hub
     copy_note = "A local model is not uploaded, so each worker and verifier needs a copy (`sentinel model add`)."
+    code_note = (
+        "They also get all columns of its rows. The source of your reward functions is public, and runs in a sandbox "
+        "on their machines. The price and the time assume that each call takes its whole time limit."
+    )
     return {
         "Model": [copy_note] if needs_copy else [],
-        "Data": [_describe_readers(terms)],
+        "Data": [_describe_readers(terms), *([code_note] if spec.has_code else [])],
         "Workers": [*_describe_workers(spec, workload), *_describe_bids(plan.workers)],
         "Class": _describe_class(plan, terms),
         "Memory": [*_describe_memory(spec, workload), *_describe_streaming(spec, workload)],

@@ -158,7 +158,7 @@ class Workload:
         return max(prefill + self.sampling.max_tokens * one_pass, self.grading_seconds(num_completions))
 
     def grading_seconds(self, num_completions: int) -> float:
-        """Return how long the rewards need for completions and reference answers of the greatest length."""
+        """Return how long the built-in rewards need for completions and reference answers of the greatest length."""
         if self.sampling is None:
             return 0.0
         num_bytes = num_completions * (MAX_REFERENCE_BYTES + MEAN_TOKEN_BYTES * self.sampling.max_tokens)

@@ -64,6 +64,12 @@ def call_in_sandbox(source: Source, rows: Sequence[RewardRow], completions: Sequ
     return collect_scores(partial(_call, source), rows, completions, describe=source.describe)
 
 
+def require_working_sandbox() -> None:
+    """Raise JobUnavailableError if this machine cannot start the sandbox."""
+    with _start_session(0):
+        pass
+
+
 def _call(source: Source, keywords: Keywords, *, may_retry: bool = True) -> object:
     if not (source.text and source.function.isidentifier()):
         raise CallError("has no source for the sandbox. Define it at the top level of a file", has_row=False)

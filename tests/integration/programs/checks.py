@@ -12,6 +12,7 @@ from sentinel_market.protocol.market import LeaseId, RoundRecord
 from sentinel_market.protocol.rounds import plan_round
 from sentinel_market.protocol.waits import describe_wait
 from sentinel_market.train.engine.checkpoint import Checkpoint, merge_replicas
+from sentinel_market.train.engine.completions import Grade, grade_completions
 from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.step import train_pipeline_step, train_step
@@ -26,7 +27,9 @@ def build_stages(spec: JobSpec) -> list[StageModel]:
     return [StageModel(spec.model, stage, num_stages, portable=portable) for stage in range(num_stages)]
 
 
-def train_honestly(spec: JobSpec, records: Sequence[RoundRecord], stages: Sequence[StageModel]) -> list[Checkpoint]:
+def train_honestly(
+    spec: JobSpec, records: Sequence[RoundRecord], stages: Sequence[StageModel], grade: Grade = grade_completions
+) -> list[Checkpoint]:
     """Return the state that honest workers reach with the rounds of these records."""
     config, corpus = training_config(spec), {"dpo": pairs, "grpo": digits_corpus}.get(spec.training.objective, chats)()
     states = [Checkpoint.initial(model, spec.seed) for model in stages]
@@ -38,7 +41,7 @@ def train_honestly(spec: JobSpec, records: Sequence[RoundRecord], stages: Sequen
             for cursor in range(replica.cursor, record.cursors[replica.replica]):
                 batch = train_batch(spec, corpus, replica.replica, cursor)
                 result, _ = train_pipeline_step(
-                    stages, result, batch, config=config, position=plan.position(replica, cursor)
+                    stages, result, batch, config=config, position=plan.position(replica, cursor), grade=grade
                 )
             results.append(result)
         states = [merge_replicas(start, [result[stage] for result in results]) for stage, start in enumerate(states)]

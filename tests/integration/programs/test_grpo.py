@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -16,11 +17,20 @@ from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.progress import SampleReader
 from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.engine.completions import grade_completions
 from sentinel_market.train.rewards.builtin import score_builtin
+from sentinel_market.train.rewards.grading import load_graders
 from sentinel_market.train.rewards.inputs import Completion
-from tests.integration.programs.checks import assert_complete, assert_slashed, dropped_accounts
+from tests.integration.programs.checks import (
+    assert_complete,
+    assert_slashed,
+    build_stages,
+    dropped_accounts,
+    paid_steps,
+    train_honestly,
+)
 from tests.support.localnet import Party
-from tests.support.market import Market, make_spec
+from tests.support.market import STAKE, Market, make_spec
 
 pytestmark = pytest.mark.chain
 
@@ -39,23 +49,41 @@ def run_with_cheat(market: Market, spec: JobSpec, attack: str) -> tuple[Party, l
     return cheat, records
 
 
-@pytest.mark.parametrize(
-    "attack",
-    [
-        pytest.param(name, marks=pytest.mark.live if name == "false-reward" else pytest.mark.soak)
-        for name in SAMPLING_ATTACKS
-    ],
-)
+def closeness(completions: list[str], answer: list[int], **_: object) -> list[float | None]:
+    numbers = [[int(word) for word in text.split()] for text in completions]
+    return [-abs(sum(own) / len(own) - true) if own else None for own, true in zip(numbers, answer, strict=True)]
+
+
+@pytest.mark.live
+def test_a_python_reward_gives_the_bits_of_a_local_run_and_a_liar_is_dropped(
+    market: Market, model: ModelSection
+) -> None:
+    graders = load_graders([(closeness, 0.5), "number"])
+    sampling = replace(DIGITS_SAMPLING, rewards=tuple(grader.reward for grader in graders))
+    spec = make_spec(model, digits_corpus(), audit="all", **(SETTINGS | {"sampling": sampling}))
+    cheat, records = run_with_cheat(market, spec, "false-reward")
+    job_id, stages = records[0].job, build_stages(spec)
+
+    (local,) = train_honestly(spec, records, stages, partial(grade_completions, graders=graders))
+    assert market.checkpoint(records[-1], stages)[0].digest() == local.digest()
+    (finding,) = market.messages(job_id, FindingMessage)
+    assert (finding.message.cursor, finding.message.cause, paid_steps(records)) == (1, "reward", 1)
+    account = market.chain.vault.get_account(cheat.account)
+    assert account.stake + account.unbonding == 5 * STAKE
+    market.wait_until(lambda: market.messages(job_id, HeldOutLossMessage))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("attack", [name for name in SAMPLING_ATTACKS if name != "false-reward"])
 def test_a_cheat_in_sampling_is_slashed(market: Market, model: ModelSection, attack: str) -> None:
-    is_false_reward = attack == "false-reward"  # Verifiers grade every step, so that needs no draw.
-    spec = make_spec(model, digits_corpus(), audit="sample" if is_false_reward else "all", num_audits=0, **SETTINGS)
+    spec = make_spec(model, digits_corpus(), audit="all", **SETTINGS)
     market.net.admit(market.start_verifier().party)  # It countersigns.
     cheat, records = run_with_cheat(market, spec, attack)
     job_id = records[0].job
 
     assert_slashed(market, job_id, cheat)
     (finding,) = market.messages(job_id, FindingMessage)
-    assert (finding.message.cursor, finding.message.cause) == (1, "rule" if is_false_reward else "random audit")
+    assert (finding.message.cursor, finding.message.cause) == (1, "random audit")
     held_out = market.wait_until(lambda: market.messages(job_id, HeldOutLossMessage))[0].message
     assert held_out.loss is None and held_out.reward is not None
 

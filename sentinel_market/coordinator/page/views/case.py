@@ -24,6 +24,7 @@ _REWARD_DIVISOR: Final = 5
 _CAUSE_DESCRIPTIONS: Final = {
     "first step": "A worker's first step is always audited, to confirm that its machine is in the job's compute class.",
     "screen": "The EMA check flagged this step as an outlier among the recent ones, so it was audited.",
+    "reward": "A reward function gave this worker another result than the verifier, which proves no fault.",
     "rule": "The step violated an invariant that holds for every honest step.",
     "random audit": "The EMA check did not flag this step, but the verifier's secret draw selected it for an audit.",
     "suspect": "The EMA check did not flag this step. It was audited because the worker was under suspicion.",

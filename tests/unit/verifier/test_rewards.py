@@ -1,0 +1,200 @@
+"""Python rewards on a network. A reward that differs or fails costs no worker its stake or its deposit."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from itertools import count
+from typing import Any
+
+import pytest
+from torch import Tensor
+
+from lab.harness.prompts import DIGITS_SAMPLING, SEVEN, digits_corpus
+from sentinel_market.protocol.market import LeaseId
+from sentinel_market.protocol.messages import FindingMessage
+from sentinel_market.train.config.rewards import Reward
+from sentinel_market.train.data.texts import Texts
+from sentinel_market.train.engine.completions import grade_completions
+from sentinel_market.train.engine.inputs import train_batch
+from sentinel_market.train.rewards.inputs import RewardRow
+from sentinel_market.utils.errors import RewardError
+from tests.support.in_memory import JOB, MIN_HOLD_SECONDS
+from tests.support.scripted_job import FIRST, ROUNDS, SMALL_LIE, ScriptedJob, StartJob, digest_checkpoint, overflow
+from tests.unit.worker.holder import Holder
+
+SOURCE = """
+def lengths(completions, row, **kwargs):
+    assert {bad_row} not in row
+    return [sum(map(int, text.split())) for text in completions]
+"""
+OTHER_SCORES = {0: ("scores", lambda scores: scores + 1)}
+
+
+def fail(_: Tensor) -> Tensor:
+    raise RewardError("it is too slow on this machine")
+
+
+@pytest.fixture
+def start(start_job: StartJob) -> StartJob:
+    """Starts a job whose function fails on `bad_row`. The held-out rows are those from 100 on."""
+
+    def number_rows(first: int, size: int) -> Texts:
+        rows = (replace(SEVEN, columns={"row": row}, location=f"row {row}") for row in range(first, first + size))
+        return Texts.from_list([row.to_bytes() for row in rows])
+
+    def start(bad_row: Any = None, reward: Reward | None = None, **options: Any) -> ScriptedJob:
+        corpus = digits_corpus()
+        train = replace(corpus.train, reward_rows=number_rows(0, len(corpus.train)))
+        validation = replace(corpus.validation, reward_rows=number_rows(100, len(corpus.validation)))
+        source = SOURCE.format(bad_row=bad_row)
+        reward = reward or Reward(kind="python", file="rewards.py", function="lengths", source=source)
+        return start_job(
+            corpus=replace(corpus, train=train, validation=validation),
+            objective="grpo",
+            sampling=replace(DIGITS_SAMPLING, max_tokens=2, rewards=(reward,)),
+            batch_size=4,
+            microbatch_size=4,
+            **options,
+        )
+
+    return start
+
+
+def is_fined(job: ScriptedJob, worker: LeaseId = FIRST) -> bool:
+    return job.chain.get_lease(JOB, worker).burnt or worker in job.reported
+
+
+def grade_at_verifier(monkeypatch: pytest.MonkeyPatch, change: Callable[[Tensor], Tensor]) -> None:
+    monkeypatch.setattr(
+        "sentinel_market.verification.rules.grade_completions", lambda *args: change(grade_completions(*args))
+    )
+
+
+@pytest.mark.parametrize("lies", [OTHER_SCORES, {0: ("gradient", overflow)}])
+def test_a_worker_with_another_result_is_dropped_in_that_step_and_paid_up_to_it(start: StartJob, lies: Any) -> None:
+    job = start()
+    job.train()
+    job.train(lies=lies)
+
+    assert (job.paid_steps(), job.dropped, is_fined(job), job.records[-1].last) == (1, {FIRST}, False, False)
+
+
+@pytest.mark.parametrize(("kind", "change"), [("probabilities", fail), ("gradient", OTHER_SCORES[0][1])])
+def test_a_reward_hides_no_false_step(start: StartJob, monkeypatch: pytest.MonkeyPatch, kind: str, change: Any) -> None:
+    job = start()
+    job.train()
+    grade_at_verifier(monkeypatch, change)
+    job.train(lies={0: (kind, lambda tensor: tensor * 0.99)})
+
+    assert (job.reported, job.paid_steps(), job.records[-1].last) == ([FIRST], 0, False)
+
+
+def test_a_false_reward_is_no_way_out_after_a_false_step(start: StartJob) -> None:
+    job = start()
+    job.train()
+    job.train(lies=SMALL_LIE)
+    job.train(lies=OTHER_SCORES)
+
+    assert (job.reported, job.paid_steps()) == ([FIRST], 0)
+
+
+def test_a_false_built_in_reward_costs_the_deposit_and_no_stake(start: StartJob) -> None:
+    job = start(reward=Reward(kind="contains"))
+    job.train()
+    job.train(lies=OTHER_SCORES)
+
+    assert (job.records[-1].faulty, job.reported, job.paid_steps()) == ((FIRST,), [], 1)
+
+
+@pytest.mark.parametrize("lie", [OTHER_SCORES[0], ("scores", fail)], ids=["differs", "fails"])
+def test_an_unpaid_worker_leaves_without_a_fine(start: StartJob, lie: Any) -> None:
+    holder = Holder(job := start(steps=5, rounds=replace(ROUNDS, step_seconds=1, timeout_seconds=1)))
+    holder.stage.lie = lie
+
+    def wait() -> None:
+        job.wait(10)
+        holder.presence.renew()
+
+    holder.train(wait)
+    assert not holder.holds_slot
+    successor = job.claim()
+    job.restart_verifier()
+    job.settle()
+    job.train()
+
+    assert (job.dropped, is_fined(job), job.paid_steps(), job.paid_steps(successor)) == (set(), False, 0, 1)
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_an_unpaid_worker_that_does_not_leave_is_dropped(start: StartJob, replicas: int) -> None:
+    job = start(replicas=replicas, rounds=replace(ROUNDS, steps=1, seconds=50, step_seconds=10, timeout_seconds=10))
+    for _ in range(4):  # With another replica, each of its records gives the worker a new round.
+        job.train(lies=OTHER_SCORES)
+        if replicas == 2:
+            job.train(replica=1)
+        job.wait(51)
+        if FIRST in job.dropped:
+            break
+
+    assert (job.dropped, is_fined(job), job.reported) == ({FIRST}, True, [])
+    assert job.chain.get_job().time - job.chain.get_lease(JOB, FIRST).claimed_at > MIN_HOLD_SECONDS
+
+
+def test_one_of_three_verifiers_cannot_send_a_worker_away(start: StartJob) -> None:
+    holder = Holder(job := start(num_verifiers=3))
+    step = {"accused": FIRST, "run": job.snapshot.plan.replicas[0].run, "replica": 0, "cursor": 0}
+    finding = FindingMessage(job=JOB, **step, cause="reward", details="", reason="", evidence=None)
+    for verifier in job.parties[:2]:
+        assert holder.lease_manager.reason is None
+        job.post(verifier, finding)
+        holder.update(20)
+    assert holder.lease_manager.reason is not None
+
+
+def test_a_function_that_fails_everywhere_ends_the_job_with_its_finished_steps(start: StartJob) -> None:
+    first = start()
+    prompts = train_batch(first.spec, first.corpus, 0, 2).prompts
+    assert prompts is not None
+    row = RewardRow.from_bytes(*prompts.reward_rows.take([0])).columns["row"]
+    Holder(job := start(row)).train(job.settle)
+
+    (reason,) = job.last_vote.reasons
+    assert "rewards.py, line 3" in reason and f"row {row}" in reason
+    assert (job.records[-1].last, job.paid_steps(), job.dropped) == (True, 2, set())
+    assert digest_checkpoint(job.rebuild()) == job.records[-1].checkpoint
+
+
+def test_a_silent_worker_is_not_fined_for_a_function_that_fails(start: StartJob) -> None:
+    job = start("row[0]")
+    job.wait_for_record()
+
+    assert (job.records[-1].last, job.dropped) == (True, set())
+
+
+def test_a_failure_on_a_held_out_row_ends_the_job(start: StartJob) -> None:
+    job = start(103, eval_sequences=4)
+    job.wait(3)
+
+    assert (job.records[-1].last, job.dropped) == (True, set())
+    assert "row 103" in job.last_vote.reasons[0]
+
+
+@pytest.mark.parametrize("kind", ["fails", "varies"])
+def test_a_function_that_the_verifier_cannot_repeat_ends_the_job(
+    start: StartJob, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    job, calls = start(), count(1)
+    job.train()
+    grade_at_verifier(monkeypatch, fail if kind == "fails" else lambda scores: scores + next(calls))
+    job.train()
+
+    assert (job.records[-1].last, job.paid_steps(), job.dropped, job.findings) == (True, 1, set(), [])
+
+
+def test_one_failure_at_the_verifier_changes_nothing(start: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
+    job, calls = start(steps=5), count()
+    grade_at_verifier(monkeypatch, lambda scores: scores if next(calls) else fail(scores))
+    job.train()
+
+    assert (job.records[-1].last, job.paid_steps(), next(calls)) == (False, 1, 2)
