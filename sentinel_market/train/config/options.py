@@ -101,11 +101,11 @@ class TrainOptions(spec.Hyperparameters):
     )
     chat_template: str = option(
         "",
-        "Jinja chat template to use instead of the model's. none trains on raw text, and fold-system moves the "
-        "system message into the first user message.",
+        "Jinja chat template to use instead of the model's. none trains on raw text, fold-system moves the system "
+        "message into the first user message, and enable_thinking=false sets an argument of the template.",
         group=DATA,
         inherit="fixed",
-        metavar="FILE|none|fold-system",
+        metavar="FILE|none|fold-system|NAME=VALUE",
     )
     seq_len: spec.SeqLen | None = option(
         None, "Sequence length in tokens. Default: based on the data.", group=DATA, inherit="fixed"

@@ -158,7 +158,8 @@ def prepare(
     if pairs:
         pack = pack_pairs
     if task:
-        corpus = Corpus(task.pack(train, seq_len, seed), task.pack(validation, seq_len, seed), task.vocabulary)
+        pack_part = partial(task.pack, seq_len=seq_len, seed=seed, columns=report.reward_columns)
+        corpus = Corpus(pack_part(train), pack_part(validation), task.vocabulary)
     else:
         corpus = Corpus(
             train=pack(train, seq_len, seed=seed, padding_id=encoder.end_id),
@@ -285,7 +286,9 @@ def _make_samples(groups: list[DocumentGroup], encoder: Encoder, *, pairs: bool)
         documents = [group.documents[0] for group in groups]  # These are the chosen sides.
     else:
         documents = [document for group in groups for document in group.documents]
-    return [_make_sample(document, encoder) for document in documents[:_MAX_SAMPLES]]
+    samples = [_make_sample(document, encoder) for document in documents[:_MAX_SAMPLES]]
+    columns = {name for sample in samples for name in sample.row.columns}
+    return [replace(sample, row=sample.row.with_columns(columns)) for sample in samples]
 
 
 def _make_sample(document: Document, encoder: Encoder) -> Sample:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -54,7 +54,7 @@ class PromptTask:
                     "lower --max-tokens, or raise --seq-len"
                 )
             else:
-                reason = self._check_row(self._trim_row(document.row), encoder)
+                reason = self._check_row(self._trim_row(document.row.with_columns(report.reward_columns)), encoder)
             if not reason:
                 kept.append(group)
                 continue
@@ -67,10 +67,14 @@ class PromptTask:
             raise ConfigError(f"no row of {name} can earn a reward: in {examples[reason]}, {reason}")
         return kept
 
-    def pack(self, groups: Sequence[DocumentGroup], seq_len: int, seed: int) -> Sequences:
-        """Return a sequence for each prompt, in random order, with the parts of its row that the rewards read."""
+    def pack(self, groups: Sequence[DocumentGroup], seq_len: int, seed: int, *, columns: Collection[str]) -> Sequences:
+        """Return a sequence for each prompt, in random order, with the parts of its row that the rewards read.
+
+        Args:
+            columns: The columns of all rows. A row that lacks one gets None, so that each step has the same keywords.
+        """
         documents = [group.documents[0] for group in random.Random(seed).sample(groups, len(groups))]
-        rows = [self._trim_row(document.row) for document in documents]
+        rows = [self._trim_row(document.row.with_columns(columns)) for document in documents]
         return pack_prompts([document.ids[:-1].tolist() for document in documents], rows, seq_len)
 
     def _trim_row(self, row: RewardRow) -> RewardRow:

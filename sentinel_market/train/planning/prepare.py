@@ -61,9 +61,10 @@ def prepare_run(
     require_trainable(model, given_or(options.stages, 1))
 
     tokenizer = load_tokenizer(folder)
-    chat_template: str | dict[str, str] = read_template_option(options.chat_template, tokenizer)
-    if not chat_template and adapter and adapter.chat_template not in ("", tokenizer.chat_template):
-        chat_template = adapter.chat_template
+    inherited = adapter.chat_template if adapter else ""
+    chat_template: str | dict[str, str] = read_template_option(options.chat_template, tokenizer, inherited)
+    if not chat_template and adapter and inherited not in ("", tokenizer.chat_template):
+        chat_template = inherited
         require_template(chat_template, tokenizer, name=f"the template of {adapter.name}")
     tokenizer.chat_template = chat_template or tokenizer.chat_template
     sampling = plan_sampling(model, tokenizer, options, folder=folder, graders=graders)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from collections.abc import Collection
+from dataclasses import dataclass, field, replace
 
 from pydantic import JsonValue, TypeAdapter, ValidationError
 from pydantic_core import to_json
@@ -19,13 +20,17 @@ class RewardRow:
         prompt: A text, or the messages of a chat. It is the entry of `prompts` for a Python function.
         references: The reference answers, of which any counts.
         columns: The other cells by the names of their columns, which a Python function gets as keywords.
-        location: The row's place for error messages, such as "train.jsonl, line 7".
+        location: The row's place for error messages, such as "row 7 of train.jsonl".
     """
 
     prompt: str | list[dict[str, JsonValue]] = ""
     references: tuple[str, ...] = ()
     columns: dict[str, JsonValue] = field(default_factory=dict)
     location: str = ""
+
+    def with_columns(self, names: Collection[str]) -> RewardRow:
+        """Return the row with None in those of these columns that it lacks."""
+        return replace(self, columns=self.columns | dict.fromkeys(sorted(set(names) - self.columns.keys())))
 
     def to_bytes(self) -> bytes:
         """Return the row as JSON."""

@@ -60,6 +60,8 @@ class ChatExample:
     messages: tuple[Message, ...]
     tools: tuple[dict[str, Any], ...] = ()
     template_kwargs: dict[str, Any] = field(default_factory=dict)
+    has_input: bool = False
+    """Whether Alpaca's `input` was appended to the prompt."""
 
 
 @dataclass(frozen=True)
@@ -258,7 +260,7 @@ class RowReader:
         kwargs = parse_stored(kwargs) if kwargs_column else {}
         if not isinstance(kwargs, dict):
             raise DropRowError(f"the column {kwargs_column} is not an object")
-        return ChatExample(tuple(link_tool_results(messages)), tools, kwargs)
+        return ChatExample(tuple(link_tool_results(messages)), tools, kwargs, bool(self._filled_columns("input")))
 
     def _read_conversation(self) -> list[Message]:
         """Read a column of messages. In preference data, the prefix shared with the rejected chat is masked."""

@@ -141,9 +141,9 @@ class Encoder:
     def _encode_formatted_prompt(self, chat: ChatExample) -> EncodedExample:
         """Encode a prompt and its answer as plain text, because the prompt already has the template's tokens."""
         prompt, answer = chat.messages[0], chat.messages[-1]
-        if len(chat.messages) > 2 or chat.tools or answer.tool_calls or answer.reasoning:
+        if len(chat.messages) > 2 or chat.tools or chat.has_input or answer.tool_calls or answer.reasoning:
             raise RefuseDataError(
-                "has an already formatted prompt as well as further messages or tools; remove the "
+                "has an already formatted prompt as well as further messages, tools or an input; remove the "
                 "template's tokens from the prompt, or skip the other columns with --map ignore="
             )
         encoded = self._encode_text(TextExample(((prompt.content, False), (answer.content, True))))

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final
 
 from sentinel_market.train.data.tokenization.documents import Document
@@ -49,10 +49,23 @@ def with_header(template: str, chats: Sequence[Document]) -> str:
         values = [_literal(chat.template_kwargs[name]) if name in chat.template_kwargs else "" for chat in chats]
         is_fixed = name in _SERVER_ARGUMENTS and len(set(values)) <= 1
         if (value := _majority(values)) or (is_fixed and name not in inherited):
-            test = "false" if is_fixed else "defined"  # A caller can always turn thinking off.
-            statements[name] = f"{{% if {name} is not {test} %}}{{% set {name} = {value or 'unset'} %}}{{% endif %}}"
+            statements[name] = _set_variable(name, value or "unset", is_fixed=is_fixed)
     if reads_variable(template, "strftime_now") and "strftime_now" not in inherited:
         statements["strftime_now"] = FIXED_DATE
+    return _with_lines(template, statements)
+
+
+def with_argument(template: str, name: str, value: Any) -> str:
+    """Return a template that sets one of its arguments, as if all rows had this value."""
+    return _with_lines(template, {name: _set_variable(name, _literal(value), is_fixed=name in _SERVER_ARGUMENTS)})
+
+
+def _set_variable(name: str, literal: str, *, is_fixed: bool) -> str:
+    test = "false" if is_fixed else "defined"  # A caller can always turn thinking off.
+    return f"{{% if {name} is not {test} %}}{{% set {name} = {literal} %}}{{% endif %}}"
+
+
+def _with_lines(template: str, statements: Mapping[str, str]) -> str:
     header = "".join(f"{{# {name} as in training #}}{statement}\n" for name, statement in statements.items())
     return header + without_lines(template, statements)
 

@@ -6,6 +6,7 @@ training did.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -14,7 +15,7 @@ from sentinel_market.train.data.errors import short_reason
 from sentinel_market.train.data.tokenization.chat_template import PLAIN_TEMPLATE, TemplateSource
 from sentinel_market.train.data.tokenization.documents import Document
 from sentinel_market.train.data.tokenization.encoder import Encoder
-from sentinel_market.train.data.tokenization.template_header import with_header
+from sentinel_market.train.data.tokenization.template_header import reads_variable, with_argument, with_header
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import decode_text, escape_controls
 
@@ -30,14 +31,18 @@ _FOLD_SYSTEM: Final = (
     "{% set messages = [{'role': 'user', 'content': messages[0].content + '\\n\\n' + messages[1].content}]"
     " + messages[2:] %}{% endif %}\n"
 )
+_ARGUMENT: Final = re.compile(r"(\w+)=(\w+)", re.ASCII)
 _PROBE: Final = "A question of the user"
 
 
-def read_template_option(option: str, tokenizer: PreTrainedTokenizerBase) -> str:
-    """Return the template that `none`, `fold-system` or a file's name stands for, or "" for an empty option.
+def read_template_option(option: str, tokenizer: PreTrainedTokenizerBase, inherited: TemplateSource = "") -> str:
+    """Return the template that `none`, `fold-system`, `NAME=VALUE` or a file stands for, or "" for an empty option.
+
+    Args:
+        inherited: The template of the adapter from which the run starts. `NAME=VALUE` then changes that one.
 
     Raises:
-        ConfigError: The file holds no chat template, or the model has none to fold a system message for.
+        ConfigError: The file holds no chat template, or the model's template does not suit the option.
     """
     if not option:
         return ""
@@ -47,6 +52,14 @@ def read_template_option(option: str, tokenizer: PreTrainedTokenizerBase) -> str
         if not tokenizer.chat_template:
             raise ConfigError("the model has no chat template, so fold-system is not needed; remove --chat-template")
         return _FOLD_SYSTEM + str(tokenizer.get_chat_template())
+    if argument := _ARGUMENT.fullmatch(option):
+        name, value = argument.groups()
+        source = inherited or tokenizer.chat_template or ""
+        template = source["default"] if isinstance(source, dict) else source
+        if not reads_variable(template, name):
+            raise ConfigError(f"the model's chat template has no argument {name}; remove --chat-template {option}")
+        parsed = int(value) if value.isdecimal() else {"true": True, "false": False}.get(value.lower(), value)
+        return with_argument(template, name, parsed)
     try:
         template = decode_text(Path(option).expanduser().read_bytes()).replace("\r\n", "\n")
     except (OSError, ValueError, RuntimeError) as error:  # "~name" of an unknown user gives a RuntimeError.

@@ -147,3 +147,18 @@ def test_the_row_of_a_metric(row: dict[str, Any], pairs: bool, prompt: Any, colu
     (sample,) = prepare(train, get_tokenizer("smollm2"), max_seq_len=512, held_out=[row], pairs=pairs).held_out
     assert (sample.row.prompt, sample.row.references) == (prompt, ("a",))
     assert {name: sample.row.columns.get(name) for name in columns} == columns
+
+
+def test_a_column_that_few_rows_have_is_a_keyword_in_every_step() -> None:
+    rows = [{"prompt": f"q{number}"} for number in range(9)] + [{"prompt": "q", "hint": "h"}]
+    prepared = prepare_prompts(rows, PYTHON, held_out=[{"prompt": "a"}, {"prompt": "b", "hint": "h"}])
+    stored = prepared.corpus.train.reward_rows.take(range(10))
+    assert [RewardRow.from_bytes(data).columns["hint"] for data in stored].count(None) == 9
+    assert {sample.row.columns["hint"] for sample in prepared.held_out} == {None, "h"}
+
+
+def test_an_input_is_not_appended_to_a_formatted_prompt() -> None:
+    with pytest.raises(ConfigError, match="already formatted"):
+        prepare(
+            [{"instruction": CHAT, "input": "i", "output": "a"}], get_tokenizer("qwen3"), max_seq_len=99, held_out=0
+        )

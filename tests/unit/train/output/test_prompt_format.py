@@ -90,6 +90,21 @@ def test_every_program_sees_the_prompt_of_training(mode: str) -> None:
     assert prompt == plain_prompt(folder, enable_thinking=True)  # llama.cpp passes this unasked.
 
 
+def test_the_option_sets_an_argument_for_rows_that_have_none() -> None:
+    write_base()
+    row = {"system": SYSTEM, "prompt": QUESTION["content"], "completion": "red"}
+    planned = plan([row], chat_template="enable_thinking=False", **GRPO)
+    assert is_trained_after(planned, base_prompt(**OFF))
+    assert plain_prompt(train(planned), **ON) == base_prompt(**OFF) != base_prompt(**ON)
+
+    del row["system"]  # The adapter's template has it.
+    assert is_trained_after(
+        plan([row], adapter="result", chat_template="enable_thinking=true", **GRPO), base_prompt(**ON)
+    )
+    with pytest.raises(ConfigError, match="no argument think"):
+        plan([row], chat_template="thinks=false")
+
+
 def test_a_caller_chooses_among_the_formats_of_mixed_rows() -> None:
     write_base()
     folder = train(plan([*make_rows(OFF), *make_rows(ON, "Hm.", numbers=range(1))]))
