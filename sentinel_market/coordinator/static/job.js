@@ -48,7 +48,13 @@ export function renderJob([job], choices) {
     ` on ${formatTime(job.posted_at)}`,
   );
   const trail = [element("a", { href: "#/jobs" }, "Jobs")];
-  const main = [curveCard(job), distanceCard(job, choices), auditsCard(job), workersCard(job), eventsCard(job, choices)];
+  const main = [
+    curveCard(job),
+    distanceCard(job, choices),
+    auditsCard(job),
+    workersCard(job),
+    eventsCard(job, choices),
+  ];
   const side = [modelCard(job), throughputCard(job), settingsCard(job), termsCard(job)];
   return {
     title: jobTitle(summary),
