@@ -99,7 +99,8 @@ def _changed_names(node: ast.AST) -> Iterator[str]:
 
 
 def _first_line(node: ast.stmt) -> int:
-    return min(part.lineno for part in (node, *getattr(node, "decorator_list", ())))
+    decorators: Sequence[ast.expr] = getattr(node, "decorator_list", ())
+    return decorators[0].lineno if decorators else node.lineno
 
 
 def _render(text: str, selected: dict[ast.stmt, set[str]]) -> str:

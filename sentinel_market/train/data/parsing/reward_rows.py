@@ -49,7 +49,7 @@ def with_own_cells(parsed: RewardRow, row: Row, layout: Layout, *, stored: Row) 
 
 def as_json(columns: Mapping[str, Any]) -> dict[str, Any]:
     """Return the cells in JSON's types, with dates and bytes as text. Those that have no such form are left out."""
-    converted = {}
+    converted: dict[str, Any] = {}
     for column, cell in columns.items():
         with suppress(ValueError):
             converted |= from_json(to_json({column: cell}))
