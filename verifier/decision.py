@@ -66,8 +66,8 @@ class RoundEnd:
 def decide_round_ends(spec: JobSpec, plan: RoundPlan, job: Job, *, state: RoundState) -> list[RoundEnd]:
     """Return the ends of the round that are due, the preferred one first."""
     # The contract burns the deposit of a dropped worker without pay. So such a worker gets time to leave instead.
-    working = {member for result in state.results if result.steps for member in result.plan.members}
-    paid = {worker for worker, lease in job.holders.items() if lease.earned or (lease.price and worker in working)}
+    paid_now = {member for result in state.results if result.steps for member in result.plan.members}
+    paid = {worker for worker, lease in job.holders.items() if lease.earned or (lease.price and worker in paid_now)}
     dropped = {worker: reason for worker, reason in state.dismissed.items() if worker in paid} | dict(state.faulty)
     ends = []
     if state.timed_out and state.failure is None:

@@ -11,6 +11,7 @@ import logging
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from typing import Final
 
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.network.stalls import BlockClock, StallWatch
@@ -25,11 +26,13 @@ from sentinel_market.protocol.messages import VERDICTS_TOPIC, FindingMessage
 from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.protocol.status import RENEWALS_PER_CONTACT_PERIOD, SeenStatus
 from sentinel_market.protocol.waits import CONTACT_PERIODS_TO_LEAVE, Wait, verifier_silence
-from sentinel_market.utils.errors import RecoverableError, StoppedError, TransactionRejectedError
+from sentinel_market.utils.errors import JobUnavailableError, RecoverableError, StoppedError, TransactionRejectedError
 from worker.job_selection import Standstill, find_standstill
 from worker.pay_tracker import JobNotWorthwhileError, PayTracker
 
 log = logging.getLogger(__name__)
+
+OTHER_REWARDS: Final = "a reward function gives its verifiers another result than this machine"
 
 
 class JobIdleError(Exception):
@@ -220,7 +223,7 @@ class LeaseManager:
             if (signed.message.accused, signed.message.cause) == (self.lease.id, "reward")
         }
         if sum(not signers.isdisjoint(keys) for keys in snapshot.verifier_keys) >= self.job.terms.threshold:
-            self.leave(JobIdleError("a reward function gives its verifiers another result than this machine"))
+            self.leave(JobUnavailableError(OTHER_REWARDS))
 
     def _log_wait(self, spec: JobSpec, statuses: Sequence[SeenStatus] | None) -> None:
         wait = self._watch.explain(self.job, spec, "The coordinator does not answer." if statuses is None else statuses)

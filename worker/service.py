@@ -72,7 +72,7 @@ from worker.job_selection import (
     seconds_until_price,
     should_switch,
 )
-from worker.lease import JobIdleError, LeaseManager
+from worker.lease import OTHER_REWARDS, JobIdleError, LeaseManager
 from worker.loop import TrainingRun
 from worker.pay_tracker import JobNotWorthwhileError, PayTracker
 from worker.trainer import StageTrainer, require_trial_pass
@@ -542,10 +542,10 @@ class Worker:
         """Log the earnings of a lease that has computed `num_steps`, and the reason for its drop if there was one.
 
         Raises:
-            ConfigError: The worker must not claim a slot in this job again.
+            ConfigError: The worker must not claim a slot in this job again, or after JobUnavailableError not yet.
         """
         lease = self._participant.chain.market.get_lease(job.id, lease.id)
-        slot, earned = lease.id.slot, show_amount(lease.earned)
+        slot, earned, finding = lease.id.slot, show_amount(lease.earned), None
         log.info("Job %d: released slot %d, %s earned so far.", job.number, slot, earned)
         if lease.burnt or lease.slashed:
             reason, finding = _read_drop(self._participant, job, lease)
@@ -556,12 +556,14 @@ class Worker:
                     log.warning("%s", mismatch)
                 raise ConfigError(f"this worker's step {finding.cursor + 1} was refused: {finding.reason}")
         elif lease.dropped:
-            reason, _ = _read_drop(self._participant, job, lease)
+            reason, finding = _read_drop(self._participant, job, lease)
             log.warning("Job %d: this worker was dropped: %s. It keeps its deposit.", job.number, reason)
         # Each lease has a limit of unpaid steps of its own, so a job could otherwise get any number by ending leases.
         self._losses[job.id] += lease.burnt or lease.slashed or 2 * lease.earned < num_steps * lease.price
         if self._losses[job.id] >= MAX_LOSSES:
             raise ConfigError(f"it has burnt this worker's deposit, or left most steps unpaid, {MAX_LOSSES} times")
+        if finding is not None and finding.cause == "reward":  # Another machine should get the slot first.
+            raise JobUnavailableError(OTHER_REWARDS)
 
     @contextmanager
     def _skipping_on_error(self, job: Job) -> Iterator[None]:

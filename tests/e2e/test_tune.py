@@ -178,9 +178,8 @@ def test_a_python_reward_on_a_network(tmp_path: Path, monkeypatch: pytest.Monkey
         sentinel(*tune, "--local", "--reward", "good.py:f", "--out", "alone")
         assert Path("alone", ADAPTER_FILE).read_bytes() == Path("remote", ADAPTER_FILE).read_bytes()
 
-        plan = plan_run(
-            "base", "rows.jsonl", TrainOptions(objective="grpo", rewards=["good.py:f"], max_tokens=4, batch_size=8)
-        )
+        options = TrainOptions(objective="grpo", rewards=["good.py:f"], max_tokens=4, batch_size=8)
+        plan = plan_run("base", "rows.jsonl", options, load_settings())
         prompts = train_batch(plan.spec, read_corpus(plan.spec, plan.data), 0, 2).prompts
         assert prompts is not None
         row = RewardRow.from_bytes(*prompts.reward_rows.take([0]))

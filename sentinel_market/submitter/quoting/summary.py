@@ -30,8 +30,8 @@ def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: i
     needs_copy = spec.model.is_pretrained and not spec.model.is_on_hub
     copy_note = "A local model is not uploaded, so each worker and verifier needs a copy (`sentinel model add`)."
     code_note = (
-        "They also get all columns of its rows. The source of your reward functions is public, and runs in a sandbox "
-        "on their machines. The price and the time assume that each call takes its whole time limit."
+        "The data has all columns of its rows. The source of your reward functions is public, and runs in a sandbox "
+        "on strangers' machines. The price and the time assume that each call takes its whole time limit."
     )
     return {
         "Model": [copy_note] if needs_copy else [],
