@@ -1,4 +1,4 @@
-"""Writes the Alembic revision for a change of `tables.py`: `python scripts/migration.py "What changed"`."""
+"""Writes the Alembic revision for a change of `tables.py`: `python -m scripts.migration "What changed"`."""
 
 from __future__ import annotations
 
@@ -12,13 +12,14 @@ from alembic.script import Script, ScriptDirectory
 from sqlalchemy import create_engine
 
 from sentinel_market.coordinator.database.migrations.upgrade import make_config
+from tests.support.first_schema import apply_all_revisions
 
 
 def write_revision(message: str) -> Path:
     """Apply all revisions to an empty database, and write what it still lacks as the next one."""
     with create_engine("sqlite://").begin() as connection:
         config = make_config(connection)
-        command.upgrade(config, "head")
+        apply_all_revisions(connection)
         number = int(ScriptDirectory.from_config(config).get_current_head() or 0) + 1
         script = command.revision(config, message, autogenerate=True, rev_id=f"{number:04}")
     assert isinstance(script, Script)

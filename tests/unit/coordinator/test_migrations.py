@@ -9,7 +9,6 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
-from alembic import command
 from alembic.autogenerate import compare_metadata
 from alembic.runtime.migration import MigrationContext
 from alembic.script import ScriptDirectory
@@ -18,9 +17,10 @@ from sqlalchemy.exc import DatabaseError
 
 from sentinel_market.coordinator.database.database import Database
 from sentinel_market.coordinator.database.migrations import upgrade
-from sentinel_market.coordinator.database.migrations.upgrade import make_config, upgrade_schema
+from sentinel_market.coordinator.database.migrations.upgrade import upgrade_schema
 from sentinel_market.coordinator.database.tables import METADATA
 from sentinel_market.utils.errors import ConfigError
+from tests.support.first_schema import apply_all_revisions
 
 NEXT_REVISION = """
 from alembic import op
@@ -62,9 +62,9 @@ def outdated(location: Path | str, tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 def test_the_revisions_lead_to_the_tables(location: Path | str) -> None:
     with connect(location) as connection:
-        command.upgrade(make_config(connection), "head")
+        apply_all_revisions(connection)
         context = MigrationContext.configure(connection, opts={"compare_server_default": True})
-        assert compare_metadata(context, METADATA) == [], "run scripts/migration.py"
+        assert compare_metadata(context, METADATA) == [], "run `python -m scripts.migration`"
         for table in METADATA.tables.values():  # Alembic does not compare primary keys.
             key = inspect(connection).get_pk_constraint(table.name)["constrained_columns"]
             assert key == table.primary_key.columns.keys()

@@ -1,13 +1,20 @@
-"""Create the tables. The revisions before this one belonged to networks with other contracts."""
+"""The coordinator's tables as they were at the first revision. Never change them: later revisions build on them."""
 
 import sqlalchemy as sa
-from alembic import op
+from alembic import command
+from alembic.operations import Operations
+from alembic.runtime.migration import MigrationContext
 
-revision = "0004"
-down_revision = None
+from sentinel_market.coordinator.database.migrations.upgrade import make_config
 
 
-def upgrade() -> None:
+def apply_all_revisions(connection: sa.Connection) -> None:
+    """Create the first schema in an empty database, and migrate it to the newest revision."""
+    _create_first_schema(Operations(MigrationContext.configure(connection)))
+    command.upgrade(make_config(connection), "head")
+
+
+def _create_first_schema(op: Operations) -> None:
     op.create_table(
         "blobs",
         sa.Column("job", sa.String(), nullable=False),
