@@ -90,22 +90,12 @@ class AccountJob:
 
 
 @dataclass(frozen=True, kw_only=True)
-class DailyEarnings:
-    """An account's earnings on the day that begins at `day`, a midnight in UTC."""
-
-    day: int
-    earned: int
-    steps: int
-
-
-@dataclass(frozen=True, kw_only=True)
 class Leader:
     """A leaderboard entry: the paid work of one worker account."""
 
     account: str
     earned: int
     steps: int
-    jobs: int
 
 
 class Drop(JsonModel):

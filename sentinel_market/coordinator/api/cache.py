@@ -12,8 +12,7 @@ import time
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from fastapi import HTTPException, Response
 from fastapi.responses import PlainTextResponse
@@ -27,16 +26,9 @@ _MAX_ENTRIES: Final = 128
 _MAX_STALE_SECONDS: Final = 60
 
 
-@dataclass(frozen=True)
-class _CachedResponse:
-    status: int
-    body: bytes
+class _CachedResponse(NamedTuple):
+    response: Response
     built_at: float
-
-    def to_response(self) -> Response:
-        if self.status != 200:
-            return PlainTextResponse(self.body, self.status)
-        return Response(self.body, media_type="application/json")
 
 
 class ViewCache:
@@ -62,7 +54,7 @@ class ViewCache:
         if cached is None:
             async with self._build_lock:
                 cached = self._find_usable(key) or await self._build_and_store(key, build)
-        return cached.to_response()
+        return cached.response
 
     @property
     def _used_budget_seconds(self) -> float:
@@ -81,11 +73,11 @@ class ViewCache:
             raise HTTPException(429, "too many people are asking for views like this one", {"Retry-After": "5"})
         started_at = time.monotonic()
         try:
-            status, body = await asyncio.get_running_loop().run_in_executor(self._thread, _build_json, build)
+            response = await asyncio.get_running_loop().run_in_executor(self._thread, _build_response, build)
         finally:
             build_seconds = time.monotonic() - started_at
             self._budget_full_at = max(started_at, self._budget_full_at) + build_seconds / TIME_SHARE
-        cached = _CachedResponse(status, body, built_at=time.monotonic())
+        cached = _CachedResponse(response, built_at=time.monotonic())
         self._responses[key] = cached
         self._responses.move_to_end(key)
         if len(self._responses) > _MAX_ENTRIES:
@@ -93,11 +85,10 @@ class ViewCache:
         return cached
 
 
-def _build_json(build: Callable[[], object]) -> tuple[int, bytes]:
-    """Return the status and the body of a response."""
+def _build_response(build: Callable[[], object]) -> Response:
     try:
-        return 200, to_json(build())
+        return Response(to_json(build()), media_type="application/json")
     except HTTPException as error:
-        return error.status_code, error.detail.encode()
+        return PlainTextResponse(error.detail, error.status_code)
     except ChainUnavailableError:  # Its text may name the RPC endpoint, whose URL can hold a secret.
-        return 503, b"the coordinator cannot read the chain"
+        return PlainTextResponse("the coordinator cannot read the chain", 503)

@@ -117,8 +117,7 @@ class BlobRepository:
         query = select(BLOBS.c.digest).where(BLOBS.c.job == job_id)
         if stored_before is not None:
             query = query.where(BLOBS.c.stored_at < stored_before)
-        with self._engine.begin() as connection:
-            return list(connection.scalars(query))
+        return self._engine.fetch_column(query)
 
     def list_worker_blobs(self, job_id: str) -> dict[str, dict[str, int]]:
         """Return the size of each blob that a worker is charged for, by the worker's key and the blob's digest."""
@@ -177,8 +176,7 @@ class BlobRepository:
     def list_expired_uploads(self, *, now: int, limit: int) -> list[StagedUpload]:
         """Return the presigned uploads that were not finished in time."""
         query = select(UPLOADS.c.name, UPLOADS.c.upload_id).where(UPLOADS.c.expires_at < now).limit(limit)
-        with self._engine.begin() as connection:
-            return [StagedUpload(name, upload_id) for name, upload_id in connection.execute(query)]
+        return [StagedUpload(name, upload_id) for name, upload_id in self._engine.fetch(query)]
 
 
 def _release_reserved_space(connection: Connection, staged: StagedUpload) -> None:

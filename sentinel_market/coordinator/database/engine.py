@@ -6,11 +6,12 @@ SQLite serves one coordinator, through one connection behind a lock. PostgreSQL 
 from __future__ import annotations
 
 import threading
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
+from typing import Any
 
-from sqlalchemy import URL, Connection, Engine, Table, create_engine
+from sqlalchemy import URL, Connection, Engine, Executable, Table, create_engine
 from sqlalchemy.dialects import postgresql, sqlite
 from sqlalchemy.exc import DatabaseError
 
@@ -80,6 +81,15 @@ class DatabaseEngine:
         else:
             with self._sqlite_lock, self._sqlite_connection.begin():
                 yield self._sqlite_connection
+
+    def fetch(self, query: Executable, parameters: Mapping[str, Any] | None = None) -> Sequence[Any]:
+        """Return the rows of a query, which is a transaction of its own."""
+        with self.begin() as connection:
+            return connection.execute(query, parameters).all()
+
+    def fetch_column(self, query: Executable, parameters: Mapping[str, Any] | None = None) -> list[Any]:
+        """Like `fetch`, but return only the first column."""
+        return [row[0] for row in self.fetch(query, parameters)]
 
     def build_insert(self, table: Table) -> postgresql.Insert | sqlite.Insert:
         """Return an INSERT of this database's dialect, which can take an ON CONFLICT clause."""

@@ -48,18 +48,15 @@ class JobRepository:
 
     def exists(self, job_id: str) -> bool:
         """Return whether a job is stored."""
-        with self._engine.begin() as connection:
-            return connection.scalar(select(JOBS.c.job).where(JOBS.c.job == job_id)) is not None
+        return bool(self._engine.fetch(select(JOBS.c.job).where(JOBS.c.job == job_id)))
 
     def list_ids(self) -> list[str]:
         """Return the ids of all stored jobs."""
-        with self._engine.begin() as connection:
-            return list(connection.scalars(select(JOBS.c.job)))
+        return self._engine.fetch_column(select(JOBS.c.job))
 
     def list_ids_with_file(self) -> list[str]:
         """Return the ids of the jobs whose file has been uploaded."""
-        with self._engine.begin() as connection:
-            return list(connection.scalars(select(JOBS.c.job).where(JOBS.c.file.is_not(None))))
+        return self._engine.fetch_column(select(JOBS.c.job).where(JOBS.c.file.is_not(None)))
 
     def mark_accepted(self, job_id: str) -> None:
         """Mark a job as accepted, which exempts it from the quotas for unaccepted jobs."""
@@ -69,8 +66,7 @@ class JobRepository:
     def list_unaccepted_with_blobs(self) -> list[str]:
         """Return the ids of the jobs that store blobs, and are not known to be accepted."""
         has_blob = select(BLOBS.c.job).where(BLOBS.c.job == JOBS.c.job).exists()
-        with self._engine.begin() as connection:
-            return list(connection.scalars(select(JOBS.c.job).where(~JOBS.c.is_accepted, has_blob)))
+        return self._engine.fetch_column(select(JOBS.c.job).where(~JOBS.c.is_accepted, has_blob))
 
     def is_reported(self, job_id: str) -> bool:
         """Return whether a job's feed holds a report."""
@@ -80,8 +76,7 @@ class JobRepository:
     def list_reported(self, limit: int) -> list[str]:
         """Return the ids of the jobs whose feeds hold a report, with the most recently reported first."""
         query = select(JOBS.c.job).where(JOBS.c.reported_at.is_not(None)).order_by(JOBS.c.reported_at.desc())
-        with self._engine.begin() as connection:
-            return list(connection.scalars(query.limit(limit)))
+        return self._engine.fetch_column(query.limit(limit))
 
     def get_file(self, job_id: str) -> bytes | None:
         """Return a job's file, or None if nobody has uploaded it."""

@@ -57,8 +57,7 @@ class ListingRepository:
             .where(LISTINGS.c.account.in_(list(accounts)))
             .order_by(LISTINGS.c.expires_at.desc())
         )
-        with self._engine.begin() as connection:
-            rows = connection.execute(query).all()
+        rows = self._engine.fetch(query)
         return [LastListing(Listing.model_validate_json(text), expires_at) for text, expires_at in rows]
 
     def list_current(self, *, now: int, limit: int, verifiers: Collection[str]) -> list[Listing]:

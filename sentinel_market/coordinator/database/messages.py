@@ -71,8 +71,7 @@ class MessageRepository:
 
     def exists(self, signed: Signed[Message]) -> bool:
         """Return whether this signer's message is in its job's feed."""
-        with self._engine.begin() as connection:
-            return connection.scalar(_SELECT_POSITION, _to_key(signed)) is not None
+        return bool(self._engine.fetch(_SELECT_POSITION, _to_key(signed)))
 
     def get(self, job_id: str, digest: str) -> Envelope | None:
         """Return the message with this digest, or None."""
@@ -123,30 +122,26 @@ class MessageRepository:
 
     def list_jobs_with_tensors(self) -> list[str]:
         """Return the ids of the jobs with tensor messages whose blobs are not released yet."""
-        with self._engine.begin() as connection:
-            return list(connection.scalars(select(MESSAGES.c.job).where(_HAS_EXPIRING_BLOB).distinct()))
+        return self._engine.fetch_column(select(MESSAGES.c.job).where(_HAS_EXPIRING_BLOB).distinct())
 
     def list_indexes(self, job_id: str, kinds: Sequence[str] = ("vote", "finding", "report")) -> set[str]:
         """Return the digests of the checkpoint manifests and the evidence indexes that these kinds of messages name."""
         query = select(MESSAGES.c.blob).where(
             MESSAGES.c.job == job_id, MESSAGES.c.kind.in_(kinds), MESSAGES.c.blob.is_not(None)
         )
-        with self._engine.begin() as connection:
-            return set(connection.scalars(query))
+        return set(self._engine.fetch_column(query))
 
     def list_updates(self, job_id: str) -> dict[str, UpdateMessage]:
         """Return the updates whose blobs are not released yet, by the digests of their messages."""
         query = select(MESSAGES.c.digest, MESSAGES.c.text).where(
             MESSAGES.c.job == job_id, MESSAGES.c.kind == "update", MESSAGES.c.blob.is_not(None)
         )
-        with self._engine.begin() as connection:
-            rows = connection.execute(query).all()
+        rows = self._engine.fetch(query)
         return {digest: UpdateMessage.model_validate_json(text) for digest, text in rows}
 
     def list_tensor_topics(self, job_id: str, digest: str) -> list[str]:
         """Return the topics of the tensor messages that name a blob."""
-        with self._engine.begin() as connection:
-            return list(connection.scalars(_SELECT_TENSOR_TOPICS, {"job": job_id, "blob": digest}))
+        return self._engine.fetch_column(_SELECT_TENSOR_TOPICS, {"job": job_id, "blob": digest})
 
     def find_holders(self, job_id: str, digests: Iterable[str]) -> dict[str, Party]:
         """Return the author of the first message to which each of these blobs is still attached, if there is one."""

@@ -116,16 +116,14 @@ class ProgressRepository:
             .order_by(MESSAGES.c.position + 0)
             .limit(limit)
         )
-        with self._engine.begin() as connection:
-            rows = connection.execute(query).all()
+        rows = self._engine.fetch(query)
         return [open_envelope(Envelope(text=text, signature=signature)) for text, signature in rows]
 
     def list_reports(self) -> list[Report]:
         """Return the reports in all feeds."""
         jobs = select(JOBS.c.job).where(JOBS.c.reported_at.is_not(None))
         query = select(MESSAGES.c.text).where(MESSAGES.c.job.in_(jobs), MESSAGES.c.kind == "report")
-        with self._engine.begin() as connection:
-            return [ReportMessage.model_validate_json(text).report for text in connection.scalars(query)]
+        return [ReportMessage.model_validate_json(text).report for text in self._engine.fetch_column(query)]
 
     def get_newest_cursors(self, job_id: str, *, since: int) -> dict[tuple[str, int], int]:
         """Return the cursor of the newest update, by worker's key and replica. Cursors before `since` are left out."""
@@ -134,8 +132,7 @@ class ProgressRepository:
             .where(MESSAGES.c.job == job_id, MESSAGES.c.kind == "update", MESSAGES.c.cursor >= since)
             .group_by(MESSAGES.c.party, MESSAGES.c.replica)
         )
-        with self._engine.begin() as connection:
-            return {(key, replica): cursor for key, replica, cursor in connection.execute(query)}
+        return {(key, replica): cursor for key, replica, cursor in self._engine.fetch(query)}
 
     def _list_messages(
         self, job_id: str, kind: str, limit: int, *conditions: ColumnElement[bool]
@@ -147,5 +144,4 @@ class ProgressRepository:
             .order_by(MESSAGES.c.position + 0)
             .limit(limit)
         )
-        with self._engine.begin() as connection:
-            return [(party, text) for party, text in connection.execute(query)]
+        return [(party, text) for party, text in self._engine.fetch(query)]

@@ -19,8 +19,7 @@ from sentinel_market.network.chain.logs import ChainEvent
 from sentinel_market.network.chain.rpc import POOL_LAG
 from sentinel_market.network.stalls import BlockClock
 from sentinel_market.protocol.history import IndexHead
-from sentinel_market.protocol.market import Job
-from sentinel_market.utils.errors import ChainUnavailableError, TransactionRejectedError
+from sentinel_market.utils.errors import ChainUnavailableError
 
 log = logging.getLogger(__name__)
 
@@ -100,7 +99,7 @@ class Indexer:
         # Only the state at the newest block is read, because most nodes forget older ones.
         stale = self._store.list_stale_jobs(head, _MAX_READS)
         if stale:
-            self._store.put_jobs(head, {job_id: self._read_job(job_id, newest) for job_id in stale})
+            self._store.put_jobs(head, {job_id: self._chain.market.find_job(job_id, block=newest) for job_id in stale})
         if len(stale) == _MAX_READS:
             return False
         self._caught_up_hash = newest_hash
@@ -184,9 +183,3 @@ class Indexer:
             reader.get_contract("VerifierRegistry").events.VerifierRemoved,
         ]
         return reader.logs.fetch(events, first_block=first, last_block=last)
-
-    def _read_job(self, job_id: str, block: int) -> Job | None:
-        try:
-            return self._chain.market.get_job(job_id, block=block)
-        except TransactionRejectedError:
-            return None

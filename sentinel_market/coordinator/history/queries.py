@@ -17,7 +17,6 @@ from sentinel_market.protocol.history import (
     MAX_DROPS,
     AccountHistory,
     AccountJob,
-    DailyEarnings,
     Drop,
     Event,
     IndexHead,
@@ -64,6 +63,7 @@ class History:
     def __init__(self, database: Database, domain: Domain, deployment: str) -> None:
         self._database = database
         self._engine = database.engine
+        self._fetch = database.engine.fetch
         self._domain = domain
         self._deployment = deployment
         self._digest_report = lru_cache(maxsize=4096)(domain.report_digest)
@@ -170,30 +170,27 @@ class History:
             drops.append(Drop(job=row.number, time=row.time, reason=reason, amount=amount, burnt=show_amount(amount)))
         return drops
 
-    def list_daily_earnings(self, account: str, *, days: int = 30) -> list[DailyEarnings]:
-        """Return an account's pay on each of the last days, oldest first. The last is the day of the index's head."""
+    def list_daily_earnings(self, account: str, *, days: int = 30) -> dict[int, int]:
+        """Return an account's pay by day, counted from 1970 in UTC. The last day is that of the index's head."""
         head = self.get_head()
         today = 0 if head is None else head.time // DAY * DAY
         midnights = range(max(0, today - (days - 1) * DAY), today + 1, DAY)
         totals = self._fetch(select(INDEX_TOTALS).where(INDEX_TOTALS.c.day >= midnights[0]).filter_by(account=account))
-        return [DailyEarnings(day=day, **_sum_pay([row for row in totals if row.day == day])) for day in midnights]
+        return {day // DAY: _sum_pay([row for row in totals if row.day == day])["earned"] for day in midnights}
 
     def list_leaders(self, *, limit: int = 20) -> list[Leader]:
         """Return the workers that were paid the most. Banned accounts are left out."""
         other = INDEX_TOTALS.alias()
         same_account = (other.c.account == INDEX_TOTALS.c.account, other.c.day == ALL_DAYS)
         is_banned = select(other).where(*same_account, other.c.job == ALL_JOBS, other.c.kind == "slashed").exists()
-        # `|| ''` makes SQLite look up the account, instead of scanning all workers.
-        is_paid_job = (other.c.job != ALL_JOBS, other.c.kind + "" == "worker", other.c.steps > 0)
-        jobs = select(func.count()).where(*same_account, *is_paid_job).scalar_subquery()
         query = (
-            select(INDEX_TOTALS, jobs.label("jobs"))
+            select(INDEX_TOTALS)
             .where(INDEX_TOTALS.c.kind == "worker", _OVER_ALL_DAYS, INDEX_TOTALS.c.job == ALL_JOBS)
             .where(INDEX_TOTALS.c.steps > 0, ~is_banned)
             .order_by(INDEX_TOTALS.c.amount.desc(), INDEX_TOTALS.c.account)
         )
         rows = self._fetch(query.limit(limit))
-        return [Leader(account=row.account, earned=int(row.amount), steps=row.steps, jobs=row.jobs) for row in rows]
+        return [Leader(account=row.account, earned=int(row.amount), steps=row.steps) for row in rows]
 
     def list_cases(self, job_id: str) -> list[JobCase]:
         """Return a job's cases, oldest first. Those without a slash are deleted with the job's feed."""
@@ -237,10 +234,6 @@ class History:
         if head is None:
             return []
         return [_decode_job(row.state, head) for row in rows]
-
-    def _fetch(self, query: Any) -> Sequence[Any]:
-        with self._engine.begin() as connection:
-            return connection.execute(query).all()
 
 
 def _decode_job(state: str, head: IndexHead) -> Job:

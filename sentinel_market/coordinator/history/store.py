@@ -74,10 +74,8 @@ class IndexStore:
 
     def list_transactions(self, first_block: int) -> set[str]:
         """Return the hashes of the indexed transactions from this block on."""
-        with self._engine.begin() as connection:
-            return set(
-                connection.scalars(select(INDEX_EVENTS.c.transaction).where(INDEX_EVENTS.c.block >= first_block))
-            )
+        query = select(INDEX_EVENTS.c.transaction).where(INDEX_EVENTS.c.block >= first_block)
+        return set(self._engine.fetch_column(query))
 
     def append(
         self,
@@ -128,8 +126,7 @@ class IndexStore:
     def list_stale_jobs(self, head: IndexHead, limit: int) -> list[str]:
         """Return the newest jobs whose state must be read from the contract."""
         query = select(INDEX_JOBS.c.job).where(INDEX_JOBS.c.stale_at <= head.time).order_by(INDEX_JOBS.c.number.desc())
-        with self._engine.begin() as connection:
-            return list(connection.scalars(query.limit(limit)))
+        return self._engine.fetch_column(query.limit(limit))
 
     def put_jobs(self, head: IndexHead, jobs: Mapping[str, Job | None]) -> None:
         """Store the state of jobs at the head. A job that the contract did not know is read again in a later block."""

@@ -15,7 +15,13 @@ from fastapi import HTTPException
 
 from sentinel_market.coordinator.database.database import Database
 from sentinel_market.coordinator.history.queries import History, JobCase
-from sentinel_market.coordinator.page.views.account import AccountFacts, AccountView, build_account_view
+from sentinel_market.coordinator.page.views.account import (
+    AccountView,
+    MachineView,
+    build_job_row,
+    build_report_view,
+    build_reservation_view,
+)
 from sentinel_market.coordinator.page.views.case import Accusation, CaseView, build_case_view, case_matches_finding
 from sentinel_market.coordinator.page.views.job import (
     FeedProgress,
@@ -26,7 +32,7 @@ from sentinel_market.coordinator.page.views.job import (
     explain_end,
     summarize_job,
 )
-from sentinel_market.coordinator.page.views.market import MarketView, build_market_view
+from sentinel_market.coordinator.page.views.market import MarketView, build_listing_view, build_market_view
 from sentinel_market.coordinator.services.stalls import StallService
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.protocol.job import JobSpec
@@ -34,6 +40,7 @@ from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import FindingMessage
 from sentinel_market.protocol.waits import Wait
+from sentinel_market.utils.amounts import currency_symbol, format_amount, show_amount
 
 JOBS_PER_PAGE: Final = 20
 _RECENT_JOBS: Final = 5
@@ -122,23 +129,38 @@ class ViewReader:
         chain, history = self._chain, self._history
         block = chain.block_number()
         leases = chain.market.list_held_leases(address, block=block)[:_MAX_ROWS]
-        facts = AccountFacts(
+        account, totals = chain.vault.get_account(address, block=block), history.get_account(address)
+        cases = history.list_account_cases(address, limit=_MAX_ROWS)
+        parties = [address, *(party for row in cases for party in (row.worker, row.case.report.reporter))]
+        return AccountView(
             address=address,
-            time=chain.reader.block_time(block),
-            account=chain.vault.get_account(address, block=block),
+            is_banned=account.banned,
             is_verifier=chain.registry.is_admitted(address, block=block),
             is_owner=address == chain.registry.owner(),
-            slots=[(chain.market.get_job(lease.job, block=block), lease) for lease in leases],
-            totals=history.get_account(address),
-            days=history.list_daily_earnings(address),
-            jobs=history.list_account_jobs(address, limit=_MAX_ROWS),
+            time=chain.reader.block_time(block),
+            earned=show_amount(totals.earned),
+            balance=show_amount(account.balance),
+            stake=show_amount(account.stake),
+            reserved_stake=show_amount(account.reserved_stake),
+            unbonding=show_amount(account.unbonding),
+            unbonding_ends_at=account.unbonding_ends_at if account.unbonding else None,
+            burnt_deposits=show_amount(totals.burnt_deposits),
             drops=history.list_drops(address),
-            cases=history.list_account_cases(address, limit=_MAX_ROWS),
-            listings=self._database.listings.find_last([address]),
-            now=time.time(),
+            reservations=[
+                build_reservation_view(chain.market.get_job(lease.job, block=block), lease) for lease in leases
+            ],
+            jobs=[build_job_row(row) for row in history.list_account_jobs(address, limit=_MAX_ROWS)],
+            reports=[build_report_view(row) for row in cases],
+            machines=[
+                MachineView(listing=build_listing_view(listing), offline_since=None if until > time.time() else until)
+                for listing, until in self._database.listings.find_last([address])
+            ],
+            symbol=currency_symbol(),
+            daily_earnings=[
+                (day, float(format_amount(pay))) for day, pay in history.list_daily_earnings(address).items()
+            ],
+            names=self._find_names(parties),
         )
-        parties = [address, *(party for row in facts.cases for party in (row.worker, row.case.report.reporter))]
-        return build_account_view(facts, self._find_names(parties))
 
     def read_case(self, case_id: str) -> CaseView:
         """Return the view of a case, with its finding if the coordinator has one."""

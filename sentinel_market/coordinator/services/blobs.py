@@ -13,7 +13,7 @@ import shutil
 import time
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import BinaryIO, Final, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, BinaryIO, Final, TypeVar, TypeVarTuple
 
 from blake3 import blake3
 from fastapi import HTTPException
@@ -26,9 +26,9 @@ from sentinel_market.coordinator.storage.blob_store import (
     MAX_SIGNED_BYTES,
     STORE_THREADS,
     BlobStore,
-    SigningBlobStore,
     StagedUpload,
 )
+from sentinel_market.coordinator.storage.files import FileBlobStore
 from sentinel_market.network.transport.api import (
     MIN_BYTES_PER_SECOND,
     MIN_SEAL_BYTES_PER_SECOND,
@@ -36,6 +36,9 @@ from sentinel_market.network.transport.api import (
     SignedUpload,
 )
 from sentinel_market.protocol.costs.storage import MIN_BLOB_BYTES
+
+if TYPE_CHECKING:  # boto3 is optional.
+    from sentinel_market.coordinator.storage.s3 import S3BlobStore
 
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
@@ -48,9 +51,10 @@ class BlobService:
     """Transfers blobs between the parties and the blob store, within each party's quota."""
 
     def __init__(
-        self, store: BlobStore, database: Database, jobs: JobService, *, settings: CoordinatorSettings
+        self, store: FileBlobStore | S3BlobStore, database: Database, jobs: JobService, *, settings: CoordinatorSettings
     ) -> None:
-        self.store = store
+        self.store: BlobStore = store
+        self._s3 = None if isinstance(store, FileBlobStore) else store
         self._database = database
         self._jobs = jobs
         self._settings = settings
@@ -133,15 +137,15 @@ class BlobService:
 
     async def sign_download(self, access: JobAccess, digest: str, *, size: int) -> str | None:
         """Return a presigned download URL, or None if the blob must go through the coordinator."""
-        if not isinstance(self.store, SigningBlobStore) or size < MIN_SIGNED_BYTES:
+        if self._s3 is None or size < MIN_SIGNED_BYTES:
             return None
-        return await self.run_in_thread(self.store.sign_download, access.job.id, digest)
+        return await self.run_in_thread(self._s3.sign_download, access.job.id, digest)
 
     async def start_signed_upload(self, access: JobAccess, digest: str, *, size: int) -> SignedUpload | None:
         """Reserve quota and return a presigned upload URL, or None if the blob must go through the coordinator."""
         self._require_allowed_size(size)
-        store = self.store
-        if not isinstance(store, SigningBlobStore) or not MIN_SIGNED_BYTES <= size <= MAX_SIGNED_BYTES:
+        store = self._s3
+        if store is None or not MIN_SIGNED_BYTES <= size <= MAX_SIGNED_BYTES:
             return None
         limits = self._jobs.get_limits(access, access.party)
         expires_at = int(time.time() + 2 * self._settings.idle_seconds + size / MIN_BYTES_PER_SECOND)
@@ -162,7 +166,7 @@ class BlobService:
 
     async def finish_signed_upload(self, access: JobAccess, name: str) -> None:
         """Verify the digest of a presigned upload, and publish it as a blob. The staged copy is always deleted."""
-        store = self.store
+        store = self._s3
         job = access.job
         limits = self._jobs.get_limits(access, access.party)
         # Move the reservation's expiry, so that the upload is not deleted while its bytes are hashed.
@@ -170,7 +174,7 @@ class BlobService:
 
         def seal_and_publish() -> None:
             reservation = self._database.blobs.claim_reservation(job.id, access.party, name, expires_at=expires_at)
-            if reservation is None or not isinstance(store, SigningBlobStore):
+            if reservation is None or store is None:
                 raise HTTPException(404, f"the sender has no upload {name[:16]} in progress")
             staged = reservation.staged
             digest = reservation.digest
@@ -189,14 +193,14 @@ class BlobService:
 
     async def delete_expired_uploads(self) -> None:
         """Delete one batch of expired presigned uploads."""
-        if isinstance(self.store, SigningBlobStore):
-            await self.run_in_thread(self._discard_expired_uploads, self.store)
+        if self._s3 is not None:
+            await self.run_in_thread(self._discard_expired_uploads, self._s3)
 
-    def _discard_expired_uploads(self, store: SigningBlobStore) -> None:
+    def _discard_expired_uploads(self, store: S3BlobStore) -> None:
         for staged in self._database.blobs.list_expired_uploads(now=int(time.time()), limit=_EXPIRY_BATCH_SIZE):
             self._discard_upload(store, staged)
 
-    def _discard_upload(self, store: SigningBlobStore, staged: StagedUpload) -> None:
+    def _discard_upload(self, store: S3BlobStore, staged: StagedUpload) -> None:
         """Delete a staged upload, and only then release its quota."""
         store.discard_upload(staged)
         self._database.blobs.delete_reservation(staged)

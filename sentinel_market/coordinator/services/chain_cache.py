@@ -20,7 +20,7 @@ from sentinel_market.coordinator.services.watcher import ChainWatcher
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.vault import Account
 from sentinel_market.protocol.market import Job, Lease, LeaseId, RoundRecord
-from sentinel_market.utils.errors import ChainUnavailableError, TransactionRejectedError
+from sentinel_market.utils.errors import ChainUnavailableError
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -96,7 +96,7 @@ class ChainCache:
         cached = self.peek_job(job_id)
         if max_age != FRESH and cached is not None and self.watcher.get_changed_block(job_id) <= cached.block:
             max_age = max(max_age or 0, _QUIET_JOB_POLLS * self.client.network.poll_seconds)
-        return await self._read_cached(("job", job_id), lambda: self._read_job(job_id), max_age)
+        return await self._read_cached(("job", job_id), lambda: self.client.market.find_job(job_id), max_age)
 
     def peek_job(self, job_id: str) -> Job | None:
         """Return the cached job, however stale, without reading the chain."""
@@ -149,14 +149,10 @@ class ChainCache:
     async def get_confirmed_job(self, job_id: str) -> Job | None:
         """Return a job as the newest confirmed block shows it."""
         return await self._read_cached(
-            ("confirmed", job_id), lambda: self._read_job(job_id, max(0, self.client.confirmed_block())), None
+            ("confirmed", job_id),
+            lambda: self.client.market.find_job(job_id, block=self.client.confirmed_block()),
+            None,
         )
-
-    def _read_job(self, job_id: str, block: int | None = None) -> Job | None:
-        try:
-            return self.client.market.get_job(job_id, block=block)
-        except TransactionRejectedError:
-            return None
 
     async def _read_cached(
         self, key: Hashable, read: Callable[[], T], max_age: float | None, *, partition: _CachePartition | None = None

@@ -19,7 +19,6 @@ from sentinel_market.coordinator.services.jobs import JobService
 from sentinel_market.coordinator.services.stalls import StallService
 from sentinel_market.coordinator.services.statuses import StatusService, note_status
 from sentinel_market.coordinator.settings import CoordinatorSettings
-from sentinel_market.coordinator.storage.blob_store import BlobStore
 from sentinel_market.coordinator.storage.files import FileBlobStore
 
 log = logging.getLogger(__name__)
@@ -45,7 +44,13 @@ class Coordinator:
 
     def __init__(self, chain: ChainCache, settings: CoordinatorSettings) -> None:
         settings.directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-        blob_store = _open_blob_store(settings)
+        blob_store: FileBlobStore | s3.S3BlobStore
+        if settings.blobs is None:
+            blob_store = FileBlobStore(settings.directory / "blobs")
+        else:
+            from sentinel_market.coordinator.storage import s3  # boto3 is optional.
+
+            blob_store = s3.S3BlobStore(settings.blobs, settings.directory, public_url=settings.public_s3_url)
         self.chain = chain
         self.settings = settings
         self.database = Database(settings.database or settings.directory / "coordinator.sqlite3")
@@ -103,11 +108,3 @@ class Coordinator:
         self.chain.close()
         self.indexer.close()
         self.database.close()
-
-
-def _open_blob_store(settings: CoordinatorSettings) -> BlobStore:
-    if settings.blobs is None:
-        return FileBlobStore(settings.directory / "blobs")
-    from sentinel_market.coordinator.storage.s3 import S3BlobStore  # boto3 is optional.
-
-    return S3BlobStore(settings.blobs, settings.directory, public_url=settings.public_s3_url)

@@ -74,35 +74,3 @@ class StagedUpload:
 
     name: str
     upload_id: str
-
-
-class SigningBlobStore(BlobStore):
-    """A remote store that clients can reach directly, by presigned URLs.
-
-    An upload begins with `stage_upload` and `sign_upload`. When the client has sent its bytes, the coordinator calls
-    `seal_upload`, then `publish_upload` if the digest is right, and `discard_upload` in any case.
-    """
-
-    @abstractmethod
-    def sign_download(self, job_id: str, digest: str) -> str:
-        """Return a presigned URL for downloading one blob."""
-
-    @abstractmethod
-    def stage_upload(self, name: str) -> StagedUpload:
-        """Begin an upload under a temporary name."""
-
-    @abstractmethod
-    def sign_upload(self, staged: StagedUpload, size: int) -> str:
-        """Return a presigned URL for uploading exactly `size` bytes."""
-
-    @abstractmethod
-    def seal_upload(self, staged: StagedUpload, size: int) -> str | None:
-        """Make the upload immutable and return its digest, or None if it does not have `size` bytes."""
-
-    @abstractmethod
-    def publish_upload(self, staged: StagedUpload, job_id: str, digest: str) -> None:
-        """Copy a sealed upload to the place of its blob, where clients can read it."""
-
-    @abstractmethod
-    def discard_upload(self, staged: StagedUpload) -> None:
-        """Abort a staged upload, and delete its bytes, sealed or not."""

@@ -6,7 +6,7 @@ upload has three phases (see decision 0045 in docs/decisions):
 
 1. Stage: the client gets a URL for the only part of a multipart upload under a random name.
 2. Seal: the coordinator completes that upload, so the URL can no longer change the bytes. Then it hashes them.
-3. Publish: if the digest is right, the coordinator copies the bytes to the blob's key.
+3. Publish: if the digest is right, the coordinator copies the bytes to the blob's key. Then it discards the upload.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ from botocore.exceptions import BotoCoreError, ClientError
 from sentinel_market.coordinator.storage.blob_store import (
     MAX_SIGNED_BYTES,
     STORE_THREADS,
+    BlobStore,
     BlobWriter,
-    SigningBlobStore,
     StagedUpload,
 )
 from sentinel_market.coordinator.storage.recent import RecentCache
@@ -58,7 +58,7 @@ _CONFIG: Final = Config(
 )
 
 
-class S3BlobStore(SigningBlobStore):
+class S3BlobStore(BlobStore):
     """The blobs of all jobs under one prefix. Threads and coordinators may share it. Each method raises OSError.
 
     A small blob is read from memory right after its upload, because a request to S3 costs more CPU than one of ours.

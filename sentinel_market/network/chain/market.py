@@ -19,6 +19,7 @@ from sentinel_market.network.chain.token import Token
 from sentinel_market.network.chain.transactor import TransactionReceipt, Transactor
 from sentinel_market.protocol.market import Domain, Job, Lease, LeaseId, RoundRecord, Terms
 from sentinel_market.protocol.waits import MAX_RECORD_TIMES
+from sentinel_market.utils.errors import TransactionRejectedError
 
 
 class Market(ContractClient):
@@ -36,6 +37,13 @@ class Market(ContractClient):
         block = self._reader.resolve_block(block)
         result = self._reader.call(self.functions.getJob(bytes.fromhex(job_id)), block=block)
         return decode_job(result, job_id=job_id, block=block, time=self._reader.block_time(block))
+
+    def find_job(self, job_id: str, *, block: int | None = None) -> Job | None:
+        """Return a job, or None if the block does not have it."""
+        try:
+            return self.get_job(job_id, block=block)
+        except TransactionRejectedError:
+            return None
 
     def find_job_id(self, number: int, *, block: int | None = None) -> str | None:
         """Return the id of the job with this short number, or None if there is none."""

@@ -97,7 +97,7 @@ def assert_matches_chain(past: Past, history: History) -> None:
         balance = reader.vault.get_account(account).balance
         assert history.get_account(account).earned == balance
         assert sum(row.earned for row in history.list_account_jobs(account)) == balance
-        assert sum(day.earned for day in history.list_daily_earnings(account)) == balance
+        assert sum(history.list_daily_earnings(account).values()) == balance
     jobs = history.list_jobs()
     assert len(jobs) == history.count_jobs() == reader.market.job_count()
     for job in jobs:
@@ -132,8 +132,8 @@ def test_the_index_tells_who_did_what_and_was_paid_for_it(past: Past, open_index
     assert [row.roles for row in history.list_account_jobs(past.net.reader.deployment.coordinator)][-1] == (
         "coordinator",
     )
-    leaders = [(leader.account, leader.earned, leader.steps, leader.jobs) for leader in history.list_leaders()]
-    assert leaders == [(past.honest.account, 7 * PRICE, 7, 1)]
+    leaders = [(leader.account, leader.earned, leader.steps) for leader in history.list_leaders()]
+    assert leaders == [(past.honest.account, 7 * PRICE, 7)]
 
     (found,) = history.list_cases(second)
     assert (found.worker, found.case.slash) == (past.cheat.account, past.net.reader.court.list_slashes(found.job)[0])

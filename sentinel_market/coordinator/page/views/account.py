@@ -1,23 +1,18 @@
 """The JSON for an account on the public web page: its machine, earnings, stake, jobs and cases.
 
-`page/reader.py` calls `build_account_view`. A `job` field holds the job's number.
+`page/reader.py` builds it. A `job` field holds the job's number.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final
 
-from sentinel_market.coordinator.database.listings import LastListing
 from sentinel_market.coordinator.history.queries import JobCase
-from sentinel_market.coordinator.page.views.market import ListingView, build_listing_view
-from sentinel_market.network.chain.vault import Account
-from sentinel_market.protocol.history import AccountHistory, AccountJob, DailyEarnings, Drop
+from sentinel_market.coordinator.page.views.market import ListingView
+from sentinel_market.protocol.history import AccountJob, Drop
 from sentinel_market.protocol.market import Job, Lease
-from sentinel_market.utils.amounts import currency_symbol, format_amount, show_amount
-
-_DAY_SECONDS: Final = 86_400
+from sentinel_market.utils.amounts import show_amount
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -99,67 +94,8 @@ class AccountView:
     names: dict[str, str]
 
 
-@dataclass(frozen=True, kw_only=True)
-class AccountFacts:
-    """The inputs of an account's view, from the chain, the event index and the listings.
-
-    Attributes:
-        time: The time of the block that was read.
-        slots: The slots that it holds now.
-        now: The coordinator's clock, by which listings expire.
-    """
-
-    address: str
-    time: int
-    account: Account
-    is_verifier: bool
-    is_owner: bool
-    slots: Sequence[tuple[Job, Lease]]
-    totals: AccountHistory
-    days: Sequence[DailyEarnings]
-    jobs: Sequence[AccountJob]
-    drops: Sequence[Drop]
-    cases: Sequence[JobCase]
-    listings: Sequence[LastListing]
-    now: float
-
-
-def build_account_view(facts: AccountFacts, names: dict[str, str]) -> AccountView:
-    """Return the view of an account."""
-    account = facts.account
-    return AccountView(
-        address=facts.address,
-        is_banned=account.banned,
-        is_verifier=facts.is_verifier,
-        is_owner=facts.is_owner,
-        time=facts.time,
-        earned=show_amount(facts.totals.earned),
-        balance=show_amount(account.balance),
-        stake=show_amount(account.stake),
-        reserved_stake=show_amount(account.reserved_stake),
-        unbonding=show_amount(account.unbonding),
-        unbonding_ends_at=account.unbonding_ends_at if account.unbonding else None,
-        burnt_deposits=show_amount(facts.totals.burnt_deposits),
-        drops=facts.drops,
-        reservations=[_build_reservation_view(job, lease) for job, lease in facts.slots],
-        jobs=[
-            AccountJobView(
-                number=row.job.number, roles=list(row.roles), steps=row.steps, earned=show_amount(row.earned)
-            )
-            for row in facts.jobs
-        ],
-        reports=[_build_report_view(row) for row in facts.cases],
-        machines=[
-            MachineView(listing=build_listing_view(listing), offline_since=None if until > facts.now else until)
-            for listing, until in facts.listings
-        ],
-        symbol=currency_symbol(),
-        daily_earnings=[(day.day // _DAY_SECONDS, float(format_amount(day.earned))) for day in facts.days],
-        names=names,
-    )
-
-
-def _build_reservation_view(job: Job, lease: Lease) -> ReservationView:
+def build_reservation_view(job: Job, lease: Lease) -> ReservationView:
+    """Return the view of a slot that an account holds."""
     return ReservationView(
         job=job.number,
         slot=lease.id.slot,
@@ -168,7 +104,13 @@ def _build_reservation_view(job: Job, lease: Lease) -> ReservationView:
     )
 
 
-def _build_report_view(row: JobCase) -> ReportView:
+def build_job_row(row: AccountJob) -> AccountJobView:
+    """Return the view of an account's part in a job."""
+    return AccountJobView(number=row.job.number, roles=list(row.roles), steps=row.steps, earned=show_amount(row.earned))
+
+
+def build_report_view(row: JobCase) -> ReportView:
+    """Return the row of a case."""
     case = row.case
     return ReportView(
         id=case.id, job=row.job.number, reporter=case.report.reporter, worker=row.worker, status=case.outcome
