@@ -29,13 +29,14 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from lab.harness.hardhat import start_hardhat_node
 from lab.harness.local_chain import LocalChain
+from lab.harness.ports import find_free_port
 from sentinel_market.network.chain import reader
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.logs import LogReader
 from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.hosting.certificate import leaf_certificate, make_certificate
 from sentinel_market.network.manifest import Network
-from sentinel_market.network.testnet.process import HOST, ServerProcess, find_free_port, wait_until_ready
+from sentinel_market.network.testnet.process import HOST, ServerProcess, wait_until_ready
 from sentinel_market.network.transport.health import find_coordinator_problem
 from sentinel_market.network.transport.tls import client_context
 from sentinel_market.node.discovery import ListingHeartbeat, OpenJobsPoller

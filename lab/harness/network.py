@@ -16,6 +16,7 @@ from typing import Any, Final, Self
 
 from lab.harness.hardhat import start_hardhat_node
 from lab.harness.local_chain import LocalChain
+from lab.harness.ports import find_free_port
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.hosting.bootstrap import OPERATOR
@@ -24,7 +25,7 @@ from sentinel_market.network.hosting.launch import run_network
 from sentinel_market.network.hosting.options import TEST_TOKEN
 from sentinel_market.network.keys.keystore import Identity, Keystore
 from sentinel_market.network.manifest import load_network
-from sentinel_market.network.testnet.process import HOST, find_free_port
+from sentinel_market.network.testnet.process import HOST
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.network.transport.health import find_coordinator_problem
 from sentinel_market.protocol.listing import ANY_SUBMITTER

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from transformers import AutoConfig
 
-from sentinel_market.network.testnet.process import find_free_port
+from lab.harness.ports import find_free_port
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.output.verify import find_changes

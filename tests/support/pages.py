@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from sentinel_market.network.testnet.process import find_free_port
+from lab.harness.ports import find_free_port
 
 _COMMENT_OR_BLOCK = re.compile(
     r"^<!-- (?P<instruction>not run|save as|run|press): (?P<argument>[^\n]+) -->$"

@@ -14,9 +14,9 @@ from pathlib import Path
 import psutil
 
 from lab.harness.local_chain import LocalChain
+from lab.harness.ports import find_free_port
 from sentinel_market.network.hosting.bootstrap import OWN_VERIFIERS
 from sentinel_market.network.manifest import Network, load_network
-from sentinel_market.network.testnet.process import find_free_port
 from sentinel_market.utils.settings import environment_without_settings
 
 COORDINATOR_ONLY = ("--verifier", "0x" + "11" * 20)

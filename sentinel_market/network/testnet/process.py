@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import secrets
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
 from sentinel_market.utils.errors import ConfigError, FatalError
-from sentinel_market.utils.ports import port_error
 from sentinel_market.utils.settings import child_environment
 from sentinel_market.utils.supervisor import Program, Supervisor, read_tail
 
@@ -63,13 +61,6 @@ class ServerProcess:
 
     def __exit__(self, *_: object) -> None:
         self.stop()
-
-
-def find_free_port() -> int:
-    """Return a free port below the ephemeral range, so that no outgoing connection takes it before it is used."""
-    while port_error(HOST, port := 20_000 + secrets.randbelow(12_000)):
-        pass
-    return port
 
 
 def wait_until_ready(child: ServerProcess, ready: Callable[[], bool], name: str) -> ServerProcess:

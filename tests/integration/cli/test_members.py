@@ -22,6 +22,7 @@ from typing import Any
 import pytest
 
 from lab.harness.machines import MACHINES
+from lab.harness.ports import find_free_port
 from sentinel_market.cli.common import CommandContext
 from sentinel_market.coordinator.settings import GatewaySettings
 from sentinel_market.coordinator.wheel import build_wheel
@@ -31,7 +32,6 @@ from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.hosting.certificate import leaf_certificate, make_certificate
 from sentinel_market.network.keys import Keystore
 from sentinel_market.network.manifest import Network, load_network
-from sentinel_market.network.testnet.process import find_free_port
 from sentinel_market.node import measurement
 from sentinel_market.node.participant import open_participant
 from sentinel_market.node.policy import JobPolicy

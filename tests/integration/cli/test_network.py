@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from lab.harness.ports import find_free_port
 from sentinel_market.network.hosting.home import running_pid, stop_network
 from sentinel_market.network.join import join_network
-from sentinel_market.network.testnet.process import find_free_port
 from sentinel_market.network.transport.health import find_coordinator_problem
 from sentinel_market.utils.settings import load_settings
 from tests.support.command_line import CommandLine

@@ -16,12 +16,12 @@ import psutil
 import pytest
 
 from lab.harness.local_chain import LocalChain
+from lab.harness.ports import find_free_port
 from sentinel_market.coordinator.database.database import Database
 from sentinel_market.coordinator.history import indexer as indexer_module
 from sentinel_market.coordinator.history.queries import History
 from sentinel_market.network.testnet import anvil as anvil_module
 from sentinel_market.network.testnet.anvil import Anvil
-from sentinel_market.network.testnet.process import find_free_port
 from sentinel_market.utils.errors import ChainUnavailableError, ConfigError
 from sentinel_market.utils.settings import host_of
 from tests.support.jobs_on_chain import close_round, post_job

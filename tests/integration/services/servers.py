@@ -22,7 +22,8 @@ import yaml
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
 
-from sentinel_market.network.testnet.process import HOST, find_free_port
+from lab.harness.ports import find_free_port
+from sentinel_market.network.testnet.process import HOST
 
 ROOT = Path(__file__).resolve().parents[3]
 _START_SECONDS = 120

@@ -16,8 +16,8 @@ import pytest
 
 from lab.harness.hardhat import find_checkout
 from lab.harness.local_chain import LocalChain
+from lab.harness.ports import find_free_port
 from sentinel_market.network.testnet import anvil as anvil_module
-from sentinel_market.network.testnet.process import find_free_port
 from tests.support.localnet import run_localnet
 
 pytestmark = pytest.mark.browser

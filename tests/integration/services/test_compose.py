@@ -16,8 +16,9 @@ from pathlib import Path
 import httpx
 import pytest
 
+from lab.harness.ports import find_free_port
 from sentinel_market.network.hosting.certificate import leaf_certificate, make_certificate
-from sentinel_market.network.testnet.process import HOST, find_free_port
+from sentinel_market.network.testnet.process import HOST
 from sentinel_market.network.transport.api import MIN_SIGNED_BYTES
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.network.transport.tls import client_context

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from sentinel_market.network.testnet.process import find_free_port
+from lab.harness.ports import find_free_port
 from sentinel_market.protocol.messages import Envelope, sign_message
 from sentinel_market.protocol.status import Status
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError

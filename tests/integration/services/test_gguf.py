@@ -20,7 +20,8 @@ from peft import AutoPeftModelForCausalLM
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, GemmaTokenizer
 
 import sentinel_market
-from sentinel_market.network.testnet.process import HOST, find_free_port
+from lab.harness.ports import find_free_port
+from sentinel_market.network.testnet.process import HOST
 from sentinel_market.train.data.prepare import prepare
 from sentinel_market.train.data.tokenization.template_option import read_template_option
 from sentinel_market.train.data.tokenizer import load_tokenizer

@@ -11,8 +11,8 @@ from typing import Any
 import httpx
 import pytest
 
+from lab.harness.ports import find_free_port
 from sentinel_market.coordinator.storage.s3 import S3BlobStore
-from sentinel_market.network.testnet.process import find_free_port
 from sentinel_market.network.transport.api import MIN_SIGNED_BYTES, SIGNED_UPLOAD_HEADERS, SignedUpload
 from sentinel_market.network.transport.http import HttpClient
 from sentinel_market.utils.blobs import digest_blob

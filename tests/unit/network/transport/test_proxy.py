@@ -7,8 +7,8 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from lab.harness.ports import find_free_port
 from sentinel_market.network.chain.rpc import FallbackProvider
-from sentinel_market.network.testnet.process import find_free_port
 from sentinel_market.network.transport.health import find_coordinator_problem
 from sentinel_market.network.transport.proxy import find_proxy
 from sentinel_market.utils.errors import ChainUnavailableError, ConfigError

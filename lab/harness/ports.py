@@ -1,0 +1,15 @@
+"""Free TCP ports for the servers of the laboratory and the tests."""
+
+from __future__ import annotations
+
+import secrets
+
+from sentinel_market.network.testnet.process import HOST
+from sentinel_market.utils.ports import port_error
+
+
+def find_free_port() -> int:
+    """Return a free port below the ephemeral range, so that no outgoing connection takes it before it is used."""
+    while port_error(HOST, port := 20_000 + secrets.randbelow(12_000)):
+        pass
+    return port
