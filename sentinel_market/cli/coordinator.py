@@ -8,15 +8,14 @@ from __future__ import annotations
 
 import ipaddress
 from pathlib import Path
+from typing import Any
 
 import click
 
 from sentinel_market.cli.common import CommandContext, command
-from sentinel_market.coordinator.settings import MESSAGES_PER_GB, GatewaySettings, IpNetwork
+from sentinel_market.coordinator.settings import GB, MESSAGES_PER_GB, GatewaySettings
 from sentinel_market.utils.logs import start_logging
 from sentinel_market.utils.startup import end_startup
-
-_GB = 10**9
 
 
 @command(
@@ -100,12 +99,7 @@ def coordinator(
     max_job_gb: int,
     max_unaccepted_gb: int,
     max_blob_gb: int,
-    tls_certificate: Path | None,
-    tls_key: Path | None,
-    trusted_proxies: tuple[IpNetwork, ...],
-    max_connections: int,
-    max_address_connections: int,
-    address_rate: int,
+    **gateway_flags: Any,
 ) -> None:
     """Store and relay the data of the network's jobs, and serve their public page."""
     from sentinel_market.coordinator.server import CoordinatorServer
@@ -119,23 +113,15 @@ def coordinator(
         database=database,
         blobs=blobs,
         public_s3_url=public_s3_url,
-        max_account_bytes=max_account_gb * _GB,
-        max_job_bytes=max_job_gb * _GB,
+        max_account_bytes=max_account_gb * GB,
+        max_job_bytes=max_job_gb * GB,
         max_job_messages=max_job_gb * MESSAGES_PER_GB,
-        max_unaccepted_job_bytes=max_unaccepted_gb * _GB,
-        max_unaccepted_account_bytes=4 * max_unaccepted_gb * _GB,
-        max_unaccepted_bytes=16 * max_unaccepted_gb * _GB,
-        max_blob_bytes=max_blob_gb * _GB,
+        max_unaccepted_job_bytes=max_unaccepted_gb * GB,
+        max_unaccepted_account_bytes=4 * max_unaccepted_gb * GB,
+        max_unaccepted_bytes=16 * max_unaccepted_gb * GB,
+        max_blob_bytes=max_blob_gb * GB,
     )
-    gateway = GatewaySettings(
-        tls_certificate=tls_certificate,
-        tls_key=tls_key,
-        trusted_proxies=trusted_proxies,
-        max_connections=max_connections,
-        max_address_connections=max_address_connections,
-        address_rate=address_rate,
-        faucet_key_file=faucet_key_file if faucet_key_file.exists() else None,
-    )
+    gateway = GatewaySettings(faucet_key_file=faucet_key_file if faucet_key_file.exists() else None, **gateway_flags)
     server = CoordinatorServer(context.reader, settings, host=host, port=port, gateway=gateway)
     place = blobs or settings.directory
     click.echo(f"The coordinator listens on port {server.port} of {host}, and keeps its blobs in {place}.")

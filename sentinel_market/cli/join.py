@@ -137,7 +137,8 @@ def _deposit_stake(context: CommandContext, consent: Consent, *, wanted_stake: i
     from sentinel_market.network.funds import missing_stake, prepare_stake
 
     identity = context.keystore.get(consent.name)
-    context.keystore.lock(identity.name).acquire().release()  # If the key is in use, this fails before any money moves.
+    with context.keystore.lock(identity.name):
+        pass  # If the key is in use, this fails before any money moves.
     account = context.reader.vault.get_account(identity.account)
     needs_stake = consent.options.role == "worker" and missing_stake(context.reader, account, wanted_stake) > 0
     if not account.banned and (needs_stake or account.hot_key != identity.hot):

@@ -33,10 +33,9 @@ def ensure_identity(context: CommandContext, name: str) -> Identity:
 
 def create_keys(context: CommandContext, name: str, write: Callable[..., object]) -> None:
     """Call `write(password, light=...)` with the password for new keys. A new home gets a random one."""
-    from sentinel_market.network.identity import lock_key_creation, write_first_password
+    from sentinel_market.network.identity import creating_keys
 
-    with lock_key_creation(context.settings):
-        is_random = write_first_password(context.settings)
+    with creating_keys(context.settings) as is_random:
         if is_random:
             context.print_note(f"Your keys have a random password. It is in {context.settings.home_password_file}")
         # Nobody can guess a random password, so a slow key derivation would add nothing.

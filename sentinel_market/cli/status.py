@@ -20,7 +20,6 @@ from sentinel_market.utils.text import short_address
 if TYPE_CHECKING:  # These are slow to import.
     from sentinel_market.cli.membership.control import Program
     from sentinel_market.cli.membership.status import AccountStatus
-    from sentinel_market.network.chain.staking import Reservation
     from sentinel_market.network.manifest import Network
     from sentinel_market.protocol.market import Job
 
@@ -79,8 +78,8 @@ def status_to_json(status: AccountStatus) -> dict[str, Any]:
         "free_stake": str(vault.free_stake),
         "reserved_stake": str(vault.reserved_stake),
         "reservations": [
-            {"job": entry.job, "slot": entry.slot, "amount": str(entry.amount), "deposit": str(entry.deposit)}
-            for entry in status.reservations
+            {"job": job.number, "slot": slot, "amount": str(job.terms.stake), "deposit": str(job.terms.deposit)}
+            for job, slot in status.slots
         ],
         "unbonding": str(vault.unbonding),
         "unbonding_ends_at": vault.unbonding_ends_at if vault.unbonding else None,
@@ -121,17 +120,13 @@ def _describe_money(status: AccountStatus) -> _Fields:
         yield "Paid to", vault.recipient
     if vault.stake or vault.reserved_stake:
         yield "Stake", f"{brief_amount(vault.stake)}, of which {brief_amount(vault.reserved_stake)} is reserved"
-    for reservation in status.reservations:
-        yield "Reserved", _describe_reservation(reservation)
+    for job, slot in status.slots:
+        text = f"{brief_amount(job.terms.stake)} for slot {slot} of job {job.number}"
+        yield "Reserved", f"{text}; a drop can burn {show_amount(job.terms.deposit)}" if job.terms.deposit else text
     if vault.unbonding:
         yield "Unbonding", _describe_unbonding(status)
     if vault.hot_key is not None:
         yield "Hot key", f"{short_address(vault.hot_key)}, may reserve {show_amount(vault.hot_key_limit)}"
-
-
-def _describe_reservation(reservation: Reservation) -> str:
-    text = f"{brief_amount(reservation.amount)} for slot {reservation.slot} of job {reservation.job}"
-    return f"{text}; a drop can burn {show_amount(reservation.deposit)}" if reservation.deposit else text
 
 
 def _describe_unbonding(status: AccountStatus) -> str:

@@ -13,8 +13,9 @@ from sentinel_market.cli.output import format_fields
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.text import format_speed
 
-if TYPE_CHECKING:  # It is slow to import.
-    from sentinel_market.cli.membership.status import KnownVerifier
+if TYPE_CHECKING:  # These are slow to import.
+    from sentinel_market.protocol.history import AccountHistory
+    from sentinel_market.protocol.listing import Listing
 
 
 @command("verifiers", example="sentinel network verifiers\nsentinel network verifiers --json")
@@ -23,14 +24,19 @@ def verifiers(context: CommandContext) -> None:
 
     Price, hardware and compute classes are self-reported.
     """
-    from sentinel_market.cli.membership.status import rank_verifiers
     from sentinel_market.network.connect import connect_coordinator
+    from sentinel_market.protocol.history import AccountHistory
 
     with connect_coordinator(context.reader) as coordinator:
         listings = coordinator.get_listings()
         histories = coordinator.get_verifier_histories()
-    known = rank_verifiers(context.reader.registry.list_verifiers(), listings, histories.accounts)
-    paragraphs = [format_fields(_describe_verifier(verifier)) for verifier in known]
+    online = {listing.account.lower(): listing for listing in listings if listing.role == "verifier"}
+    known = [
+        (account, online.get(account.lower()), histories.accounts.get(account, AccountHistory()))
+        for account in context.reader.registry.list_verifiers()
+    ]
+    known.sort(key=lambda verifier: _rank(*verifier[1:]))
+    paragraphs = [format_fields(_describe_verifier(*verifier)) for verifier in known]
     if not histories.is_complete:
         paragraphs.append("The coordinator is still indexing the chain, so the histories are incomplete.")
     paragraphs.append("A quote chooses among them, unless --verifier names one.")
@@ -38,15 +44,19 @@ def verifiers(context: CommandContext) -> None:
         "\n\n".join(paragraphs) if known else "No verifier is admitted. The owner runs: sentinel network admit ADDRESS"
     )
     context.print_result(
-        {"is_history_complete": histories.is_complete, "verifiers": [_verifier_json(verifier) for verifier in known]},
+        {"is_history_complete": histories.is_complete, "verifiers": [_verifier_json(*verifier) for verifier in known]},
         text,
     )
 
 
-def _describe_verifier(verifier: KnownVerifier) -> Iterator[tuple[str, str]]:
-    listing = verifier.listing
-    counts = _count_history(verifier)
-    yield "Verifier", verifier.account
+def _rank(listing: Listing | None, history: AccountHistory) -> tuple[bool, int]:
+    """Verifiers that are online come first, and then those with more verified steps."""
+    return listing is None, -history.steps_verified
+
+
+def _describe_verifier(account: str, listing: Listing | None, history: AccountHistory) -> Iterator[tuple[str, str]]:
+    counts = _count_history(history)
+    yield "Verifier", account
     if listing is None:
         yield "Online", "not listed"
     else:
@@ -62,8 +72,7 @@ def _describe_verifier(verifier: KnownVerifier) -> Iterator[tuple[str, str]]:
     yield "History", ", ".join(f"{name.replace('_', ' ')}: {count:,}" for name, count in counts.items())
 
 
-def _count_history(verifier: KnownVerifier) -> dict[str, int]:
-    history = verifier.history
+def _count_history(history: AccountHistory) -> dict[str, int]:
     return {
         "jobs": history.jobs_verified,
         "steps": history.steps_verified,
@@ -72,13 +81,12 @@ def _count_history(verifier: KnownVerifier) -> dict[str, int]:
     }
 
 
-def _verifier_json(verifier: KnownVerifier) -> dict[str, Any]:
-    listing = verifier.listing
+def _verifier_json(account: str, listing: Listing | None, history: AccountHistory) -> dict[str, Any]:
     return {
-        "account": verifier.account,
+        "account": account,
         "name": "" if listing is None else listing.name,
         "online": listing is not None,
         "hourly_price": None if listing is None else str(listing.hourly_price),
         "machine": None if listing is None else listing.machine.model_dump(),
-        **_count_history(verifier),
+        **_count_history(history),
     }

@@ -34,23 +34,6 @@ _MIN_STAKE_MULTIPLE: Final = 10
 """Without a faucet, the default stake is this multiple of the network's minimum."""
 
 
-@dataclass(frozen=True)
-class Shortfall:
-    """The missing funds of an address: money in base units, and gas in wei."""
-
-    address: str
-    money: int
-    gas: int
-
-    def __str__(self) -> str:
-        parts = []
-        if self.money:
-            parts.append(brief_amount(self.money, is_needed=True))
-        if self.gas:
-            parts.append(f"{format_coin(self.gas)} of the chain's coin")
-        return f"{' and '.join(parts)} to {self.address}"
-
-
 @dataclass(frozen=True, kw_only=True)
 class StakePlan:
     """The deposit and the registration that `sentinel join` must send before an identity can serve its role.
@@ -66,8 +49,8 @@ class StakePlan:
     risks_own_money: bool
 
 
-def find_shortfalls(chain: ChainClient, account: str, *, money: int, hot_key: str | None = None) -> list[Shortfall]:
-    """Return the top-ups that give the account `money` in its wallet, and both keys gas.
+def find_shortfalls(chain: ChainClient, account: str, *, money: int, hot_key: str | None = None) -> list[str]:
+    """Describe the top-ups that give the account `money` in its wallet, and both keys gas.
 
     A key lacks gas if it has less than half of `gas_reserve`, and the shortfall then fills the whole reserve. So a user
     who has sent that amount is not asked again after a few transactions.
@@ -75,11 +58,13 @@ def find_shortfalls(chain: ChainClient, account: str, *, money: int, hot_key: st
     reserve = gas_reserve(chain)
     shortfalls = []
     for address in filter(None, (account, hot_key)):
-        missing_money = max(0, money - chain.token.balance_of(account)) if address == account else 0
-        gas = chain.gas_balance(address)
-        missing_gas = reserve - gas if 2 * gas < reserve else 0
-        if missing_money or missing_gas:
-            shortfalls.append(Shortfall(address, missing_money, missing_gas))
+        parts = []
+        if address == account and (missing := money - chain.token.balance_of(account)) > 0:
+            parts.append(brief_amount(missing, is_needed=True))
+        if 2 * (gas := chain.gas_balance(address)) < reserve:
+            parts.append(f"{format_coin(reserve - gas)} of the chain's coin")
+        if parts:
+            shortfalls.append(f"{' and '.join(parts)} to {address}")
     return shortfalls
 
 
@@ -135,7 +120,7 @@ def require_funds(chain: ChainClient, identity: Identity, *, money: int, needs_h
         shortfalls = find_shortfalls(chain, identity.account, money=money, hot_key=hot_key)
     if shortfalls:
         reason = "the faucet gives too little for this" if chain.network.faucet else "this network has no faucet"
-        payments = ", and ".join(map(str, shortfalls))
+        payments = ", and ".join(shortfalls)
         raise ConfigError(f"{reason}; on chain {chain.network.chain_id}, send {payments}, then try again")
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import secrets
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -14,7 +13,7 @@ from sentinel_market.network.keys import Keystore
 from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.protocol.signing import parse_address
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.files import lock_file, write_atomically
 from sentinel_market.utils.settings import Settings
 
 SUBMITTER: Final = "submitter"
@@ -61,20 +60,17 @@ def choose_only_identity(keystore: Keystore) -> str:
 
 
 @contextmanager
-def lock_key_creation(settings: Settings) -> Iterator[None]:
-    """Serialize the creation of a home's password and keys, so that no command overwrites another's."""
-    settings.home.mkdir(parents=True, exist_ok=True, mode=0o700)
-    with (settings.home / "keys.lock").open("a") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        yield
+def creating_keys(settings: Settings) -> Iterator[bool]:
+    """Serialize the creation of a home's password and keys, so that no command overwrites another's.
 
-
-def write_first_password(settings: Settings) -> bool:
-    """Write a random password to the home, unless a password is set or keys exist. Return whether it was written."""
-    if settings.password.read() is not None or any(settings.keys_dir.glob("*.json")):
-        return False
-    write_atomically(settings.home_password_file, secrets.token_urlsafe(32) + "\n")
-    return True
+    Yields:
+        Whether a random password was written, which happens if no password is set and no keys exist.
+    """
+    with lock_file(settings.home / "keys.lock"):
+        is_new = settings.password.read() is None and not any(settings.keys_dir.glob("*.json"))
+        if is_new:
+            write_atomically(settings.home_password_file, secrets.token_urlsafe(32) + "\n")
+        yield is_new
 
 
 def rotate_hot_key(chain: ChainClient, keystore: Keystore, name: str, *, password: str) -> Path:

@@ -9,7 +9,7 @@ from getpass import getpass
 from pathlib import Path
 from typing import Any
 
-from sentinel_market.network.identity import choose_submitter, lock_key_creation, write_first_password
+from sentinel_market.network.identity import choose_submitter, creating_keys
 from sentinel_market.network.join import join_network
 from sentinel_market.network.keys import Keystore
 from sentinel_market.submitter.client import Client, JobRefusedError
@@ -119,6 +119,5 @@ def _ensure_submitter(settings: Settings) -> None:
     keystore = Keystore(settings.keys_dir)
     name = choose_submitter(keystore)
     if not keystore.has(name):
-        with lock_key_creation(settings):
-            is_random = write_first_password(settings)
+        with creating_keys(settings) as is_random:
             keystore.complete(name, settings.password.read() or getpass(f"Password of {name}: "), light=is_random)

@@ -8,7 +8,7 @@ import fcntl
 import os
 import sqlite3
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -121,6 +121,28 @@ def sync_directory(path: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+@contextlib.contextmanager
+def lock_file(path: Path, *, refusal: Callable[[int | str], Exception] | None = None) -> Iterator[None]:
+    """Hold an exclusive `flock`. The kernel releases it however the process ends, so there are no stale locks.
+
+    Args:
+        refusal: Builds the error for a lock that is taken, from the holder's process id. Without it, the call waits.
+    """
+    path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+    # The file stays, because removing it would race with another process.
+    with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "wb", buffering=0) as file:
+        if refusal is None:
+            fcntl.flock(file, fcntl.LOCK_EX)
+        else:
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                raise refusal(find_lock_holder(path) or "unknown") from None
+            file.truncate()
+            file.write(f"{os.getpid()}\n".encode())
+        yield
 
 
 def find_lock_holder(path: Path) -> int | None:

@@ -46,7 +46,7 @@ def save_options(settings: Settings, name: str, options: RoleOptions) -> None:
 
 def read_program(settings: Settings, name: str) -> Program:
     """Return the state of an identity's program. This needs no network."""
-    pid = Keystore(settings.keys_dir).lock(name).find_holder()
+    pid = Keystore(settings.keys_dir).find_user(name)
     options = None if pid is None else _read_options(settings, name)
     switch = PauseSwitch.of(settings, name)
     state: ProgramState = "stopped" if pid is None else "running"

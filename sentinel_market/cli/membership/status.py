@@ -1,24 +1,18 @@
-"""Read the data of `sentinel status` and `sentinel network verifiers`.
-
-`read_status` reads the money and the jobs of accounts from the chain. `rank_verifiers` sorts the verifiers that a
-submitter can choose from. Nothing here sends a transaction.
-"""
+"""Read the money and the jobs of accounts from the chain, for `sentinel status`. This sends no transaction."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from sentinel_market.cli.membership.control import Program, read_program
 from sentinel_market.network.chain.client import ChainClient
-from sentinel_market.network.chain.staking import Reservation, gas_reserve, list_reservations
+from sentinel_market.network.chain.staking import gas_reserve
 from sentinel_market.network.chain.vault import Account
 from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.keys import Identity
-from sentinel_market.protocol.history import AccountHistory, Drop
-from sentinel_market.protocol.listing import Listing
+from sentinel_market.protocol.history import Drop
 from sentinel_market.protocol.market import Job
-from sentinel_market.protocol.signing import to_checksum_address
 from sentinel_market.utils.errors import SentinelError
 from sentinel_market.utils.settings import Settings
 
@@ -32,7 +26,7 @@ class AccountStatus:
         time: The block's timestamp.
         wallet: The account's own ERC-20 balance, outside the contracts.
         vault: Its pay, stake and hot key in the StakeVault contract.
-        reservations: The stake that each of its slots reserves.
+        slots: The job and the number of each slot that it holds, in order. Each reserves its job's stake.
         is_verifier: Whether it is an admitted verifier.
         gas: The native token balance, in wei, of the account and of its registered hot key.
         low_on_gas: The addresses in `gas` that can pay for only a few more transactions.
@@ -48,7 +42,7 @@ class AccountStatus:
     time: int
     wallet: int
     vault: Account
-    reservations: tuple[Reservation, ...]
+    slots: list[tuple[Job, int]]
     is_verifier: bool
     gas: dict[str, int]
     low_on_gas: tuple[str, ...]
@@ -57,20 +51,6 @@ class AccountStatus:
     verifying: tuple[Job, ...]
     submitted: tuple[Job, ...]
     drops: tuple[Drop, ...] | None
-
-
-@dataclass(frozen=True, kw_only=True)
-class KnownVerifier:
-    """An admitted verifier.
-
-    Attributes:
-        listing: The machine and the price that it has announced to the coordinator, or None if it is not online.
-        history: Its track record, according to the coordinator's event index.
-    """
-
-    account: str
-    listing: Listing | None
-    history: AccountHistory
 
 
 def read_status(chain: ChainClient, settings: Settings, accounts: Sequence[Identity | str]) -> list[AccountStatus]:
@@ -94,7 +74,7 @@ def read_status(chain: ChainClient, settings: Settings, accounts: Sequence[Ident
             time=time,
             wallet=chain.token.balance_of(account, block=block),
             vault=vault,
-            reservations=tuple(list_reservations(chain, account, block=block)) if vault.reserved_stake else (),
+            slots=_list_slots(chain, account, block) if vault.reserved_stake else [],
             is_verifier=chain.registry.is_admitted(account, block=block),
             gas=gas,
             low_on_gas=tuple(address for address, wei in gas.items() if wei < reserve),
@@ -108,6 +88,12 @@ def read_status(chain: ChainClient, settings: Settings, accounts: Sequence[Ident
     return statuses
 
 
+def _list_slots(chain: ChainClient, account: str, block: int) -> list[tuple[Job, int]]:
+    leases = chain.market.list_held_leases(account, block=block)
+    slots = [(chain.market.get_job(lease.job, block=block), lease.id.slot) for lease in leases]
+    return sorted(slots, key=lambda held: (held[0].number, held[1]))
+
+
 def _read_drops(chain: ChainClient, account: str) -> tuple[Drop, ...] | None:
     try:
         with connect_coordinator(chain) as coordinator:
@@ -118,19 +104,3 @@ def _read_drops(chain: ChainClient, account: str) -> tuple[Drop, ...] | None:
 
 def _holds_slot(account: str, job: Job) -> bool:
     return any(slot.worker == account for slot in job.holders.values())
-
-
-def rank_verifiers(
-    admitted: Sequence[str], listings: Sequence[Listing], histories: Mapping[str, AccountHistory]
-) -> list[KnownVerifier]:
-    """Return the admitted verifiers. Those that are online come first, and then those with more verified steps."""
-    online = {to_checksum_address(listing.account): listing for listing in listings if listing.role == "verifier"}
-    verifiers = [
-        KnownVerifier(
-            account=account,
-            listing=online.get(account),
-            history=histories.get(account, AccountHistory()),
-        )
-        for account in admitted
-    ]
-    return sorted(verifiers, key=lambda verifier: (verifier.listing is None, -verifier.history.steps_verified))

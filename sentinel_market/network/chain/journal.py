@@ -10,19 +10,17 @@ then, repeating the command waits for the same transaction.
 
 from __future__ import annotations
 
-import fcntl
-import os
 import sqlite3
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import astuple, dataclass, field
 from pathlib import Path
 from typing import Any, Final, Literal
 
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.utils.files import sqlite_os_error
+from sentinel_market.utils.files import lock_file, sqlite_os_error
 
 State = Literal["prepared", "mined", "reverted", "dropped"]
 """A `prepared` transaction is signed and has no receipt yet. A `dropped` one was refused, or lost its nonce."""
@@ -111,16 +109,8 @@ class Journal:
     @contextmanager
     def exclusive(self) -> Iterator[None]:
         """Lock the journal across threads and processes, since a command may run beside a worker with the same key."""
-        with self._thread_lock:
-            if self.path == _MEMORY:
-                yield
-                return
-            descriptor = os.open(self.path.with_suffix(".lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-            try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX)
-                yield
-            finally:
-                os.close(descriptor)
+        with self._thread_lock, nullcontext() if self.path == _MEMORY else lock_file(self.path.with_suffix(".lock")):
+            yield
 
     def prepare(self, entry: JournalEntry, *, unacknowledged: bool = False) -> None:
         """Record a signed transaction. One that the node refused may be signed and recorded again."""

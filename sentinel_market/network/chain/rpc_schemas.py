@@ -105,6 +105,4 @@ def validate_result(method: str, params: Any, result: Any) -> Any:
 
 
 def _matches_filter(log: Log, log_filter: dict[str, str]) -> bool:
-    if "blockHash" in log_filter:
-        return log["blockHash"] == log_filter["blockHash"]
     return int(log_filter["fromBlock"], 16) <= int(log["blockNumber"], 16) <= int(log_filter["toBlock"], 16)

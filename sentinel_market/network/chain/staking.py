@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from typing import Final
 
 from sentinel_market.network.chain.client import ChainClient
@@ -14,21 +13,6 @@ from sentinel_market.utils.errors import ConfigError, TransactionRejectedError
 
 _RESERVE_GAS: Final = 20 * 300_000
 """The gas for twenty typical transactions."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class Reservation:
-    """The stake that one slot reserves while the account holds it.
-
-    Attributes:
-        job: The job's number.
-        deposit: The part that a drop can burn.
-    """
-
-    job: int
-    slot: int
-    amount: int
-    deposit: int
 
 
 def gas_reserve(chain: ChainClient) -> int:
@@ -67,17 +51,6 @@ def deposit_stake(chain: ChainClient, amount: int, *, hot_key: str, limit: int |
         chain.vault.set_hot_key(hot_key, limit)
     if amount > 0:
         chain.vault.send_deposit(amount)
-
-
-def list_reservations(chain: ChainClient, account: str, *, block: int) -> list[Reservation]:
-    """Return the stake that each of an account's slots reserves, sorted by job and slot."""
-    reservations = []
-    for lease in chain.market.list_held_leases(account, block=block):
-        job = chain.market.get_job(lease.job, block=block)
-        reservations.append(
-            Reservation(job=job.number, slot=lease.id.slot, amount=job.terms.stake, deposit=job.terms.deposit)
-        )
-    return sorted(reservations, key=lambda reservation: (reservation.job, reservation.slot))
 
 
 def withdraw_all_due(chain: ChainClient, account: str) -> int:

@@ -5,19 +5,18 @@ While it runs, the home's network file points to it, so other commands use it.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Final
 
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.utils.files import find_lock_holder
+from sentinel_market.utils.files import find_lock_holder, lock_file
 from sentinel_market.utils.settings import Settings, child_environment
 
 READY_TEXT: Final = "The network is up"
@@ -79,18 +78,12 @@ def running_pid(home: Path) -> int | None:
     return find_lock_holder(home / "network.lock")
 
 
-@contextmanager
-def lock_home(home: Path) -> Iterator[None]:
+def lock_home(home: Path) -> AbstractContextManager[None]:
     """Take the lock that allows one network per home. Raises ConfigError if another process holds it."""
-    home.mkdir(parents=True, exist_ok=True, mode=0o700)
-    with (home / "network.lock").open("ab", buffering=0) as file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise ConfigError(
-                f"a network of {home} is running already (pid {running_pid(home) or 'unknown'}); use it, stop "
-                "it with `sentinel network down`, or choose another SENTINEL_HOME"
-            ) from None
-        file.truncate(0)
-        file.write(f"{os.getpid()}\n".encode())
-        yield
+    return lock_file(
+        home / "network.lock",
+        refusal=lambda pid: ConfigError(
+            f"a network of {home} is running already (pid {pid}); use it, stop it with `sentinel network down`, or "
+            "choose another SENTINEL_HOME"
+        ),
+    )

@@ -1,7 +1,6 @@
 """Key management. `keystore.py` stores identities, and `transfer.py` backs them up and restores them."""
 
 import sentinel_market.utils.recursion  # noqa: F401 - This must come before eth-keyfile.
-from sentinel_market.network.keys.keylock import KeyLock
-from sentinel_market.network.keys.keystore import ColdKey, Identity, Keystore
+from sentinel_market.network.keys.keystore import Identity, Keystore
 
-__all__ = ["ColdKey", "Identity", "KeyLock", "Keystore"]
+__all__ = ["Identity", "Keystore"]

@@ -14,30 +14,20 @@ import os
 import re
 import secrets
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Literal
 
-from sentinel_market.network.keys.keylock import KeyLock
 from sentinel_market.protocol.signing import CURVE_ORDER, SigningKey, to_checksum_address
 from sentinel_market.utils.errors import KeystoreError
-from sentinel_market.utils.files import describe_os_error, write_atomically
+from sentinel_market.utils.files import describe_os_error, find_lock_holder, lock_file, write_atomically
 
 Kind = Literal["hot", "cold"]
 NAME_PATTERN: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,31}")
 SCRYPT_N: Final = 262_144
 SCRYPT_N_LIGHT: Final = 4_096
 _PASSWORD_FIX: Final = "set SENTINEL_PASSWORD or SENTINEL_PASSWORD_FILE to the right one, or unset both to be asked"
-
-
-class ColdKey(SigningKey):
-    """The key of an account. Unlike a hot key, it can deposit, post jobs and name the recipient of withdrawals."""
-
-    __slots__ = ()
-
-    def __repr__(self) -> str:
-        return f"ColdKey({self.address})"
 
 
 @dataclass(frozen=True)
@@ -103,14 +93,27 @@ class Keystore:
         """Decrypt the hot key, without locking it."""
         return SigningKey(self._decrypt_file(self.path(name, "hot"), name, password))
 
-    def open_cold(self, name: str, password: str) -> ColdKey:
+    def open_cold(self, name: str, password: str) -> SigningKey:
         """Decrypt the key of the account."""
-        return ColdKey(self._decrypt_file(self.path(name, "cold"), name, password))
+        return SigningKey(self._decrypt_file(self.path(name, "cold"), name, password))
 
-    def lock(self, name: str) -> KeyLock:
-        """Return the lock of the hot key, not yet taken. A copy of the key under another name has the same lock."""
-        address = self.get(name).hot
-        return KeyLock(self.directory / "locks" / f"{address.lower()}.lock", label=f"{name} ({address})")
+    def lock(self, name: str) -> AbstractContextManager[None]:
+        """Lock the hot key, because two processes with one key would sign conflicting messages. This never waits."""
+        return lock_file(
+            self._lock_path(name),
+            refusal=lambda pid: KeystoreError(
+                f"the hot key of {name} ({self.get(name).hot}) is in use by another process (pid {pid}); stop that "
+                "process, or use another identity (`sentinel key new NAME`)"
+            ),
+        )
+
+    def find_user(self, name: str) -> int | None:
+        """Return the id of the process that has locked the hot key, or None."""
+        return find_lock_holder(self._lock_path(name))
+
+    def _lock_path(self, name: str) -> Path:
+        """A copy of the key under another name has the same lock."""
+        return self.directory / "locks" / f"{self.get(name).hot.lower()}.lock"
 
     @contextmanager
     def use_hot(self, name: str, password: str) -> Iterator[SigningKey]:

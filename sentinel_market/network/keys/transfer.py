@@ -44,15 +44,6 @@ class _Scrypt(BaseModel):
         return self
 
 
-class _Pbkdf2(BaseModel):
-    """The key derivation of some wallets, with `c` iterations."""
-
-    dklen: Literal[32]
-    salt: str = _hex_bytes(1, 128)
-    c: int = Field(ge=1, le=10_000_000)
-    prf: Literal["hmac-sha256"]
-
-
 class _CipherParameters(BaseModel):
     iv: str = _hex_bytes(1, 16)
 
@@ -61,8 +52,8 @@ class _Crypto(BaseModel):
     cipher: Literal["aes-128-ctr"]
     cipherparams: _CipherParameters
     ciphertext: str = _hex_bytes(32, 32)
-    kdf: Literal["scrypt", "pbkdf2"]
-    kdfparams: _Scrypt | _Pbkdf2
+    kdf: Literal["scrypt"]
+    kdfparams: _Scrypt
     mac: str = _hex_bytes(32, 32)
 
 

@@ -6,7 +6,6 @@ coordinator could name an address in the client's private network (SSRF), so `ma
 
 from __future__ import annotations
 
-import contextlib
 import ipaddress
 import math
 import re
@@ -14,11 +13,12 @@ import socket
 import ssl
 import time
 from collections.abc import Callable
+from contextlib import closing, suppress
 from typing import Final
 from urllib.parse import urlsplit
 
 from sentinel_market.network.transport.api import SIGNED_UPLOAD_HEADERS
-from sentinel_market.network.transport.http import HttpClient, Response
+from sentinel_market.network.transport.http import HttpClient
 from sentinel_market.utils.errors import SentinelError
 from sentinel_market.utils.settings import is_loopback
 
@@ -92,29 +92,18 @@ class SignedUrlClient:
         match = _URL.fullmatch(url)
         response = None
         if match is not None and may_follow(match[1], self._coordinator_url):
-            with contextlib.suppress(SentinelError):
-                response = self._request(method, match[1], match[2], body=body, max_bytes=max_bytes, pause=pause)
+            origin, path = match.groups()
+            tls = self._tls if _is_same_origin(origin, self._coordinator_url) else None
+            headers = SIGNED_UPLOAD_HEADERS if method == "PUT" else {}
+            with suppress(SentinelError), closing(HttpClient(origin, timeout=self._timeout, tls=tls)) as client:
+                self._active_clients.add(client)
+                try:
+                    response = client.request(
+                        method, path, headers=headers, body=body, max_bytes=max_bytes, pause=pause
+                    )
+                finally:
+                    self._active_clients.discard(client)
         if response is None or response.status != 200 or response.body is None:
             self.pause()
             return None
         return response.body
-
-    def _request(
-        self,
-        method: str,
-        origin: str,
-        path: str,
-        *,
-        body: bytes | None,
-        max_bytes: int,
-        pause: Callable[[int], None] | None,
-    ) -> Response:
-        tls = self._tls if _is_same_origin(origin, self._coordinator_url) else None
-        headers = SIGNED_UPLOAD_HEADERS if method == "PUT" else {}
-        client = HttpClient(origin, timeout=self._timeout, tls=tls)
-        self._active_clients.add(client)
-        try:
-            return client.request(method, path, headers=headers, body=body, max_bytes=max_bytes, pause=pause)
-        finally:
-            self._active_clients.discard(client)
-            client.close()

@@ -106,8 +106,8 @@ def test_a_second_process_with_one_hot_key_refuses(keys: Keystore) -> None:
         try:
             assert other.stdout is not None
             assert other.stdout.readline() == "ready\n"
-            with pytest.raises(KeystoreError, match=f"in use by another process \\(pid {other.pid}\\)"):
-                keys.lock("alice").acquire()
+            with pytest.raises(KeystoreError, match=f"another process \\(pid {other.pid}\\)"), keys.lock("alice"):
+                pass
             # A copy of the files under another name is the same key.
             for kind in ("hot", "cold"):
                 copy = keys.path("copy", kind)
@@ -123,5 +123,5 @@ def test_a_second_process_with_one_hot_key_refuses(keys: Keystore) -> None:
 
 def test_the_lock_is_free_again_after_a_block(keys: Keystore) -> None:
     for _ in range(2):
-        with keys.lock("alice"), pytest.raises(KeystoreError):
-            keys.lock("alice").acquire()
+        with keys.lock("alice"), pytest.raises(KeystoreError), keys.lock("alice"):
+            pass
