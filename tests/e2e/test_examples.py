@@ -77,6 +77,14 @@ def test_arithmetic() -> None:
     assert find_changes(Path("out")) == []
 
 
+def test_extraction() -> None:
+    run_example(EXAMPLES / "extraction" / "run.sh")
+
+    record = read_record(Path("out/grpo"))
+    assert (record.steps, record.spec.training.objective) == (STEPS, "grpo")
+    assert [(metric.name, metric.examples) for metric in record.metrics] == [("fields_match", 150)]
+
+
 def test_tool_calls() -> None:
     output = run_example(sys.executable, EXAMPLES / "tool_calls" / "train.py")
 

@@ -10,6 +10,8 @@ import click
 import pytest
 
 from sentinel_market.cli.main import cli
+from sentinel_market.train.rewards.grading import Grader, load_graders
+from sentinel_market.train.rewards.inputs import Completion, RewardRow
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 
@@ -32,6 +34,24 @@ def test_the_demo_teaches_only_commands_that_exist(name: str) -> None:
     assert rows
     for row in rows:
         parse_command_line(row["messages"][-1]["content"])
+
+
+def test_the_extraction_reward_counts_fields_both_natively_and_in_the_sandbox() -> None:
+    scores = {
+        '{"people": 2, "day": "Friday"}': 1,
+        '{"day": "Fri", "people": 2}': 1 / 2,
+        '{"people": 2}': 1 / 2,
+        '{"day": "Friday", "people": 2, "time": null}': 2 / 3,
+        '{"day": "Friday", "people": two}': 0,
+        '["day", "people"]': 0,
+        "": 0,
+    }
+    row = RewardRow(prompt=[{"role": "user", "content": "Hi"}], columns={"answer": '{"day": "Friday", "people": 2}'})
+    completions = [Completion(text=text, answer=text) for text in scores]
+    (native,) = load_graders([f"{EXAMPLES / 'extraction' / 'rewards.py'}:fields_match"])
+
+    for grader in (native, Grader(native.reward)):
+        assert grader.score([row] * len(scores), completions) == list(scores.values())
 
 
 def test_the_notebook_stores_no_output() -> None:
