@@ -7,7 +7,7 @@ Start at `loop.JobVerifier.run`, which is the loop for one job. `service.serve` 
 | a job is accepted or refused | `acceptance` |
 | it gets its turn on this machine | `capacity.choose_jobs` |
 | a step's messages are collected | `collector.StepCollector` |
-| the step is screened and audited | `checker.StepChecker.check_step` |
+| the step is screened, regraded and audited | `checker.StepChecker.check_step` |
 | a worker's first audited step is kept | `qualification.Qualifications` |
 | the optimizer is replayed | `replica.ReplicaTracker.check_next_step` |
 | a silent, slow or departed worker is found | `timeouts` |
@@ -18,5 +18,5 @@ Start at `loop.JobVerifier.run`, which is the loop for one job. `service.serve` 
 | a checkpoint is saved, rebuilt or uploaded | `checkpoints.CheckpointManager` |
 | a violation is reported | `reporter.Reporter` |
 | another verifier's report is replayed | `judging.Judge`; then contracts/Court.sol slashes |
-| the held-out loss is measured | `evaluation.HeldOutEvaluator` |
+| the held-out loss or reward is measured | `evaluation.HeldOutEvaluator` |
 """

@@ -1,4 +1,4 @@
-"""Screen each step, audit it if there is a cause, and find the guilty pipeline stage.
+"""Screen and regrade each step, audit it if there is a cause, and find the guilty pipeline stage.
 
 `verifier.replica` calls `StepChecker.check_step` for each complete step, and `audit_step` for the one step of a round
 that it audits before the record.
@@ -47,14 +47,14 @@ class FailedAudit:
 
 @dataclass(frozen=True, kw_only=True)
 class StageFault:
-    """A refused step, for which the worker of a stage is dropped.
+    """A refused step, for which the worker of a stage loses its slot.
 
     Attributes:
         cursor: The step that is refused.
         reason: The defect, as a phrase for logs and votes.
-        cause: The trigger of the check.
+        cause: The trigger of the check. With "reward" the worker is dismissed, and otherwise it loses its deposit.
         details: The screen's figures, or the broken rule.
-        audit: The audit that it has failed. It is None for a step that is malformed.
+        audit: The audit that it has failed. It is None if the step is refused without one, or for its scores.
         screen: The history of the metric that the web page plots.
     """
 
@@ -65,11 +65,6 @@ class StageFault:
     details: str = ""
     audit: FailedAudit | None = None
     screen: ScreenHistory | None = None
-
-    @property
-    def is_excused(self) -> bool:
-        """Whether the job's own code can explain it, so that the worker loses only its slot."""
-        return self.cause == "reward"
 
 
 class StepChecker:

@@ -132,8 +132,8 @@ class StepCollector:
         updates = [self._updates[model.stage] for model in self._stages]
         return SignedStep(replica=self._replica.replica, cursor=self.cursor, updates=updates, tensors=self.tensors)
 
-    def awaited_stage_has_diverged(self) -> bool:
-        """Return whether the awaited worker has said that it got NaN or Inf in this step."""
+    def awaited_stage_has_failed(self) -> bool:
+        """Return whether the awaited worker has said that this step gave NaN or Inf, or that a reward failed."""
         worker = self._members[self._expected[0].stage]
         feed = self._session.feed
         return feed.find_step_message(DivergedMessage, worker, self._replica.run, cursor=self.cursor) is not None

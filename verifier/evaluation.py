@@ -1,4 +1,4 @@
-"""Measure and publish the held-out loss, in parts of about one step's work, so that no vote waits for it.
+"""Measure and publish the held-out loss or reward, in parts of about one step's work, so that no vote waits.
 
 `verifier.loop` calls `schedule` when a round record on the chain names a new checkpoint, and `evaluate_part` whenever
 it has nothing to check or to sign. Each verifier measures every loss itself, and reads no other verifier's.
@@ -22,7 +22,7 @@ from sentinel_market.train.config.metrics import find_best
 from sentinel_market.train.config.spec import PPM
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.inputs import held_out_batch, training_config
-from sentinel_market.train.engine.step import score_batch, summarize_scores
+from sentinel_market.train.engine.step import measure_batch, summarize_measurements
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.errors import ProcessFailedError, RewardError
 from sentinel_market.utils.files import write_atomically
@@ -41,13 +41,13 @@ class _PendingEvaluation:
         checkpoint: Its digest.
         steps: The steps that the job had done at this checkpoint.
         weights: The trained weights of each pipeline stage.
-        scores: The result of `score_batch` for each part so far.
+        measurements: The result of `measure_batch` for each part so far.
     """
 
     checkpoint: str
     steps: int
     weights: Sequence[Tensor]
-    scores: list[Tensor] = field(default_factory=list)
+    measurements: list[Tensor] = field(default_factory=list)
 
 
 class HeldOutEvaluator:
@@ -136,10 +136,10 @@ class HeldOutEvaluator:
         """Score the next part, and return the loss if it was the last one."""
         spec, corpus = self._session.spec, self._context.corpus
         config, size = training_config(spec), evaluation_part_size(spec)
-        start = len(pending.scores) * size
+        start = len(pending.measurements) * size
         batch = held_out_batch(spec, corpus, slice(start, start + size))
         try:
-            pending.scores.append(score_batch(self._context.stages, pending.weights, batch, config=config))
+            pending.measurements.append(measure_batch(self._context.stages, pending.weights, batch, config=config))
         except NonFiniteError:
             self._pending.popleft()
             self._count_failure()
@@ -155,7 +155,7 @@ class HeldOutEvaluator:
             raise
         if start + size < min(len(corpus.validation), spec.training.eval_sequences):
             return None
-        metrics = summarize_scores(torch.cat(self._pending.popleft().scores), config)
+        metrics = summarize_measurements(torch.cat(self._pending.popleft().measurements), config)
         message = HeldOutLossMessage(
             job=self._session.job_id,
             checkpoint=pending.checkpoint,

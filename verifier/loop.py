@@ -390,7 +390,7 @@ class JobVerifier:
             compute_ms |= tracker.compute_ms
             members = tracker.replica_plan.members
             if (fault := tracker.fault) is not None:
-                (dismissed if fault.is_excused else faulty)[members[fault.stage]] = fault.reason
+                (faulty if tracker.dismissed_worker is None else dismissed)[members[fault.stage]] = fault.reason
             if (wait := self._find_wait(tracker, snapshot)) is None:
                 if tracker.is_open:
                     expected.difference_update(members)

@@ -123,8 +123,8 @@ class ReplicaTracker:
 
     @property
     def dismissed_worker(self) -> LeaseId | None:
-        """The worker whose step is refused with an excuse, or None. It must give up its slot."""
-        return self.replica_plan.members[self.fault.stage] if self.fault and self.fault.is_excused else None
+        """The worker whose step is refused for a Python reward, or None. It loses its slot, but not its deposit."""
+        return self.replica_plan.members[self.fault.stage] if self.fault and self.fault.cause == "reward" else None
 
     @property
     def awaited_message(self) -> tuple[int, int]:
@@ -162,8 +162,8 @@ class ReplicaTracker:
             assert step.awaited_stage is not None
             return self._refuse(StageFault(stage=step.awaited_stage, cursor=self.cursor, reason=str(error)))
         if step.awaited_stage is not None:
-            if step.awaited_stage_has_diverged():
-                return self._check_divergence(step.awaited_stage)
+            if step.awaited_stage_has_failed():
+                return self._check_reported_failure(step.awaited_stage)
             return StepStatus.INCOMPLETE
 
         # Screen the step, and audit it if there is a cause.
@@ -245,7 +245,7 @@ class ReplicaTracker:
         self.fault = fault
         return StepStatus.REFUSED
 
-    def _check_divergence(self, stage: int) -> StepStatus:
+    def _check_reported_failure(self, stage: int) -> StepStatus:
         """Test a worker's report of NaN, Inf or a failed reward by computing the whole step here.
 
         This comes before any audit: if the step does overflow, the audit of an honest input could overflow too.

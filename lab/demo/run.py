@@ -33,7 +33,7 @@ from sentinel_market.cli.tuning import choose_model, open_terminal
 from sentinel_market.node.evidence import pull_evidence
 from sentinel_market.submitter import Client, JobProgress
 from sentinel_market.submitter.history import JobHistory
-from sentinel_market.train.evaluation.metrics import AnswerComparison, choose_shown, evaluate_result
+from sentinel_market.train.evaluation.task_metrics import AnswerComparison, choose_shown, evaluate_result
 from sentinel_market.train.terminal import ProgressPrinter, Terminal
 from sentinel_market.utils.amounts import currency_symbol, parse_amount, show_amount
 from sentinel_market.utils.errors import FatalError, UserError

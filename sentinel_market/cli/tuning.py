@@ -13,7 +13,7 @@ from sentinel_market.cli.prompts import confirm
 from sentinel_market.cli.run_flags import RunFlags
 from sentinel_market.train import tune
 from sentinel_market.train.config.options import TrainOptions
-from sentinel_market.train.evaluation.metrics import choose_shown
+from sentinel_market.train.evaluation.task_metrics import choose_shown
 from sentinel_market.train.models.hub import HubUnreachableError
 from sentinel_market.train.output.folder import find_unused_folder
 from sentinel_market.train.output.record import RECORD_FILE, read_record

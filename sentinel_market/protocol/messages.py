@@ -55,14 +55,14 @@ _Metric = Annotated[int, Field(ge=-_MAX_METRIC, le=_MAX_METRIC)]
 _MetricName = Annotated[str, Field(pattern=r"^[a-z0-9_/]{1,32}$")]
 _OMIT_NONE: Final = Field(exclude_if=lambda value: value is None)
 Cause = Literal["first step", "screen", "rule", "random audit", "suspect", "reward"]
-"""The trigger of an audit.
+"""The cause of a finding. All but the last are the triggers of an audit.
 
 - first step: The first step of each lease is audited, and qualifies its machine.
 - screen: The statistical screen (SENTINEL) flagged the step as an outlier.
 - rule: The step broke a rule that every honest step follows.
 - random audit: The step was drawn at random.
 - suspect: A finding names the step or its worker, or a later stage could not use its output.
-- reward: A Python reward has given the worker other scores, or has failed only there. That proves no fault.
+- reward: In a job with code, the worker got other scores, or a failure that the verifier did not. It is no fault.
 """
 MAX_SCREEN_POINTS: Final = 48
 _MAX_MILLIONTHS: Final = 10**10
@@ -93,7 +93,7 @@ def encode_metrics(metrics: StepMetrics) -> tuple[int | None, tuple[tuple[str, i
     return (to_micronats(metrics["loss"]) if "loss" in metrics else None), others
 
 
-def to_millionths(value: float) -> int:
+def encode_screen_value(value: float) -> int:
     """Return a finite value of the screen as an integer in millionths."""
     return max(-_MAX_MILLIONTHS, min(round(value * PPM), _MAX_MILLIONTHS))
 

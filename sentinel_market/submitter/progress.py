@@ -17,8 +17,8 @@ from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.incidents import describe_incidents
 from sentinel_market.submitter.pull import download_completions
 from sentinel_market.train.engine.inputs import read_corpus, train_batch
+from sentinel_market.train.evaluation.groups import SampledGroup, choose_group, is_sample_due
 from sentinel_market.train.evaluation.progress import TrainProgress, add_metrics
-from sentinel_market.train.evaluation.rewards import SampledGroup, choose_group, is_sample_due
 from sentinel_market.utils.errors import MalformedError, RecoverableError, RewardError
 from sentinel_market.utils.text import short_address
 

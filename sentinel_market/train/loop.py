@@ -31,8 +31,8 @@ from sentinel_market.train.engine.placement import make_stage, require_free_memo
 from sentinel_market.train.engine.self_test import enter_implementation, require_implementation
 from sentinel_market.train.engine.step import evaluate, train_pipeline_step
 from sentinel_market.train.engine.tensors import NonFiniteError
+from sentinel_market.train.evaluation.groups import SampledGroup, choose_group, is_sample_due
 from sentinel_market.train.evaluation.progress import PaceEstimator, TrainProgress, add_metrics
-from sentinel_market.train.evaluation.rewards import SampledGroup, choose_group, is_sample_due
 from sentinel_market.train.models.base_model import require_base_model
 from sentinel_market.train.output.blobs import write_blob
 from sentinel_market.train.output.folder import prepare_base, staging_folder, write_result

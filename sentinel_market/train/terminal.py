@@ -18,9 +18,9 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn
 from rich.text import Text
 
-from sentinel_market.train.evaluation.metrics import AnswerComparison
+from sentinel_market.train.evaluation.groups import SampledGroup
 from sentinel_market.train.evaluation.progress import TrainProgress, describe_changes
-from sentinel_market.train.evaluation.rewards import SampledGroup
+from sentinel_market.train.evaluation.task_metrics import AnswerComparison
 from sentinel_market.train.output.record import BEST_FOLDER, RunRecord, TaskMetric
 from sentinel_market.train.planning.plan import TrainPlan
 from sentinel_market.train.planning.summary import LABEL_COLUMNS

@@ -17,7 +17,7 @@ from typing import Any
 
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.data.loading.sources import Data
-from sentinel_market.train.evaluation.metrics import AnswerComparison, choose_shown, evaluate_result
+from sentinel_market.train.evaluation.task_metrics import AnswerComparison, choose_shown, evaluate_result
 from sentinel_market.train.evaluation.trackers import CurveReporter, require_trackers
 from sentinel_market.train.loop import LocalRun, plan_or_resume
 from sentinel_market.train.output.curve import read_curves

@@ -1,4 +1,4 @@
-"""The audit: replays a step with the worker's own code, and compares digests with no tolerance.
+"""The audit: replays a step with the functions that trained it, and compares digests with no tolerance.
 
 The replay must run in the job's compute class (see `train.compute.classes`), and costs as much as the step itself.
 It runs no reward. A reward is the submitter's code, which could frame a worker, so the replay takes the signed scores.

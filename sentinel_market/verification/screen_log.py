@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
-from sentinel_market.protocol.messages import MAX_SCREEN_POINTS, ScreenHistory, to_millionths
+from sentinel_market.protocol.messages import MAX_SCREEN_POINTS, ScreenHistory, encode_screen_value
 from sentinel_market.verification.screen import ScreenFlag, Screening, TensorStream
 from sentinel_market.verification.screen_metrics import METRICS
 
@@ -97,8 +97,8 @@ def _thin_out(values: list[tuple[int, MetricValue]], num_points: int) -> list[tu
 def _to_history(stream: TensorStream, metric: str, values: Iterable[tuple[int, MetricValue]]) -> ScreenHistory:
     points = []
     for cursor, (value, thresholds, _) in values:
-        lower, upper = (None, None) if thresholds is None else map(to_millionths, thresholds)
-        points.append((cursor, to_millionths(value), lower, upper))
+        lower, upper = (None, None) if thresholds is None else map(encode_screen_value, thresholds)
+        points.append((cursor, encode_screen_value(value), lower, upper))
     return ScreenHistory(
         stage=stream.stage,
         tensor=stream.kind,

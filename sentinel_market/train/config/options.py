@@ -23,7 +23,7 @@ from sentinel_market.train.config.fields import (
     validate_values,
 )
 from sentinel_market.train.config.objectives import OBJECTIVES, check_args
-from sentinel_market.train.config.rewards import MAX_REWARDS, describe_reward
+from sentinel_market.train.config.rewards import MAX_REWARDS, as_reward
 from sentinel_market.utils.errors import ConfigError
 
 NATIVE: Final = "native"
@@ -238,7 +238,7 @@ class TrainOptions(spec.Hyperparameters):
         if len(self.rewards) > MAX_REWARDS:
             raise ConfigError(f"rewards has {len(self.rewards)} entries; give at most {MAX_REWARDS}")
         for entry in (*self.rewards, *self.metrics):
-            describe_reward(entry)
+            as_reward(entry)
         if self.learning_rate is not None and given_or(self.min_learning_rate, 0) > self.learning_rate:
             raise ConfigError(
                 f"min_learning_rate is {self.min_learning_rate}; it must be at most learning_rate, {self.learning_rate}"
@@ -258,7 +258,7 @@ class TrainOptions(spec.Hyperparameters):
     def result_values(self) -> dict[str, Any]:
         """Return the trainer's options that identify a request, together with its model and its tokenized data."""
         values = {name: getattr(self, name) for name in get_options(TrainOptions) if name not in _NOT_IN_RESULT}
-        return values | {"rewards": [str(describe_reward(entry)) for entry in self.rewards]}
+        return values | {"rewards": [str(as_reward(entry)) for entry in self.rewards]}
 
     def allows_class(self, compute_class: spec.ComputeClass) -> bool:
         """Return whether a class matches the option `compute_class`."""

@@ -40,10 +40,7 @@ class Reward:
     """A built-in rule that scores the final answer of a completion, or a Python function.
 
     Attributes:
-        kind: `exact` wants the reference answer, apart from the spaces around it. `number` wants its number as the
-            last one, and `math` an equivalent expression. `contains` wants its words, in any case. `json` gives the
-            share of equal fields. `format` wants any answer between the markers. `length` wants a completion that
-            ends before it is cut off.
+        kind: `python`, or one of the rules in docs/grpo.md#built-in-rewards.
         weight: The factor of its score in the sum of all rewards.
         start: The answer begins after the last occurrence of this marker. A completion without it scores 0.
         end: The answer ends at the next occurrence of this marker. A completion without it scores 0.
@@ -103,7 +100,7 @@ class Reward:
 _REWARD: Final = TypeAdapter(Reward)
 
 
-def describe_reward(entry: object) -> Reward:
+def as_reward(entry: object) -> Reward:
     """Return the reward of one entry of the options `rewards` and `metrics`. It reads no file, and runs no code.
 
     Args:
@@ -118,7 +115,7 @@ def describe_reward(entry: object) -> Reward:
         case str():
             return parse_reward(entry)
         case (inner, int() | float() as weight) if isinstance(inner, str) or callable(inner):
-            return replace(describe_reward(inner), weight=parse_reward(f"exact weight={weight}").weight)
+            return replace(as_reward(inner), weight=parse_reward(f"exact weight={weight}").weight)
         case _ if callable(entry):
             name = getattr(getattr(entry, "func", entry), "__name__", type(entry).__name__)  # `func` is a partial's.
             return Reward(kind="python", function=name[:100])

@@ -10,5 +10,6 @@ Start at `prepare.prepare`, which runs these steps in order:
 6. `packing`        documents         ->  sequences of equal length
 
 The result is a `corpus.Corpus`, which is all that the engine needs from this package. `report` summarizes the data
-for the user. `errors` distinguishes a dropped row, a skipped file and a refused dataset.
+for the user. `errors` distinguishes a dropped row, a skipped file and a refused dataset. For GRPO, `prompts` chooses
+and packs the prompts, and `vocabulary` decodes completions.
 """

@@ -1,6 +1,6 @@
 """The byte table of a vocabulary, with which GRPO decodes completions for grading.
 
-The table is stored with the run's data, so that rewards replay on another machine without an untrusted tokenizer.
+The table is stored with the run's data, so that another machine grades completions without an untrusted tokenizer.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ Start at `step.train_step`, which makes two calls:
 into the arguments of these calls, `checks` validates it, and `memory` estimates its memory. `base_weights` computes
 with a frozen base of 16 or 4 bits, which `streaming` loads one layer at a time. `precision`, `attention`, `experts`
 and `tokens` adapt the forward pass. `payloads` and `tensors` serialize tensors as safetensors files. `self_test`
-checks a device against the known digests of `vectors`.
+checks a device against the known digests of `vectors`. `metrics` computes the logged values of a step.
 
 In all shapes, B is the number of sequences of a microbatch, T their length, D the width of the model, V the size of its
 vocabulary, and N the length of a stage's flat vector of trained weights. Unless stated, tensors are on the CPU.

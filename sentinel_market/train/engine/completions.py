@@ -94,7 +94,7 @@ class Completions:
         return (self.tokens != PADDING).sum(dim=1)
 
     def rewards(self, sampling: SamplingSection) -> list[float | None]:
-        """Return the weighted sum of each completion's scores, or None if all rewards skip it."""
+        """Return each completion's reward: the weighted sum of its scores, or None if all of them are NaN."""
         return [sum_scores(sampling.rewards, scores) for scores in self.scores.tolist()]
 
     def to_tensors(self) -> dict[str, Tensor]:

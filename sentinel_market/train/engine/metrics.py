@@ -1,6 +1,7 @@
 """The metrics of a training step, under the names that TRL logs.
 
 Verifiers compute them again from the signed tensors, so they must have the same bits on every machine.
+Only the names that `output.curve` lists reach the CSV file and the trackers.
 """
 
 from __future__ import annotations

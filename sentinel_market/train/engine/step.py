@@ -1,4 +1,4 @@
-"""One training step from top to bottom, and the held-out loss.
+"""One training step from top to bottom, and the evaluation on held-out data.
 
 `train_step` is `compute_update` followed by the optimizer. A replay on another machine calls `compute_update` too,
 so both run the same operations. The batches and outputs of these functions hold the tensors between pipeline stages
@@ -48,7 +48,7 @@ class Update:
 
 
 @dataclass(frozen=True)
-class Metrics:
+class HeldOutMetrics:
     """The mean loss on a batch in nats, and the accuracy from 0 to 1 if the objective defines one.
 
     An objective that samples has only the mean reward, and not even that if the rewards skip every completion.
@@ -230,7 +230,7 @@ def evaluate(
     *,
     config: TrainingConfig,
     grade: Grade = grade_completions,
-) -> Metrics:
+) -> HeldOutMetrics:
     """Evaluate a model on a batch in the run's precision, without quantizing the activations between stages.
 
     Args:
@@ -239,10 +239,10 @@ def evaluate(
     Raises:
         NonFiniteError: An output contains NaN or Inf.
     """
-    return summarize_scores(score_batch(stages, weights, batch, config=config, grade=grade), config)
+    return summarize_measurements(measure_batch(stages, weights, batch, config=config, grade=grade), config)
 
 
-def score_batch(
+def measure_batch(
     stages: Sequence[Stage],
     weights: Sequence[Tensor],
     batch: Batch,
@@ -263,9 +263,9 @@ def score_batch(
     return torch.cat([output.losses for output in outputs if output.losses is not None])
 
 
-def summarize_scores(scores: Tensor, config: TrainingConfig) -> Metrics:
-    """Return the metrics of the results of `score_batch`. The sums are exact."""
+def summarize_measurements(values: Tensor, config: TrainingConfig) -> HeldOutMetrics:
+    """Return the metrics of the results of `measure_batch`. The sums are exact."""
     if config.sampling is not None:
-        return Metrics(reward=math.fsum(scores.tolist()) / len(scores) if len(scores) else None)
-    accuracy = TRAINING_OBJECTIVES[config.objective].compute_accuracy(scores)
-    return Metrics(math.fsum(scores.tolist()) / len(scores), accuracy)
+        return HeldOutMetrics(reward=math.fsum(values.tolist()) / len(values) if len(values) else None)
+    accuracy = TRAINING_OBJECTIVES[config.objective].compute_accuracy(values)
+    return HeldOutMetrics(math.fsum(values.tolist()) / len(values), accuracy)

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from sentinel_market.train.config.metrics import HeldOutPoint, StepMetrics
 from sentinel_market.train.config.spec import TrainSpec
-from sentinel_market.train.evaluation.rewards import SampledGroup, warn_of_flat_rewards
+from sentinel_market.train.evaluation.groups import SampledGroup, warn_of_flat_rewards
 from sentinel_market.utils.text import escape_controls, format_duration
 
 P = TypeVar("P", bound="TrainProgress")

@@ -26,13 +26,13 @@ _NOTABLE_MAJORITY: Final = 0.1
 
 @dataclass(frozen=True, kw_only=True)
 class RunSources:
-    """The local names of a run's model and data, which its spec leaves out.
+    """The local names of a run's model and data, and its prompt format. Its spec leaves them out.
 
     Attributes:
         model: The model's folder, or its name on the Hub.
         data: The path or Hub name of the examples.
         map: The column mapping.
-        prompt: The template that has built the prompts from columns, if any.
+        prompt: The field template of `--prompt`, which has built the prompts from columns, if any.
         completion: The same for the completions.
         held_out: The path of separate held-out examples, or the share that was held out.
         chat: Whether the examples went through the chat template.

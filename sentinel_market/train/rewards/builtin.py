@@ -185,3 +185,4 @@ _COMPARISONS: Final[Mapping[str, Callable[[str, str], float]]] = {
     "contains": _has_words,
     "json": _share_of_equal_fields,
 }
+"""The score of an answer, given the expected one. A kind that is absent here gives 1 to any answer."""

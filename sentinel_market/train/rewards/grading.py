@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from sentinel_market.train.config.rewards import MAX_SOURCE_BYTES, Reward, describe_reward
+from sentinel_market.train.config.rewards import MAX_SOURCE_BYTES, Reward, as_reward
 from sentinel_market.train.rewards.builtin import score_builtin
 from sentinel_market.train.rewards.functions import Source, call_function, load_function, read_source
 from sentinel_market.train.rewards.inputs import Completion, RewardRow
@@ -55,7 +55,7 @@ def load_graders(entries: Iterable[object]) -> tuple[Grader, ...]:
 
 
 def _load_grader(entry: object) -> Grader:
-    reward = describe_reward(entry)
+    reward = as_reward(entry)
     if isinstance(entry, Reward) or not reward.is_python:
         return Grader(reward)
     given = entry[0] if isinstance(entry, tuple | list) else entry

@@ -23,7 +23,7 @@ from sentinel_market.protocol.messages import (
     RulingMessage,
     ScreenHistory,
     VoteMessage,
-    to_millionths,
+    encode_screen_value,
 )
 from sentinel_market.train.config.spec import ModelSection
 from tests.unit.coordinator.support import DIGEST, WORKER, make_spec, make_terms, make_update
@@ -46,7 +46,7 @@ def test_the_largest_message_of_each_kind_fits() -> None:
         last=False,
     )
     step = {"job": DIGEST, "accused": WORKER, "run": DIGEST, "replica": 255, "cursor": 10**6}
-    lowest = to_millionths(-1e30)
+    lowest = encode_screen_value(-1e30)
     points = ((2**32 - 1, lowest, lowest, lowest),) * MAX_SCREEN_POINTS
     screen = ScreenHistory(stage=2**16 - 1, tensor="t" * 24, metric="m" * 24, points=points)
     report = Report(job=DIGEST, accused=WORKER, key=ADDRESS, reporter=ADDRESS, violation=DIGEST, evidence=DIGEST)

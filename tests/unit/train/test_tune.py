@@ -19,7 +19,7 @@ from sentinel_market.train import loop, tune
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.engine import placement
-from sentinel_market.train.engine.step import Metrics
+from sentinel_market.train.engine.step import HeldOutMetrics
 from sentinel_market.train.engine.streaming import StreamedStage
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.train.evaluation.generation import TextGenerator
@@ -156,13 +156,13 @@ def test_layers_that_do_not_fit_are_streamed_to_the_same_bits(monkeypatch: pytes
 
 def test_the_best_checkpoint_survives_a_crash_and_can_be_continued(monkeypatch: pytest.MonkeyPatch) -> None:
     losses = iter([5.0, 2.0, 3.0, 4.0])
-    monkeypatch.setattr(loop, "evaluate", lambda *_, **__: Metrics(next(losses), None))
+    monkeypatch.setattr(loop, "evaluate", lambda *_, **__: HeldOutMetrics(next(losses), None))
     abandon(plan(), steps=4)
     record = train(plan(), "model")
     best = read_record(Path("model", BEST_FOLDER))
     assert (record.held_out_loss, best.held_out_loss, best.steps) == (4.0, 2.0, 2)
     assert find_changes(Path("model")) == []
-    monkeypatch.setattr(loop, "evaluate", lambda *_, **__: Metrics(1.0, None))
+    monkeypatch.setattr(loop, "evaluate", lambda *_, **__: HeldOutMetrics(1.0, None))
     assert sentinel_market.resume("model", best=True, steps=1).record.spec.start == best.end
 
 
@@ -229,7 +229,7 @@ def test_a_run_that_diverges_writes_its_last_and_best_checkpoints_and_is_then_fo
         train_step(run)
 
     losses = iter([5.0, 2.0])
-    monkeypatch.setattr(loop, "evaluate", lambda *_, **__: Metrics(next(losses), None))
+    monkeypatch.setattr(loop, "evaluate", lambda *_, **__: HeldOutMetrics(next(losses), None))
     monkeypatch.setattr(loop.LocalRun, "_train_step", diverge_in_step_4)
     Path("job.toml").write_text("eval_steps = 2")
     assert "step 4" in sentinel(*TUNE, "--config", "job.toml", "--out", "model", code=DivergedError.exit_code).output

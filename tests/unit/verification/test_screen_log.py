@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from sentinel_market.protocol.messages import MAX_SCREEN_POINTS, to_millionths
+from sentinel_market.protocol.messages import MAX_SCREEN_POINTS, encode_screen_value
 from sentinel_market.train.engine.codecs.gradients import quantize_gradient
 from sentinel_market.train.engine.completions import Completions
 from sentinel_market.train.engine.gradient import MicrobatchOutput
@@ -50,7 +50,7 @@ def test_the_history_ends_with_the_flagged_value_and_has_no_thresholds_in_the_wa
     (flag,) = screening.flags
     history = build_history(log, 0, flag)
     assert (history.stage, history.tensor, history.metric) == (0, "activation", flag.metric)
-    assert history.points[-1] == (12, *map(to_millionths, (flag.value, flag.lower, flag.upper)))
+    assert history.points[-1] == (12, *map(encode_screen_value, (flag.value, flag.lower, flag.upper)))
     # A distance to the EMA has no value in the first step.
     assert [cursor for cursor, _, lower, _ in history.points if lower is None] == list(range(1, WARMUP_VALUES + 1))
     for _, value, lower, upper in history.points[WARMUP_VALUES:-1]:

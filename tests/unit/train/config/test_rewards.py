@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from sentinel_market.train.config.options import TrainOptions
-from sentinel_market.train.config.rewards import describe_reward, parse_reward
+from sentinel_market.train.config.rewards import as_reward, parse_reward
 from sentinel_market.utils.errors import ConfigError
 
 
@@ -44,7 +44,7 @@ def test_a_bad_reward_is_refused(text: str) -> None:
 
 def test_python_takes_functions_with_or_without_a_weight() -> None:
     options = TrainOptions(objective="grpo", rewards=[len, (partial(max, 0), 0.5), ("exact", 2)], metrics=len)
-    described = [(reward.name, reward.weight) for reward in map(describe_reward, (*options.rewards, *options.metrics))]
+    described = [(reward.name, reward.weight) for reward in map(as_reward, (*options.rewards, *options.metrics))]
     assert described == [("len", 1), ("max", 0.5), ("exact", 2), ("len", 1)]
 
 

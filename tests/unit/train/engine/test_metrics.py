@@ -16,7 +16,7 @@ from sentinel_market.train.config.spec import ModelSection, SamplingSection
 from sentinel_market.train.engine.completions import Completions, pad_rows
 from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.train.engine.metrics import step_metrics
-from sentinel_market.train.engine.step import Update, summarize_scores
+from sentinel_market.train.engine.step import Update, summarize_measurements
 from tests.support.models import make_job_spec
 from tests.unit.coordinator.support import make_update
 
@@ -42,7 +42,7 @@ def test_skipped_completions_give_no_reward(lora: ModelSection) -> None:
         "entropy": pytest.approx(math.log(2)),
     }
     config = replace(training_config(make_job_spec(lora)), sampling=SAMPLING)
-    assert summarize_scores(torch.zeros(0), config).reward is None
+    assert summarize_measurements(torch.zeros(0), config).reward is None
 
 
 @pytest.mark.parametrize("probability", [-1.0, 0.0, 3e38])

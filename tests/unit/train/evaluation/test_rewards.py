@@ -15,8 +15,8 @@ from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.engine.completions import Completions, Prompts, pad_rows
+from sentinel_market.train.evaluation.groups import choose_group, warn_of_flat_rewards
 from sentinel_market.train.evaluation.progress import TrainProgress
-from sentinel_market.train.evaluation.rewards import choose_group, warn_of_flat_rewards
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.output.verify import find_changes
 from sentinel_market.train.rewards.inputs import RewardRow

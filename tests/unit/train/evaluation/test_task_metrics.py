@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from sentinel_market import resume, tune
-from sentinel_market.train.evaluation.metrics import AnswerComparison, choose_shown
+from sentinel_market.train.evaluation.task_metrics import AnswerComparison, choose_shown
 from sentinel_market.train.output.verify import find_changes
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.errors import ConfigError
