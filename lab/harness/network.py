@@ -14,6 +14,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any, Final, Self
 
+from lab.harness.forking import ModuleProgram, PreloadedSupervisor
 from lab.harness.hardhat import start_hardhat_node
 from lab.harness.local_chain import LocalChain
 from lab.harness.ports import find_free_port
@@ -33,7 +34,7 @@ from sentinel_market.utils.amounts import TEST_CURRENCY
 from sentinel_market.utils.errors import FatalError
 from sentinel_market.utils.settings import PasswordSource, Settings, environment_without_settings
 from sentinel_market.utils.startup import with_deterministic_settings
-from sentinel_market.utils.supervisor import Program, Supervisor, describe_log
+from sentinel_market.utils.supervisor import Supervisor, describe_log
 
 SUBMITTER: Final = "submitter"
 COORDINATOR: Final = "coordinator"
@@ -84,6 +85,7 @@ class LabNetwork:
         self._role_flags = ["--device=cpu", f"--private-for={ANY_SUBMITTER}"]
         self._role_flags += [] if min_pay is None else [f"--min-pay={min_pay}"]
         self._options = options
+        self._killed: set[int] = set()
 
     def __enter__(self) -> Self:
         with ExitStack() as cleanup:
@@ -145,9 +147,11 @@ class LabNetwork:
     def start_program(
         self, name: str, command: Sequence[str], *, num_peers: int = 1, environment: Mapping[str, str] | None = None
     ) -> None:
-        """Run `python -m COMMAND` with a party's settings. `Program` describes the other arguments."""
+        """Run `python -m COMMAND` with a party's settings. `ModuleProgram` describes the other arguments."""
         environment = {**self.get_environment(name), **(environment or {})}
-        program = Program(command=command, environment=environment, log=self.get_log_file(name), num_peers=num_peers)
+        program = ModuleProgram(
+            command=command, environment=environment, log=self.get_log_file(name), num_peers=num_peers
+        )
         self._parties.start(name, program)
 
     def wait_until_listed(self) -> None:
@@ -160,13 +164,14 @@ class LabNetwork:
 
     def kill(self, name: str) -> None:
         """End a party's process as a crash does, and wait until it is gone. `coordinator` is a name too."""
+        self._killed.add(self.pids()[name])
         self._find_supervisor(name).stop(name, signal.SIGKILL)
 
     def restart(self, name: str) -> None:
         """Run the command of a killed party again. Wait for the coordinator, without which no other can start."""
         self._find_supervisor(name).restart(name)
         while name == COORDINATOR and find_coordinator_problem(self.url):
-            self._hosted.require_alive()
+            self._require_running(self._hosted)
             time.sleep(0.2)
 
     def exit_code(self, name: str) -> int | None:
@@ -181,8 +186,14 @@ class LabNetwork:
         """Raise FatalError, with the end of its log, if a process has failed that nobody killed."""
         if not self._node.alive():
             raise FatalError(f"the chain has stopped. {describe_log(self.get_log_file('chain'))}")
-        self._hosted.require_alive()
-        self._parties.require_alive(except_for=except_for)
+        self._require_running(self._hosted)
+        self._require_running(self._parties, except_for=except_for)
+
+    def _require_running(self, supervisor: Supervisor, *, except_for: Collection[str] = ()) -> None:
+        for name, pid in supervisor.pids().items():
+            if pid not in self._killed and name not in except_for and (exit_code := supervisor.exit_code(name)):
+                log = describe_log(self.get_log_file(name))
+                raise FatalError(f"{name} has stopped with exit code {exit_code}. {log}")
 
     def _find_supervisor(self, name: str) -> Supervisor:
         return self._parties if name in self._parties.pids() else self._hosted
@@ -193,7 +204,9 @@ class LabNetwork:
         environment.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # Waiting threads must not spin on shared cores.
         environment.setdefault("THP_MEM_ALLOC_ENABLE", "1")  # Large tensors then take few page faults.
         environment.setdefault("TORCH_COMPILE_DISABLE", "1")  # Compiling would take longer than the lab's jobs.
-        self._parties = Supervisor(self.get_log_file("fork-server"), environment, preload="lab.harness.preload")
+        self._parties = PreloadedSupervisor(
+            self.get_log_file("fork-server"), environment, preload="lab.harness.preload"
+        )
         cleanup.callback(self._parties.close)
 
         rpc_port = find_free_port()

@@ -1,6 +1,6 @@
 """The module that the fork server of a `LabNetwork` imports. Its children then have torch loaded already.
 
-So they start at once, and share the memory of their libraries. See `utils.supervisor.Supervisor`.
+So they start at once, and share the memory of their libraries. See `forking.PreloadedSupervisor`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ from typing import Final
 
 import torch
 
-from sentinel_market.utils.isolation import fork_launcher, load_model_libraries
+from lab.harness.forking import fork_launcher
+from sentinel_market.utils.isolation import load_model_libraries
 from sentinel_market.utils.startup import speed_up_imports
 
 _PROGRAMS: Final = (

@@ -22,8 +22,6 @@ from multiprocessing.reduction import recv_handle, send_handle
 from pathlib import Path
 from typing import IO, Final
 
-import psutil
-
 STOP_SECONDS: Final = 10.0
 """At the end, a child has this long between SIGTERM and SIGKILL."""
 
@@ -32,39 +30,28 @@ class ForkServer:
     """The owner's end of a fork server. It is thread-safe, and its methods raise OSError if the server has died.
 
     Args:
-        environment: The environment of a new interpreter. With None, the server is forked from this process, which must
-            have a single thread.
+        environment: The environment of its interpreter.
         output: The file for all output. By default, only stderr is shown.
-        cwd: The working directory of the new interpreter.
+        cwd: The working directory of its interpreter.
     """
 
     def __init__(
-        self, environment: Mapping[str, str] | None, *, output: IO[bytes] | None = None, cwd: Path | None = None
+        self, environment: Mapping[str, str], *, output: IO[bytes] | None = None, cwd: Path | None = None
     ) -> None:
         self._lock = threading.Lock()
         self._requests, server_end = Pipe()
         with server_end:
-            if environment is not None:
-                self._process: subprocess.Popen[bytes] | psutil.Process = subprocess.Popen(
-                    # With -P, a user's file such as worker.py hides no package.
-                    [sys.executable, "-P", "-u", "-m", __name__, str(server_end.fileno())],
-                    stdin=subprocess.DEVNULL,
-                    stdout=output or subprocess.DEVNULL,
-                    stderr=output,
-                    cwd=cwd,
-                    env=environment,
-                    pass_fds=[server_end.fileno()],
-                    start_new_session=True,  # Ctrl-C reaches only the owner, which then stops everything in order.
-                )
-            elif pid := os.fork():
-                self._process = psutil.Process(pid)
-            else:
-                try:
-                    self._requests.close()
-                    os.setsid()
-                    _serve(server_end)
-                finally:
-                    os._exit(1)
+            self.process = subprocess.Popen(
+                # With -P, a user's file such as worker.py hides no package.
+                [sys.executable, "-P", "-u", "-m", __name__, str(server_end.fileno())],
+                stdin=subprocess.DEVNULL,
+                stdout=output or subprocess.DEVNULL,
+                stderr=output,
+                cwd=cwd,
+                env=environment,
+                pass_fds=[server_end.fileno()],
+                start_new_session=True,  # Ctrl-C reaches only the owner, which then stops everything in order.
+            )
 
     def preload(self, function: Callable[[], object]) -> None:
         """Call a picklable function in the server, before any later fork. This does not wait for it."""
@@ -86,12 +73,10 @@ class ForkServer:
                 send_handle(self._requests, end.fileno(), None)
         return connection, status
 
-    def close(self, *, has_children: bool = True) -> None:
-        """Stop all children and the server, and wait until they are gone. Without children, this cancels `preload`."""
+    def close(self) -> None:
+        """Stop all children and the server, and wait until they are gone."""
         self._requests.close()
-        if not has_children:
-            self._process.kill()
-        self._process.wait()
+        self.process.wait()
 
 
 def _serve(requests: Connection) -> None:

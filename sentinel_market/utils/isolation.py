@@ -12,7 +12,6 @@ import io
 import os
 import pickle
 import resource
-import select
 import socket
 import sys
 import threading
@@ -21,8 +20,9 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from importlib import import_module
+from multiprocessing.connection import wait
 from pathlib import Path
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn, TypeVar, cast
 
 import psutil
 
@@ -110,7 +110,7 @@ def call_all(
                 raise StoppedError("the program is stopping")
             if time.monotonic() > deadline:
                 raise ProcessFailedError(f"its process has not answered within {timeout:.0f} s")
-            for connection in _readable(waiting):
+            for connection in cast(list[socket.socket], wait(waiting, _POLL_SECONDS)):
                 error_class, result = _receive(connection)
                 if error_class is not None:
                     raise error_class.__new__(error_class, result)  # Some errors' `__init__` takes other arguments.
@@ -124,10 +124,16 @@ def call_all(
     return [results[connection] for connection in sockets]
 
 
-def run_isolated(function: Callable[..., T], *args: object, timeout: float, builds_models: bool = True) -> T:
+def run_isolated(
+    function: Callable[..., T],
+    *args: object,
+    timeout: float,
+    builds_models: bool = True,
+    stopping: threading.Event | None = None,
+) -> T:
     """Call a function in a fresh child, and return its result. See `call_all` for the errors."""
-    with closing(ChildProcess(builds_models=builds_models)) as child:
-        return call_all([child], function, *args, timeout=timeout)[0]
+    with closing(ChildProcess(builds_models=builds_models, stopping=stopping)) as child:
+        return call_all([child], function, *args, timeout=timeout, stopping=stopping)[0]
 
 
 def limit_memory() -> None:
@@ -146,16 +152,6 @@ def load_model_libraries() -> None:
         import_module(name)
     # peft would build this table of transformers with the first adapter.
     import_module("transformers.conversion_mapping").get_checkpoint_conversion_mapping("llama")
-
-
-def fork_launcher() -> None:
-    """Fork the launcher from this process, which saves importing the libraries again.
-
-    This process must have a single thread, must not have computed yet, and must have been started with the environment
-    of `with_deterministic_settings`. Without this call, the launcher is started when the first child is needed.
-    """
-    global _launcher  # noqa: PLW0603 (a process has one launcher)
-    _launcher = ForkServer(None)
 
 
 def _fork_child(preload: Callable[[], None]) -> socket.socket:
@@ -261,15 +257,6 @@ def _read(connection: socket.socket, size: int) -> bytearray:
             raise EOFError
         missing = missing[count:]
     return data
-
-
-def _readable(connections: Sequence[socket.socket]) -> list[socket.socket]:
-    """Wait a moment for data. `select.select` would fail on descriptors above 1023."""
-    poller = select.poll()
-    for connection in connections:
-        poller.register(connection, select.POLLIN)
-    ready = {descriptor for descriptor, _ in poller.poll(1000 * _POLL_SECONDS)}
-    return [connection for connection in connections if connection.fileno() in ready]
 
 
 if __name__ == "__main__":

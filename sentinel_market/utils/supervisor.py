@@ -8,11 +8,10 @@ import signal
 import socket
 import threading
 import time
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from importlib import import_module
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Final
@@ -32,27 +31,30 @@ class Program:
     """The entry point and environment of a supervised process.
 
     Attributes:
-        command: An executable with its arguments. With a preload module, it is the words after `python -m`.
+        command: An executable with its arguments.
         log: The file that gets all its output.
         environment: Variables to add to the supervisor's environment.
-        num_peers: With a preload module, how many processes share the cores, this one included.
     """
 
     command: Sequence[str]
     log: Path
     environment: Mapping[str, str] = field(default_factory=dict)
-    num_peers: int = 1
+
+    def enter(self) -> None:
+        """In a new child, send all output to the log, and add the variables."""
+        with self.log.open("ab") as output:
+            os.dup2(output.fileno(), 1)
+            os.dup2(output.fileno(), 2)
+        os.environ.update(self.environment)
 
 
 @dataclass
 class _Child:
     program: Program
     pid: int
-    lifeline: socket.socket
     status: Connection
     exit_code: int | None = None
     started_at: float = field(default_factory=time.monotonic)
-    was_stopped: bool = False
     pause: float = 0.5
     restart_at: float | None = None
 
@@ -63,23 +65,16 @@ class Supervisor:
     Args:
         log_file: The log of the fork server.
         environment: The environment of the fork server, which each child inherits.
-        preload: A module that runs the commands without `exec`. The server calls its `load()` in the background,
-            and each child calls its `prepare(num_peers)` and `run(command)`.
         cwd: The folder in which the children run.
     """
 
-    def __init__(
-        self, log_file: Path, environment: Mapping[str, str], *, preload: str = "", cwd: Path | None = None
-    ) -> None:
+    def __init__(self, log_file: Path, environment: Mapping[str, str], *, cwd: Path | None = None) -> None:
         self._log = log_file
-        self._preload = preload
         self._lock = threading.Lock()
         self._children: dict[str, _Child] = {}
         log_file.parent.mkdir(parents=True, exist_ok=True)
         with log_file.open("ab") as output:
             self._server = ForkServer(environment, output=output, cwd=cwd)
-        if preload:
-            self._server.preload(partial(_load, preload))
 
     def start(self, name: str, program: Program) -> None:
         """Start a child."""
@@ -87,8 +82,8 @@ class Supervisor:
         program.log.touch(0o600)
         program = replace(program, log=program.log.absolute(), environment=dict(program.environment))
         with self._reporting_errors():
-            lifeline, status = self._server.fork(partial(_run, program, self._preload))
-            self._children[name] = _Child(program, pid=status.recv(), lifeline=lifeline, status=status)
+            status = self._fork(program)
+            self._children[name] = _Child(program, pid=status.recv(), status=status)
 
     def restart(self, name: str) -> None:
         """Run the program of a child that has ended again."""
@@ -104,13 +99,11 @@ class Supervisor:
         with self._lock, self._reporting_errors():
             if child.exit_code is None and child.status.poll():
                 child.exit_code = child.status.recv()
-                child.lifeline.close()
         return child.exit_code
 
     def stop(self, name: str, stop_signal: signal.Signals = signal.SIGTERM) -> None:
         """Send a signal, and wait until the child is gone. A child that does not stop in time is killed."""
         child = self._children[name]
-        child.was_stopped = True
         for number in (stop_signal, signal.SIGKILL):
             if self.exit_code(name) is None:
                 with suppress(ProcessLookupError):
@@ -118,12 +111,6 @@ class Supervisor:
             deadline = time.monotonic() + STOP_SECONDS
             while self.exit_code(name) is None and time.monotonic() < deadline:
                 time.sleep(0.05)
-
-    def require_alive(self, *, except_for: Collection[str] = ()) -> None:
-        """Raise FatalError, with the end of its log, if a child has failed that nobody stopped."""
-        for name, child in list(self._children.items()):
-            if not child.was_stopped and name not in except_for and (exit_code := self.exit_code(name)):
-                raise FatalError(f"{name} has stopped with exit code {exit_code}. {describe_log(child.program.log)}")
 
     def restart_ended(self) -> None:
         """Start the children again that have ended, after a pause that grows while they keep ending."""
@@ -141,16 +128,17 @@ class Supervisor:
 
     def close(self) -> None:
         """Stop all children, and wait until they are gone."""
-        try:
-            self._server.close(has_children=bool(self._children))
-        finally:  # After a second Ctrl-C, this ends preloaded children at once.
-            for name, child in self._children.items():
-                child.lifeline.close()
-                try:
-                    self.exit_code(name)
-                except FatalError:  # The fork server has died before this child, and so could not stop it.
-                    with suppress(ProcessLookupError):
-                        os.kill(child.pid, signal.SIGTERM)
+        self._server.close()
+        for name, child in self._children.items():
+            try:
+                self.exit_code(name)
+            except FatalError:  # The fork server has died before this child, and so could not stop it.
+                with suppress(ProcessLookupError):
+                    os.kill(child.pid, signal.SIGTERM)
+
+    def _fork(self, program: Program) -> Connection:
+        """Run a program in a new child, and return the status pipe of `ForkServer.fork`."""
+        return self._server.fork(partial(_exec, program))[1]
 
     @contextmanager
     def _reporting_errors(self) -> Iterator[None]:
@@ -160,29 +148,10 @@ class Supervisor:
             raise FatalError(f"the fork server has stopped. {describe_log(self._log)}") from None
 
 
-def _load(preload: str) -> None:
-    import_module(preload).load()
-
-
-def _run(program: Program, preload: str, lifeline: socket.socket) -> None:
-    """In a new child, run the program with all output in its log."""
-    with program.log.open("ab") as output:
-        os.dup2(output.fileno(), 1)
-        os.dup2(output.fileno(), 2)
-    os.environ.update(program.environment)
-    if not preload:
-        signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores it, and the command would inherit that.
-        os.execvp(program.command[0], list(program.command))
-    module = import_module(preload)
-    module.prepare(program.num_peers)
-    threading.Thread(target=_end_with_owner, args=(lifeline,), daemon=True).start()
-    module.run(program.command)
-
-
-def _end_with_owner(lifeline: socket.socket) -> None:
-    """Kill this process and its children when the supervisor is gone, even if the fork server has died before."""
-    lifeline.recv(1)
-    os.killpg(0, signal.SIGKILL)  # 0 means this process's own group.
+def _exec(program: Program, _connection: socket.socket) -> None:
+    program.enter()
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores it, and the command would inherit that.
+    os.execvp(program.command[0], list(program.command))
 
 
 def read_tail(log_file: Path, num_lines: int) -> list[str]:

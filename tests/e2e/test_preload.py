@@ -14,8 +14,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from sentinel_market.utils.errors import FatalError
-from sentinel_market.utils.supervisor import Program, Supervisor
+from lab.harness.forking import ModuleProgram, PreloadedSupervisor
+from sentinel_market.utils.supervisor import Supervisor, describe_log
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 
@@ -46,7 +46,9 @@ def supervisor(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Supervisor]
     (folder / "worker.py").write_text("raise SystemExit('a file in the current folder has hidden the package')")
     path = os.pathsep.join(filter(None, (str(modules), os.environ.get("PYTHONPATH"))))
     environment = os.environ | {"PYTHONPATH": path, "OMP_NUM_THREADS": "2", "MKL_DYNAMIC": "FALSE"}
-    with closing(Supervisor(folder / "log", environment, preload="lab.harness.preload", cwd=folder)) as supervisor:
+    with closing(
+        PreloadedSupervisor(folder / "log", environment, preload="lab.harness.preload", cwd=folder)
+    ) as supervisor:
         yield supervisor
 
 
@@ -71,29 +73,27 @@ def test_a_child_has_torch_and_its_share_of_the_cores(
     supervisor: Supervisor, tmp_path: Path, num_peers: int, num_threads: int
 ) -> None:
     log = tmp_path / f"peer-of-{num_peers}"
-    supervisor.start(log.name, Program(command=["probe", "wait"], log=log, num_peers=num_peers))
+    supervisor.start(log.name, ModuleProgram(command=["probe", "wait"], log=log, num_peers=num_peers))
     facts = read_facts(supervisor, log)
     assert (facts["had_torch"], facts["threads"], facts["answer"]) == (True, num_threads, 3)
 
 
 def test_a_killed_child_takes_its_children_along_and_can_start_again(supervisor: Supervisor, tmp_path: Path) -> None:
     log = tmp_path / "victim"
-    supervisor.start("victim", Program(command=["probe", "wait"], log=log))
+    supervisor.start("victim", ModuleProgram(command=["probe", "wait"], log=log))
     grandchild = read_facts(supervisor, log)["grandchild"]
     supervisor.stop("victim", signal.SIGKILL)
     assert supervisor.exit_code("victim") == -signal.SIGKILL
-    supervisor.require_alive()
     while is_running(grandchild):
         time.sleep(0.1)
     supervisor.restart("victim")
     assert read_facts(supervisor, log, start=2)["grandchild"] != grandchild
 
 
-def test_a_child_that_fails_is_named_with_the_end_of_its_log(supervisor: Supervisor, tmp_path: Path) -> None:
-    supervisor.start("unlucky", Program(command=["probe", "fail"], log=tmp_path / "unlucky"))
+def test_a_child_that_fails_leaves_its_exit_code_and_a_printable_log(supervisor: Supervisor, tmp_path: Path) -> None:
+    supervisor.start("unlucky", ModuleProgram(command=["probe", "fail"], log=tmp_path / "unlucky"))
     while supervisor.exit_code("unlucky") is None:
         time.sleep(0.1)
-    with pytest.raises(FatalError, match=r"(?s)unlucky has stopped with exit code 1.*no \\x1b\[2J luck"):
-        supervisor.require_alive()
-    supervisor.require_alive(except_for=["unlucky"])
+    assert supervisor.exit_code("unlucky") == 1
+    assert describe_log(tmp_path / "unlucky").endswith(r"no \x1b[2J luck")
     supervisor.stop("unlucky")

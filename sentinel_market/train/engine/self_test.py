@@ -16,12 +16,12 @@ import shutil
 import sys
 import sysconfig
 import threading
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from importlib import metadata
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import blake3
 import torch
@@ -36,13 +36,12 @@ from sentinel_market.train.compute.products import integer_matmul
 from sentinel_market.train.engine.vectors import compute_digests, load_vectors, normals, temporary_store
 from sentinel_market.utils.errors import ConfigError, ProcessFailedError, StoppedError
 from sentinel_market.utils.files import cache_folder, describe_os_error, write_atomically
-from sentinel_market.utils.isolation import START_SECONDS, ChildProcess, call_all
+from sentinel_market.utils.isolation import START_SECONDS, run_isolated
 from sentinel_market.utils.memory import release_free_memory, reuse_freed_memory
 from sentinel_market.utils.version import __version__
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 COMPILE_SECONDS: Final = 3600.0
 """The time limit of a call that may compile all kernels."""
@@ -97,7 +96,7 @@ def run_self_test(device: str, stopping: threading.Event | None = None, *, again
     """
     if device in _results and not again:
         return _results[device]
-    fingerprint, candidates = _call_in_child(_inspect_device, device, timeout=START_SECONDS, stopping=stopping)
+    fingerprint, candidates = run_isolated(_inspect_device, device, timeout=START_SECONDS, stopping=stopping)
     path = _kernels_folder() / f"self-test-{fingerprint}.json"
     try:
         result = None if again else _read_result(path)
@@ -192,7 +191,7 @@ def _choose_implementation(
     for candidate in candidates:
         timeout = COMPILE_SECONDS if candidate.compiled else START_SECONDS
         try:
-            failure = _call_in_child(_test_implementation, device, candidate, timeout=timeout, stopping=stopping)
+            failure = run_isolated(_test_implementation, device, candidate, timeout=timeout, stopping=stopping)
         except ProcessFailedError as error:
             failure, is_lasting = f"the test of {SelfTest(candidate).describe()} has failed: {error}", False
         if failure is None:
@@ -205,11 +204,6 @@ def _choose_implementation(
     else:
         path.unlink(missing_ok=True)
     return result
-
-
-def _call_in_child(function: Callable[..., T], *args: object, timeout: float, stopping: threading.Event | None) -> T:
-    with closing(ChildProcess(stopping=stopping)) as child:
-        return call_all([child], function, *args, timeout=timeout, stopping=stopping)[0]
 
 
 def _inspect_device(device: str) -> tuple[str, list[Implementation]]:

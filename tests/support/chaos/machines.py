@@ -20,8 +20,9 @@ from typing import Final
 import pytest
 
 from lab.bench.namespaces import run_command
+from lab.harness.forking import ModuleProgram, PreloadedSupervisor
 from sentinel_market.utils.settings import environment_without_settings
-from sentinel_market.utils.supervisor import Program, Supervisor
+from sentinel_market.utils.supervisor import Supervisor
 from tests.support.command_line import PASSWORD
 
 VERIFIERS: Final = ("verifier-1", "verifier-2", "verifier-3")
@@ -64,7 +65,7 @@ class Machine:
         environment |= {"SENTINEL_HOME": str(self.home), "SENTINEL_PASSWORD": PASSWORD, "TMPDIR": str(self.disk)}
         command = ["sentinel_market", *map(str, words)]
         log = self.folder / f"{program}.log"
-        self.supervisor.start(program, Program(command=command, log=log, environment=environment))
+        self.supervisor.start(program, ModuleProgram(command=command, log=log, environment=environment))
 
     def exit_code(self, program: str = "") -> int | None:
         """Return None while a program runs. By default it is the one that has the machine's name."""
@@ -187,7 +188,9 @@ def _start_supervisor(folder: Path) -> Supervisor:
         "LD_PRELOAD": str(folder / "clock.so"),
         "PYTHONPATH": str(Path(__file__).parents[3]),
     }
-    return Supervisor(folder / "fork-server.log", environment, preload="tests.support.chaos.preload", cwd=folder)
+    return PreloadedSupervisor(
+        folder / "fork-server.log", environment, preload="tests.support.chaos.preload", cwd=folder
+    )
 
 
 def _keep_logs(machine: Machine) -> None:

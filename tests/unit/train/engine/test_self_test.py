@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 import torch
 
+from lab.harness.forking import fork_launcher
 from sentinel_market.node.job_process import list_classes
 from sentinel_market.train.compute import fusion, products
 from sentinel_market.train.compute.device import Devices
@@ -26,7 +27,6 @@ from sentinel_market.train.engine import self_test
 from sentinel_market.train.engine.self_test import SelfTest, run_self_test, worst_case_codes
 from sentinel_market.train.planning.speed import measure_portable_flops
 from sentinel_market.utils.errors import ConfigError, ProcessFailedError, StoppedError
-from sentinel_market.utils.isolation import fork_launcher
 from tests.support.simulated_cuda import Gpu, call_on_gpu
 
 EAGER, COMPILED = Implementation(), Implementation(compiled=True)
@@ -177,7 +177,7 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> ScriptedMachine:
     scripted = ScriptedMachine()
     monkeypatch.setenv("TORCH_COMPILE_DISABLE", "0")
     monkeypatch.setattr(self_test, "prepare_child", lambda _: None)
-    monkeypatch.setattr(self_test, "_call_in_child", scripted.call)
+    monkeypatch.setattr(self_test, "run_isolated", scripted.call)
     return scripted
 
 
