@@ -112,7 +112,7 @@ def measure(model: str, folder: Path, *, steps: int, precision: Precision) -> No
 
     plain_total = plain.steps_seconds + plain.held_out_seconds * len(progress.held_out)
     print(f"{steps} steps in {precision}, {audits} audits, {len(progress.held_out)} held-out passes")
-    print(f"held-out loss: {progress.held_out_loss:.4f}, and {plain.held_out_loss:.4f} in the plain loop")
+    print(f"held-out loss: {progress.held_out[-1].loss:.4f}, and {plain.held_out_loss:.4f} in the plain loop")
     print(f"CPU seconds of the start-up: {_format_seconds(start_up)}")
     print(f"CPU seconds after it: {_format_seconds(cpu)}")
     print(f"plain loop: {plain.steps_seconds:.1f} for the steps, {plain_total:.1f} with the held-out passes")

@@ -19,6 +19,7 @@ from typing import Final
 import torch
 
 from lab.bench.grpo_loss import compare_with_trl
+from lab.bench.peft_loop import lora_config
 from lab.bench.programs import cpu_seconds
 from lab.harness.network import LabNetwork
 from lab.harness.workloads import REAL_MODEL
@@ -28,7 +29,6 @@ from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.completions import PADDING, pad_rows
 from sentinel_market.train.engine.inputs import read_corpus, train_batch, training_config
 from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.models.architecture import lora_config
 from sentinel_market.train.models.base_model import require_base_model, resolve_model
 from sentinel_market.train.planning.prepare import with_base_digest
 from sentinel_market.train.tune import plan_run

@@ -17,6 +17,7 @@ from unittest import mock
 
 import torch
 
+from lab.bench.peft_loop import lora_config
 from sentinel_market.train.config.spec import TrainSpec
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.corpus import Corpus
@@ -26,7 +27,6 @@ from sentinel_market.train.engine.metrics import step_metrics
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.objectives.grpo import make_policy_batch
 from sentinel_market.train.engine.step import Update, run_passes
-from sentinel_market.train.models.architecture import lora_config
 
 
 @dataclass(frozen=True)

@@ -21,7 +21,7 @@ import psutil
 
 from lab.bench.programs import process_tree
 from lab.harness.network import SUBMITTER, LabNetwork
-from sentinel_market.train.engine.memory import mapped_bytes, replay_bytes, stage_bytes
+from sentinel_market.train.engine.memory import base_bytes, replay_bytes, stage_bytes
 from sentinel_market.train.output.record import read_record
 
 _POLL_SECONDS = 0.5
@@ -63,7 +63,7 @@ def main() -> None:
         if command.returncode:
             sys.exit(command.returncode)
         spec = read_record(result).spec
-    base = mapped_bytes(spec)
+    base = base_bytes(spec)
     quoted = {"worker": stage_bytes(spec) - base, "verifier": replay_bytes(spec) - base}
     print(f"the shared base: {base / 1e9:.2f} GB")
     for name, sizes in sorted(peaks.items()):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -15,7 +16,12 @@ from sentinel_market.train.data.corpus import IGNORED, position_ids, token_ids
 from sentinel_market.train.engine.batches import Batch
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.precision import DTYPES, autocast
-from sentinel_market.train.models.architecture import lora_config
+from sentinel_market.train.models.architecture import get_meta_model
+
+
+def lora_config(model: ModelSection) -> Any:
+    """Return a copy of the `peft.LoraConfig` of a model with adapters, for its text model."""
+    return copy.deepcopy(get_meta_model(model).peft_config["default"])
 
 
 class PeftLoop:

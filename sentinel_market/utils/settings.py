@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.files import expand_path
 from sentinel_market.utils.text import decode_text
 
 
@@ -211,7 +212,7 @@ def _find_problems(environ: Mapping[str, str]) -> Iterator[str]:
 
 def _read_path(environ: Mapping[str, str], name: str) -> Path | None:
     value = environ.get(name)
-    return Path(value).expanduser().absolute() if value else None
+    return expand_path(value).absolute() if value else None
 
 
 def _read_home(environ: Mapping[str, str]) -> Path:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import operator
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache, lru_cache
 from typing import Annotated, Any, Final, Literal
@@ -77,6 +77,8 @@ Replicas = Annotated[int, Field(ge=1, le=256)]
 
 # This pydantic configuration is for untrusted input: no unknown fields, no type conversion, and no NaN or Inf.
 STRICT: Final = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False)
+_json_adapter: Final[Callable[[type], TypeAdapter[Any]]] = cache(TypeAdapter)
+"""The serializer of a spec's own class, which may be a subclass."""
 
 
 @with_config(STRICT)
@@ -386,7 +388,7 @@ class TrainSpec:
 
     def to_bytes(self) -> bytes:
         """Return the spec as JSON. Equal specs give equal bytes."""
-        return _json_adapter(self).dump_json(self, indent=1, warnings=False)
+        return _json_adapter(type(self)).dump_json(self, indent=1, warnings=False)
 
     def digest(self) -> str:
         """Return the BLAKE3 digest of `to_bytes`."""
@@ -409,7 +411,7 @@ class TrainSpec:
             SpecError: The spec is invalid. The message lists all problems.
         """
         try:
-            spec: TrainSpec = _json_adapter(self).validate_json(self.to_bytes())
+            spec: TrainSpec = _json_adapter(type(self)).validate_json(self.to_bytes())
         except ValidationError as error:
             raise SpecError(describe_errors(error)) from None
         if problems := spec.find_contradictions():
@@ -476,17 +478,6 @@ def _parse_architecture(text: str) -> Mapping[str, Any]:
     except (ValueError, RecursionError):
         return {}
     return settings if isinstance(settings, dict) else {}
-
-
-def _json_adapter(spec: TrainSpec) -> TypeAdapter[Any]:
-    """Return the serializer of a spec's own class, which may be a subclass."""
-    spec_class: type = type(spec)
-    return _make_adapter(spec_class)
-
-
-@cache
-def _make_adapter(spec_class: type) -> TypeAdapter[Any]:
-    return TypeAdapter(spec_class)
 
 
 def describe_errors(error: ValidationError) -> list[str]:

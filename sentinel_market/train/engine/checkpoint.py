@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from sentinel_market.train.compute.products import split
 from sentinel_market.train.engine.codecs.gradients import QuantizedGradient
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.optimizer import adamw_step_
@@ -109,7 +110,7 @@ def apply_gradient(
     weights = torch.empty_like(checkpoint.weights)
     first_moment = torch.empty_like(weights)
     second_moment = torch.empty_like(weights)
-    for chunk in _chunks(model.size):
+    for chunk in split(model.size, _CHUNK):
         weights[chunk] = checkpoint.weights[chunk]
         first_moment[chunk] = checkpoint.first_moment[chunk]
         second_moment[chunk] = checkpoint.second_moment[chunk]
@@ -126,10 +127,6 @@ def apply_gradient(
         if not np.isfinite(weights[chunk].numpy()).all() or not np.isfinite(second_moment[chunk].numpy()).all():
             raise NonFiniteError("the optimizer step gives NaN or Inf")
     return Checkpoint(weights=weights, first_moment=first_moment, second_moment=second_moment, step=checkpoint.step + 1)
-
-
-def _chunks(size: int) -> list[slice]:
-    return [slice(start, start + _CHUNK) for start in range(0, size, _CHUNK)]
 
 
 def merge_replicas(start: Checkpoint, replicas: Sequence[Checkpoint]) -> Checkpoint:
@@ -156,7 +153,7 @@ def merge_replicas(start: Checkpoint, replicas: Sequence[Checkpoint]) -> Checkpo
 def _weighted_mean(vectors: Sequence[Tensor], counts: Sequence[int]) -> Tensor:
     """Return the mean of fp32 vectors [N]. It is summed in fp64 and rounded once."""
     mean = torch.empty_like(vectors[0])
-    for chunk in _chunks(len(mean)):
+    for chunk in split(len(mean), _CHUNK):
         total = torch.zeros_like(mean[chunk], dtype=torch.float64)
         for vector, count in zip(vectors, counts, strict=True):
             total += vector[chunk].double() * count

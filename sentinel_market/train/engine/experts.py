@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from sentinel_market.train.engine.base_weights import project_expert
+from sentinel_market.train.engine.base_weights.layers import project_expert
 from sentinel_market.train.models.adapters import get_experts
 
 _Adapter = tuple[tuple[Tensor, ...], tuple[Tensor, ...], float]

@@ -88,11 +88,6 @@ def kept_pass_bytes(spec: TrainSpec, stage: int) -> int:
     return _num_layers(spec, stage) * _layer_bytes(spec, spec.training.precision)
 
 
-def mapped_bytes(spec: TrainSpec) -> int:
-    """Return the size of the base model in its files. All processes of a machine share it."""
-    return _base_bytes(spec, 0, 1)
-
-
 def group_sizes(spec: TrainSpec) -> list[int]:
     """Return the ways in which one device can hold a stage, the fastest first: RESIDENT, then ever smaller groups."""
     if spec.model.method != "lora" or not spec.model.is_pretrained or spec.compute_class.tensor_parallel > 1:
@@ -117,7 +112,7 @@ def stage_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
     """Return the memory of training the largest stage on a CPU, with its part of the base model."""
     stages = spec.parallelism.stages
     return max(
-        _base_bytes(spec, stage, stages, group=group)
+        base_bytes(spec, stage, stages, group=group)
         + _stage_state_bytes(spec, stage, group)
         + _pass_bytes(spec, stage, "cpu", group=group)
         for stage in range(stages)
@@ -128,7 +123,7 @@ def stage_device_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
     """Return the GPU memory of training the largest stage."""
     stages, precision = spec.parallelism.stages, spec.training.precision
     return GPU_RUNTIME_BYTES + max(
-        _base_bytes(spec, stage, stages, precision=precision, group=group)
+        base_bytes(spec, stage, stages, precision=precision, group=group)
         + _DEVICE_VECTORS * _vector_bytes(spec, stage)
         + _pass_bytes(spec, stage, "cuda", group=group)
         for stage in range(stages)
@@ -145,14 +140,14 @@ def replay_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
     """Return the memory of the most expensive replay on a CPU, with the base model."""
     # A replay holds only two of its vectors during a pass. The later ones reuse the memory of the freed activations.
     later_vectors = (_REPLAY_VECTORS - 2) * max(_vector_bytes(spec, stage) for stage in range(spec.parallelism.stages))
-    base = _base_bytes(spec, 0, 1, group=group)
+    base = base_bytes(spec, group=group)
     return _replay_state_bytes(spec, group) + base + max(0, _largest_pass_bytes(spec, "cpu", group) - later_vectors)
 
 
 def replay_device_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
     """Return the GPU memory of the most expensive replay."""
     vectors = _DEVICE_VECTORS * sum(_vector_bytes(spec, stage) for stage in range(spec.parallelism.stages))
-    base = _base_bytes(spec, 0, 1, precision=spec.training.precision, group=group)
+    base = base_bytes(spec, precision=spec.training.precision, group=group)
     return GPU_RUNTIME_BYTES + base + vectors + _largest_pass_bytes(spec, "cuda", group)
 
 
@@ -318,10 +313,10 @@ class _FrozenBytes(NamedTuple):
     rest: int
 
 
-def _base_bytes(
-    spec: TrainSpec, stage: int, num_stages: int, *, precision: Precision = "fp32", group: int = RESIDENT
+def base_bytes(
+    spec: TrainSpec, stage: int = 0, num_stages: int = 1, *, precision: Precision = "fp32", group: int = RESIDENT
 ) -> int:
-    """Return how much of the base model a stage holds at a time."""
+    """Return how much of the base model a stage holds at a time. By default that is all of it, as in its files."""
     layers, rest = _frozen_bytes(spec.model, stage, num_stages, precision=precision)
     return rest + sum(layers if group == RESIDENT else sorted(layers)[-2:])
 

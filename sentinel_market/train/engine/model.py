@@ -20,7 +20,8 @@ from sentinel_market.train.compute.portable import portable_arithmetic
 from sentinel_market.train.config.spec import ModelSection, Precision
 from sentinel_market.train.data.corpus import position_ids, token_ids
 from sentinel_market.train.engine.attention import use_own_attention
-from sentinel_market.train.engine.base_weights import decode_on_use, load_frozen, scale_names, use_exact_products
+from sentinel_market.train.engine.base_weights.layers import decode_on_use, use_exact_products
+from sentinel_market.train.engine.base_weights.loading import load_frozen, scale_names
 from sentinel_market.train.engine.batches import Microbatch
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.experts import run_experts_in_order

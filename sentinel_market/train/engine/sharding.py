@@ -22,7 +22,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn import functional
 
 from sentinel_market.train.config.spec import ModelSection, Precision, TrainSpec
-from sentinel_market.train.engine.base_weights import SCALES_SUFFIX
+from sentinel_market.train.engine.base_weights.layers import SCALES_SUFFIX
 from sentinel_market.train.engine.batches import Microbatch
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput

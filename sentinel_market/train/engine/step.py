@@ -88,22 +88,20 @@ def compute_update(
 
 
 def compute_gradient(
-    model: Stage, weights: Tensor, batch: Batch, *, config: TrainingConfig, link: PipelineLink | None = None
+    model: Stage, weights: Tensor, batch: Batch, *, config: TrainingConfig
 ) -> tuple[tuple[MicrobatchOutput, ...], Tensor]:
     """Run a batch's microbatches, and return their outputs with the gradient before quantization: fp32, [N]."""
-    outputs = run_passes(model, weights, batch, config=config, link=link)
+    outputs = run_passes(model, weights, batch, config=config)
     return outputs, model.compute_gradient(config)
 
 
-def run_passes(
-    model: Stage, weights: Tensor, batch: Batch, *, config: TrainingConfig, link: PipelineLink | None = None
-) -> tuple[MicrobatchOutput, ...]:
+def run_passes(model: Stage, weights: Tensor, batch: Batch, *, config: TrainingConfig) -> tuple[MicrobatchOutput, ...]:
     """Run the passes of all microbatches, and return their outputs. Raises NonFiniteError.
 
-    Without a link, a stage before the last runs only forward if the batch has no gradients for it.
+    A stage before the last runs only forward if the batch has no gradients for it.
     """
     _load(model, weights, batch)
-    return _run_loaded(model, batch, config, link)
+    return _run_loaded(model, batch, config, link=None)
 
 
 def _run_loaded(

@@ -120,7 +120,7 @@ class StreamedStage(StageModel):
             weight = super()._load_frozen(name, self._precision)
             self.loaded_bytes += weight.nbytes
             if self._copy_stream is None:
-                _prefetch(weight)
+                populate_pages(weight.data_ptr(), weight.nbytes)  # This reads it from the disk.
                 values[parameter] = weight.to(self.device)
             else:
                 with torch.cuda.device(self.device), torch.cuda.stream(self._copy_stream):
@@ -341,8 +341,3 @@ def _differentiate(outputs: Mapping[Tensor, Tensor], sources: Sequence[Tensor]) 
         return {}
     gradients = torch.autograd.grad(list(outputs), sources, list(outputs.values()), allow_unused=True)
     return {source: gradient for source, gradient in zip(sources, gradients, strict=True) if gradient is not None}
-
-
-def _prefetch(weight: Tensor) -> None:
-    """Read a mapped tensor from the disk."""
-    populate_pages(weight.data_ptr(), weight.nbytes)

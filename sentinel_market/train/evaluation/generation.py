@@ -167,10 +167,6 @@ class TextGenerator:
         """Return the tokens of a prompt, in the format of the training data. Raises ConfigError."""
         return prompt_tokens(self.tokenizer, text, self.source.chat)
 
-    def answers(self, prompts: Sequence[Sequence[int]], max_tokens: int = 64, temperature: float = 0.0) -> list[str]:
-        """Return the final answers of `generate`."""
-        return [answer.answer for answer in self.generate(prompts, max_tokens, temperature)]
-
     def generate(self, prompts: Sequence[Sequence[int]], max_tokens: int, temperature: float = 0.0) -> list[Completion]:
         """Return one answer for each prompt of token ids. At temperature 0 it is greedy.
 

@@ -46,11 +46,6 @@ class TrainProgress:
     is_stalled: bool = False
 
     @property
-    def held_out_loss(self) -> float | None:
-        """The newest held-out loss, or None before the first measurement."""
-        return self.held_out[-1].loss if self.held_out else None
-
-    @property
     def value(self) -> float | None:
         """The loss or the reward of the newest step, or None before the first."""
         return self.loss if self.reward is None else self.reward

@@ -7,7 +7,6 @@ The input is a `ModelSection`, the part of a spec that describes the model. Its 
 
 from __future__ import annotations
 
-import copy
 import dataclasses
 import json
 import math
@@ -99,7 +98,7 @@ def max_seq_len(model: ModelSection) -> int:
     depend on the other documents of its microbatch. So such a model ends at its original length.
     """
     config = get_meta_model(model).config
-    if _has_longrope(config):
+    if (getattr(config, "rope_parameters", None) or {}).get("rope_type") == "longrope":
         return int(min(config.original_max_position_embeddings, config.max_position_embeddings))
     return int(config.max_position_embeddings)
 
@@ -159,11 +158,6 @@ def stored_name(model: ModelSection, name: str) -> str:
     if name == "lm_head.weight" and get_meta_model(model).config.model_type == "gpt_neox":
         return "embed_out.weight"  # transformers renames it while it loads and saves.
     return name.replace(".base_layer", "")  # peft moves the layer that it adapts.
-
-
-def lora_config(model: ModelSection) -> Any:
-    """Return the `peft.LoraConfig` of a model with adapters, for its text model."""
-    return copy.deepcopy(get_meta_model(model).peft_config["default"])
 
 
 def get_meta_model(model: ModelSection) -> Any:
@@ -293,7 +287,3 @@ def _with_sizes(model: ModelSection) -> ModelSection:
             sum(weight.numel() for weight in layer.parameters() if weight.requires_grad) for layer in layers
         ),
     )
-
-
-def _has_longrope(config: Any) -> bool:
-    return (getattr(config, "rope_parameters", None) or {}).get("rope_type") == "longrope"

@@ -396,12 +396,10 @@ def _is_intact(path: Path, tensor: TensorHeader) -> bool:
     try:
         with path.open("rb") as file:
             header = file.read(_TENSOR_HEADER_BYTES)
-            hasher = blake3()
-            while chunk := file.read(_CHUNK_BYTES):
-                hasher.update(chunk)
+            checksum = hashlib.file_digest(file, blake3).hexdigest()  # type: ignore[arg-type]
     except OSError:
         return False
-    return header == _tensor_header(tensor, hasher.hexdigest())
+    return header == _tensor_header(tensor, checksum)
 
 
 class _HashingReader:

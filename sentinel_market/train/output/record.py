@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -20,7 +21,6 @@ BEST_FOLDER: Final = "best"
 """This subfolder is a complete result too. It is there if an earlier checkpoint had the best held-out result."""
 SAMPLES_FILE: Final = "samples.jsonl"
 """Held-out prompts, with the answers of the model before and after training."""
-_READ_BYTES: Final = 1 << 20
 _NOTABLE_MAJORITY: Final = 0.1
 
 
@@ -203,8 +203,5 @@ def list_result_files(folder: Path) -> dict[str, Path]:
 
 def digest_file(path: Path) -> str:
     """Return the BLAKE3 digest of a file of any size."""
-    hasher = blake3()
     with path.open("rb") as file:
-        while block := file.read(_READ_BYTES):
-            hasher.update(block)
-    return hasher.hexdigest()
+        return hashlib.file_digest(file, blake3).hexdigest()  # type: ignore[arg-type]

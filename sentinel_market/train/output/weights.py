@@ -20,7 +20,7 @@ from torch import Tensor
 
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.models.adapters import TOKEN_ROWS
-from sentinel_market.train.models.architecture import get_meta_model, lora_config, stored_name
+from sentinel_market.train.models.architecture import get_meta_model, stored_name
 from sentinel_market.train.models.families import get_family
 from sentinel_market.train.models.layout import flat_size, get_parameter_specs
 from sentinel_market.train.models.quantized_base import load_decoded
@@ -133,7 +133,7 @@ def _add_product(merged: Tensor, left: Tensor, right: Tensor, *, scale: float) -
 
 def adapter_config(model: ModelSection) -> dict[str, Any]:
     """Return the settings that affect the adapter's output. All others have the defaults of `peft`."""
-    config = lora_config(model)
+    config = get_meta_model(model).peft_config["default"]
     target_modules: str | list[str] = sorted(config.target_modules)
     if target_modules and loads_with_wrapper(model):  # The image encoder has modules of the same names.
         target_modules = rf"{re.escape(WRAPPED_PREFIX)}layers\..*\.({'|'.join(target_modules)})"

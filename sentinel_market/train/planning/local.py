@@ -97,7 +97,7 @@ def list_local_plans(spec: TrainSpec, *, on_gpu: bool) -> tuple[MemoryPlan, ...]
 
 def measure_hardware(device: str, *, portable: bool) -> Hardware:
     """Return this machine with its free memory. The disk counts as infinitely fast."""
-    fp32_flops, half_flops = _measure_speeds_once(device)
+    fp32_flops, half_flops = measure_speeds(device)
     return Hardware(
         device="this machine",
         gpu_bytes=free_device_memory(device) or 0,
@@ -107,11 +107,6 @@ def measure_hardware(device: str, *, portable: bool) -> Hardware:
         portable_flops=measure_portable_flops(device) if portable else 0,
         disk_speed=MAX_RATE,
     )
-
-
-@cache
-def _measure_speeds_once(device: str) -> tuple[int, int]:
-    return measure_speeds(device)
 
 
 def _choose_class(request: TrainRequest, device: str) -> ComputeClass:

@@ -39,8 +39,9 @@ _PASSES_OF_FULL_TRAINING: Final = 3
 _PASSES_OF_LORA: Final = 2
 
 
+@cache
 def measure_speeds(device: str) -> tuple[int, int]:
-    """Return the FLOP/s with which this process trains on a device, in fp32 and in bf16."""
+    """Return the FLOP/s with which this process trains on a device, in fp32 and in bf16. It is measured once."""
     fp32_flops = _measure_flops(device, "fp32")
     if is_cpu(device):  # Some CPUs take minutes for a pass in bf16, so it is not measured.
         return fp32_flops, fp32_flops // _CPU_SLOWDOWN_IN_16_BITS

@@ -26,6 +26,7 @@ from sentinel_market.train.data.loading.files import (
     read_rows,
 )
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.files import expand_path
 
 if TYPE_CHECKING:
     import datasets
@@ -95,7 +96,7 @@ def open_source(data: Data) -> DataSource:
     if not name:
         raise ConfigError("the dataset path is empty; pass a file or a folder")
     try:
-        path = Path(name).expanduser()
+        path = expand_path(name)
         if path.is_file():
             return DataSource(name, [_open_file(path)])
         if path.is_dir():
@@ -108,7 +109,7 @@ def open_source(data: Data) -> DataSource:
         if _HUB_NAME.fullmatch(name) and not has_file_suffix and not path.parent.exists():
             return _by_split(name, _open_in_memory(name, _load_from_hub(name)), [])
         similar = difflib.get_close_matches(path.name, [file.name for file in path.parent.glob("*")], n=1)
-    except (OSError, RuntimeError) as error:  # "~name" of an unknown user gives a RuntimeError.
+    except OSError as error:
         raise ConfigError(f"{name} cannot be opened ({short_reason(error)}); check the path") from None
     advice = f"did you mean {path.with_name(similar[0])}?" if similar else "check the path"
     raise ConfigError(f"there is no file or folder {name}; {advice}")

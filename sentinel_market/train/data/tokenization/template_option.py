@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from sentinel_market.train.data.errors import short_reason
@@ -17,6 +16,7 @@ from sentinel_market.train.data.tokenization.documents import Document
 from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenization.template_header import reads_variable, with_argument, with_header
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.files import expand_path
 from sentinel_market.utils.text import decode_text, escape_controls
 
 if TYPE_CHECKING:
@@ -61,8 +61,8 @@ def read_template_option(option: str, tokenizer: PreTrainedTokenizerBase, inheri
         parsed = int(value) if value.isdecimal() else {"true": True, "false": False}.get(value.lower(), value)
         return with_argument(template, name, parsed)
     try:
-        template = decode_text(Path(option).expanduser().read_bytes()).replace("\r\n", "\n")
-    except (OSError, ValueError, RuntimeError) as error:  # "~name" of an unknown user gives a RuntimeError.
+        template = decode_text(expand_path(option).read_bytes()).replace("\r\n", "\n")
+    except (OSError, ValueError) as error:
         raise ConfigError(
             f"{option} cannot be read ({short_reason(error)}); give --chat-template a Jinja file, none or fold-system"
         ) from None

@@ -4,13 +4,3 @@
 parameter of its module, which is read at each call. So sharding and streaming can move it without knowing its form.
 A matrix of 4 bits is two parameters: its codes under its own name, and its scales under that name plus `SCALES_SUFFIX`.
 """
-
-from sentinel_market.train.engine.base_weights.layers import (
-    SCALES_SUFFIX,
-    decode_on_use,
-    project_expert,
-    use_exact_products,
-)
-from sentinel_market.train.engine.base_weights.loading import load_frozen, scale_names
-
-__all__ = ["SCALES_SUFFIX", "decode_on_use", "load_frozen", "project_expert", "scale_names", "use_exact_products"]

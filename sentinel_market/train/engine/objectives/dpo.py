@@ -44,22 +44,14 @@ class Dpo(TrainingObjective):
         return replace(batch, reference_adapter=corpus.reference_adapter)
 
     def compute_accuracy(self, losses: Tensor) -> float:
-        return ranking_accuracy(losses)
+        """Return the share of pairs with a positive margin. A tie counts half, so the reference model has 0.5."""
+        gains = math.log(2) - losses.double()  # The loss is below ln 2 exactly if the margin is positive.
+        scores = torch.where(gains.abs() <= _TIE_NATS, 0.5, (gains > 0).double())
+        return float(scores.mean())
 
     def require_valid_batch(self, section: ModelSection, batch: Batch, config: TrainingConfig) -> None:
         if not all(are_pairs(microbatch.tokens, microbatch.targets) for microbatch in batch.microbatches):
             raise MalformedError("a row is no preference pair")
-
-
-def ranking_accuracy(losses: Tensor) -> float:
-    """Return the share of pairs with a positive margin. A tie counts half, so the reference model has 0.5.
-
-    Args:
-        losses: The DPO losses: fp32, shape [n].
-    """
-    gains = math.log(2) - losses.double()  # The loss is below ln 2 exactly if the margin is positive.
-    scores = torch.where(gains.abs() <= _TIE_NATS, 0.5, (gains > 0).double())
-    return float(scores.mean())
 
 
 def compute_preference_margins(model: LanguageModel, microbatch: Microbatch) -> Tensor:

@@ -88,7 +88,7 @@ def test_the_matrices_stay_in_their_files_and_take_the_estimated_bytes(nf4: Mode
     size = sum(weight.nbytes for weight in matrices)
     assert size == nf4.frozen_layer_bytes()
     unquantized = replace(nf4, quantization="none")
-    saved = memory.mapped_bytes(make_job_spec(unquantized)) - memory.mapped_bytes(make_job_spec(nf4))
+    saved = memory.base_bytes(make_job_spec(unquantized)) - memory.base_bytes(make_job_spec(nf4))
     assert saved == nf4.num_layers * (unquantized.frozen_layer_bytes() - size)
 
     kept: list[Tensor] = []

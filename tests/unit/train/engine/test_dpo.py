@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import torch
 
+from lab.bench.peft_loop import lora_config
 from lab.harness.pipeline import Lie, compute_claims, load_batch
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.config.spec import DataSection, ModelSection
@@ -20,10 +21,9 @@ from sentinel_market.train.engine.batches import Batch, Microbatch, make_batch
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.inputs import read_corpus, training_config
 from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.engine.objectives.dpo import ranking_accuracy
+from sentinel_market.train.engine.objectives.dpo import Dpo
 from sentinel_market.train.engine.step import compute_gradient, evaluate, mean_loss, train_step
 from sentinel_market.train.engine.streaming import StreamedStage
-from sentinel_market.train.models.architecture import lora_config
 from sentinel_market.utils.errors import ConfigError, MalformedError, SpecError
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import digest_claim
@@ -116,7 +116,7 @@ def test_losses_equal_those_of_trl(folder: Path, section: ModelSection, tmp_path
 
 
 def test_a_tie_counts_half(section: ModelSection) -> None:
-    assert ranking_accuracy(torch.tensor([0.0, 0.69, math.log(2), 0.7])) == 0.625
+    assert Dpo().compute_accuracy(torch.tensor([0.0, 0.69, math.log(2), 0.7])) == 0.625
     model = StageModel(section)
     batch = load_batch(pairs().validation, 0, CONFIG)
     metrics = evaluate([model], [model.initial_weights(0)], batch, config=CONFIG)

@@ -95,6 +95,10 @@ class SampleResult:
         return last.compute_logits(last(tokens, first(tokens))).detach()
 
 
+def answer_all(generator: TextGenerator, prompts: list[list[int]], max_tokens: int) -> list[str]:
+    return [completion.answer for completion in generator.generate(prompts, max_tokens)]
+
+
 def make_result(home: Path, family: str, method: str, merge: bool, *, quantized: str = "") -> SampleResult:
     if quantized:
         model = make_quantized_model(home / "base", family, quantized)
@@ -162,7 +166,7 @@ def test_it_loads_without_this_package_as_its_card_says(results: dict[str, Sampl
         for foreign in logits:
             torch.testing.assert_close(foreign, sample.logits(torch.arange(16)[None]), rtol=0, atol=1e-5)
         generator = TextGenerator.from_result(sample.folder)
-        assert generator.answers([generator.prompt("hi")]) == [answer.strip()], kind
+        assert answer_all(generator, [generator.prompt("hi")], 64) == [answer.strip()], kind
 
 
 @pytest.mark.parametrize("kind", ["adapter", "gpt-2"])
@@ -170,13 +174,14 @@ def test_a_batch_answers_as_single_prompts_do(results: dict[str, SampleResult], 
     after = TextGenerator.from_result(results[kind].folder)
     prompts = [after.prompt(text) for text in ("a", "a much longer question")]
     assert byte_tokenizer().decode(prompts[0]) == "<|user|>a<|end|><|assistant|>"
-    answers = after.answers(prompts, 8)
-    assert answers == [after.answers([prompt], 8)[0] for prompt in prompts]
+    answers = answer_all(after, prompts, 8)
+    assert answers == [answer_all(after, [prompt], 8)[0] for prompt in prompts]
     spec = results[kind].record.spec
     untrained = make_initial_weights(spec.model, 0, 1, spec.seed)
-    assert answers != TextGenerator(spec.model, byte_tokenizer(), untrained, source=after.source).answers(prompts, 8)
+    before = TextGenerator(spec.model, byte_tokenizer(), untrained, source=after.source)
+    assert answers != answer_all(before, prompts, 8)
     with pytest.raises(ConfigError, match="has 128 tokens; give one of 1 to 127"):
-        after.answers([[1] * 128])
+        after.generate([[1] * 128], 8)
 
 
 def test_an_unchanged_result_has_no_changes(results: dict[str, SampleResult]) -> None:
@@ -302,7 +307,7 @@ def test_the_commands(folder: Path, tmp_path: Path) -> None:
     assert "sentinel model add" in run("generate", folder, "hi", code=2)
     assert read_record(folder).model.digest[:16] in run("model", "add", generator.source.model)
     answer = json.loads(run("generate", folder, "hi", "--max-tokens", 5, "--json"))["answer"]
-    assert [answer] == generator.answers([generator.prompt("hi")], 5)
+    assert [answer] == answer_all(generator, [generator.prompt("hi")], 5)
     assert "NOT CHECKED: how they were trained" in run("model", "verify", folder)
     assert "keeps no updates" in run("model", "verify", folder, "--replay", code=2)
     run("model", "verify", folder, "--chain", code=6)

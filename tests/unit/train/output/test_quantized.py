@@ -46,4 +46,4 @@ def test_the_card_and_the_merge_give_the_trained_model(tmp_path: Path, family: s
     for folder in [merged] if family == "qwen3-moe" else [merged, sample.folder]:
         torch.testing.assert_close(run_card(folder), sample.logits(TOKENS), rtol=0, atol=1e-3)
     generators = [TextGenerator.from_result(folder) for folder in (sample.folder, merged)]
-    assert len({generator.answers([generator.prompt("hi")], 8)[0] for generator in generators}) == 1
+    assert len({generator.generate([generator.prompt("hi")], 8)[0].answer for generator in generators}) == 1
