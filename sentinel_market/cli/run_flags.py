@@ -39,6 +39,8 @@ class RunFlags:
         """Return the flags with which `sentinel job continue` repeats the choices that a run does not inherit."""
         names = [name for name, item in get_options(type(options)).items() if item.inherit == "never"]
         names = [*(name for name in names if name not in _NOT_REPEATED), "max_tokens"]  # Metrics use it too.
+        if all(isinstance(entry, str) for entry in options.rewards):  # An inherited one may name a stranger's file.
+            names.append("rewards")  # Otherwise functions would move to the sandbox.
         words = ["--out", str(out), *(["--merge"] if self.merge else []), *format_flags(options, names)]
         for tracker in self.report_to:
             words += ["--report-to", tracker]

@@ -153,7 +153,7 @@ class LocalRun:
             self._cleanup = cleanup.pop_all()
         self._save_at = time.monotonic() + _SAVE_SECONDS
         self._sample: SampledGroup | None = None
-        self._has_diverged = False
+        self._has_diverged = self._reward_failed = False
 
     @property
     def steps(self) -> int:
@@ -180,6 +180,7 @@ class LocalRun:
         try:
             yield from self._train_steps()
         except RewardError:
+            self._reward_failed = True
             if self.steps:
                 self._save(is_evaluated=False)
             raise
@@ -187,7 +188,7 @@ class LocalRun:
 
     def _train_steps(self) -> Iterator[TrainProgress]:
         pace = PaceEstimator()
-        if self.steps == 0 and not self.held_out:
+        if self._is_evaluation_due():
             self._evaluate(self._trained.to_blobs())
         yield pace.add_time_left(self._read_progress())
         while not self.is_finished:
@@ -199,10 +200,14 @@ class LocalRun:
                     f"training diverged to NaN or Inf in step {self.spec.start.steps + self.steps + 1}; "
                     "start again with a lower --learning-rate"
                 ) from None
-            is_evaluated = self.steps % self.spec.training.eval_steps == 0 or self.is_finished
+            is_evaluated = self._is_evaluation_due()
             if is_evaluated or time.monotonic() >= self._save_at:
                 self._save(is_evaluated=is_evaluated)
             yield pace.add_time_left(self._read_progress())
+
+    def _is_evaluation_due(self) -> bool:
+        is_planned = self.steps % self.spec.training.eval_steps == 0 or self.is_finished
+        return is_planned and all(point.steps != self.steps for point in self.held_out)
 
     def write_result(self, folder: Path, *, merge: bool = False) -> RunRecord:
         """Write the newest checkpoint as a result. If the run cannot go on, this also deletes its saved state.
@@ -220,7 +225,7 @@ class LocalRun:
             changes = {"best_steps": best_steps, "merged": merge and self.spec.model.method == "lora"}
             record = _make_record(state, self.steps, state.checkpoint, source=source).model_copy(update=changes)
             _write_checkpoint(staging, record, state, blobs=blobs, base_folder=base_folder)
-        if self.is_finished or self._has_diverged:
+        if (self.is_finished and not self._reward_failed) or self._has_diverged:
             self._saved.delete()
         return read_record(folder)
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -109,7 +109,11 @@ def plan_continuation(earlier: EarlierRun, changes: Mapping[str, Any], settings:
     if not earlier.spec.model.is_on_hub and not Path(earlier.source.model).is_dir():  # The result needs its tokenizer.
         folder = escape_controls(earlier.source.model)
         raise ConfigError(f"the model's folder {folder} is not on this machine; put a copy there")
-    return plan_or_resume(prepare_continuation(earlier, changes), settings.runs_dir)
+    run = prepare_continuation(earlier, changes)
+    if any(grader.reward.is_python and grader.function is None for grader in run.graders):
+        warning = "Saved reward functions run in the sandbox. To run your own natively, name them again with --reward."
+        run = replace(run, warnings=(warning,))
+    return plan_or_resume(run, settings.runs_dir)
 
 
 def choose_folder(plan: TrainPlan, out: str | Path | None) -> Path:
@@ -153,12 +157,14 @@ def train(
                         new_steps = dict(enumerate(run.metrics[reported:], reported))
                         curves.report(read_curves(run.spec, new_steps, run.held_out))
                         reported = run.steps
-        except (KeyboardInterrupt, DivergedError, RewardError):
+        except (KeyboardInterrupt, DivergedError, RewardError) as cause:
             terminal.print("\nTraining stops here.")
             try:
                 terminal.show_result(folder, run.write_result(folder, merge=merge))
             except SentinelError as error:
                 terminal.print_paragraph(f"No model was written: {error}.")
+            if isinstance(cause, RewardError) and run.steps:
+                terminal.print("Once the function is corrected, the same command with another --out resumes.")
             raise
         try:
             return run.write_result(folder, merge=merge)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.text import escape_controls
 
 
 class DropRowError(Exception):
@@ -27,4 +28,4 @@ class ColumnsError(NoDataError):
 
 def short_reason(error: Exception) -> str:
     """Return the message of a library's error on one line, short enough for the middle of a sentence."""
-    return " ".join(str(getattr(error, "strerror", None) or error).split())[:200].rstrip(".")
+    return escape_controls(" ".join(str(getattr(error, "strerror", None) or error).split())[:200].rstrip("."))

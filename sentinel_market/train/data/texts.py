@@ -17,6 +17,8 @@ from sentinel_market.train.config.rewards import MAX_ROW_BYTES, MAX_TOKEN_BYTES,
 
 SPECIAL: Final = b"\xff"
 """The prefix of a special token in a vocabulary. No text in UTF-8 has this byte."""
+WORD_START: Final = SPECIAL + b" "
+"""It stands for a token's leading space if the tokenizer drops that at the start of a text, as SentencePiece does."""
 
 
 @dataclass(frozen=True)
@@ -57,9 +59,11 @@ class Texts:
 
     def decode(self, indices: Iterable[int], *, keep_special: bool = False) -> str:
         """Concatenate and decode the tokens with these ids. Invalid UTF-8 becomes U+FFFD."""
-        pieces = []
-        for piece in self.take(indices):
-            if piece == SPECIAL or not piece.startswith(SPECIAL):
+        pieces: list[bytes] = []
+        for piece in filter(None, self.take(indices)):
+            if piece.startswith(WORD_START):
+                pieces.append(piece.removeprefix(SPECIAL if pieces else WORD_START))
+            elif piece == SPECIAL or not piece.startswith(SPECIAL):
                 pieces.append(piece)
             elif keep_special:
                 pieces.append(piece.removeprefix(SPECIAL))

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from sentinel_market.train.config.rewards import MAX_TOKEN_BYTES, MEAN_TOKEN_BYTES
 from sentinel_market.train.config.spec import SamplingSection
-from sentinel_market.train.data.texts import SPECIAL, Texts
+from sentinel_market.train.data.texts import SPECIAL, WORD_START, Texts
 from sentinel_market.train.rewards.answers import MARKERS, PROMPT_END_TOKENS, split_reasoning
 from sentinel_market.train.rewards.inputs import Completion
 from sentinel_market.utils.errors import ConfigError
@@ -40,8 +40,10 @@ def make_vocabulary(tokenizer: PreTrainedTokenizerBase, vocab_size: int) -> Text
         table = dict(zip(vocabulary.values(), convert(vocabulary), strict=True))
         table |= {index: b"" if token.special else token.content.encode() for index, token in added.items()}
         table |= {index: SPECIAL + text.encode() for index, text in special.items() if text in MARKERS}
-        # SentencePiece drops the space before the first word. Built-in rewards do too.
-        if b"".join(table[index] for index in probe).decode(errors="replace").strip() == expected.strip():
+        decoded = b"".join(table[index] for index in probe).decode(errors="replace")
+        if decoded == f" {expected}":
+            table |= {index: WORD_START + text[1:] for index, text in table.items() if text.startswith(b" ")}
+        if decoded.strip() == expected.strip():
             return Texts.from_list([table.get(index, b"")[:MAX_TOKEN_BYTES] for index in range(vocab_size)])
     raise ConfigError(
         f"the tokens of {tokenizer.name_or_path} cannot be decoded one by one, which rewards need; "

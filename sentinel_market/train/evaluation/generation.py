@@ -206,12 +206,12 @@ class TextGenerator:
             )
         answers = []
         for prompt, tokens in zip(prompts, generated[:, length:].tolist(), strict=True):
-            text = str(self.tokenizer.decode(tokens, skip_special_tokens=True, clean_up_tokenization_spaces=False))
             ends = [index + 1 for index, token in enumerate(tokens) if token in settings["eos_token_id"]]
             own_tokens = tuple(tokens[: min(ends, default=len(tokens))])  # Padding follows the stop token.
-            reasoning, answer = self._encoder.read_response(prompt, own_tokens[:-1] if ends else own_tokens)
-            if self._strips_answers:
-                text, answer = text.strip(), answer.strip()
+            ids = own_tokens[:-1] if ends else own_tokens
+            text = self._encoder.decode(ids, skip_special_tokens=True)
+            reasoning, answer = self._encoder.read_response(prompt, ids)
+            answer = answer.strip() if self._strips_answers else answer
             answers.append(
                 Completion(text=text, answer=answer, reasoning=reasoning, finished=bool(ends), tokens=own_tokens)
             )

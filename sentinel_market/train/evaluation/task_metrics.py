@@ -16,7 +16,7 @@ from statistics import fmean
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.data.prepare import Sample
-from sentinel_market.train.data.tokenizer import load_tokenizer
+from sentinel_market.train.data.tokenizer import load_tokenizer, saved_stop_ids
 from sentinel_market.train.evaluation.generation import TextGenerator, choose_precision
 from sentinel_market.train.evaluation.samples import (
     SAMPLES_SHOWN,
@@ -100,21 +100,24 @@ def evaluate_result(
 
     device, max_tokens = answer_device(options), max_answer_tokens(record.spec, samples, options)
     prompts = [sample.prompt_tokens for sample in samples]
-    before = _starting_model(record, start_blobs, device).generate(prompts, max_tokens)
+    before = _starting_model(record, start_blobs, device, saved_stop_ids(folder)).generate(prompts, max_tokens)
     after = TextGenerator.from_result(folder, device=device).generate(prompts, max_tokens)
     comparisons = list(map(_compare, samples, before, after))
     metric_graders = _by_name(load_graders(options.metrics))
-    for name, grader in (_by_name(graders) | metric_graders).items():
-        indices = [index for index, sample in enumerate(samples) if can_score(grader, sample)]
-        rows = [samples[index].row for index in indices]
-        scores = [grader.score(rows, [answers[index] for index in indices]) for answers in (before, after) if rows]
-        for index, first, second in zip(indices, *scores, strict=True):
-            if first is not None and second is not None:
-                comparisons[index].scores[name] = first, second
-    metrics = tuple(_average(name, grader.reward, comparisons) for name, grader in metric_graders.items())
-    if metrics or record.spec.training.sampling:
-        lines = [json.dumps(asdict(comparison), ensure_ascii=False) + "\n" for comparison in comparisons]
-        add_evaluation(folder, metrics, samples="".join(lines))
+    metrics: tuple[TaskMetric, ...] = ()
+    try:
+        for name, grader in (_by_name(graders) | metric_graders).items():
+            indices = [index for index, sample in enumerate(samples) if can_score(grader, sample)]
+            rows = [samples[index].row for index in indices]
+            scores = [grader.score(rows, [answers[index] for index in indices]) for answers in (before, after) if rows]
+            for index, first, second in zip(indices, *scores, strict=True):
+                if first is not None and second is not None:
+                    comparisons[index].scores[name] = first, second
+        metrics = tuple(_average(name, grader.reward, comparisons) for name, grader in metric_graders.items())
+    finally:  # If a function fails, the user can still score the answers.
+        if metric_graders or record.spec.training.sampling:
+            lines = [json.dumps(asdict(comparison), ensure_ascii=False) + "\n" for comparison in comparisons]
+            add_evaluation(folder, metrics, samples="".join(lines))
     return comparisons
 
 
@@ -123,7 +126,7 @@ def choose_shown(comparisons: Sequence[AnswerComparison]) -> list[AnswerComparis
     return [comparisons[index] for index in choose_varied([item.expected for item in comparisons], SAMPLES_SHOWN)]
 
 
-def _starting_model(record: RunRecord, start_blobs: Sequence[bytes], device: str) -> TextGenerator:
+def _starting_model(record: RunRecord, start_blobs: Sequence[bytes], device: str, stop_ids: list[int]) -> TextGenerator:
     """Return the base model, or the checkpoint from which the run started."""
     model = record.spec.model
     tokenizer = load_tokenizer(resolve_model(record.model)[1], record.source.chat_template)
@@ -134,7 +137,9 @@ def _starting_model(record: RunRecord, start_blobs: Sequence[bytes], device: str
     else:
         weights = make_initial_weights(model, 0, 1, record.spec.seed)
     precision = choose_precision(record.spec, device)
-    return TextGenerator(model, tokenizer, weights, source=record.source, device=device, precision=precision)
+    return TextGenerator(
+        model, tokenizer, weights, source=record.source, stop_ids=stop_ids, device=device, precision=precision
+    )
 
 
 def _by_name(graders: Sequence[Grader]) -> dict[str, Grader]:

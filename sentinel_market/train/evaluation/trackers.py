@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from sentinel_market.train.config.spec import TrainSpec
 from sentinel_market.train.output.curve import CurvePoint
@@ -95,6 +95,9 @@ def _open_wandb(spec: TrainSpec, run_name: str) -> _Tracker:
 
     # By default wandb uploads the terminal's output, which shows samples of the data.
     settings = wandb.Settings(console="off", x_disable_stats=True, x_disable_meta=True)
-    run = wandb.init(name=run_name, config={"model": spec.model.name, **asdict(spec.training)}, settings=settings)
+    config: dict[str, Any] = {"model": spec.model.name, **asdict(spec.training)}
+    if sampling := spec.training.sampling:  # A function's source can hold a secret.
+        config["sampling"]["rewards"] = list(map(str, sampling.rewards))
+    run = wandb.init(name=run_name, config=config, settings=settings)
     run.define_metric("*", step_metric="step")  # Held-out losses arrive late, and wandb's own step cannot go back.
     return _Tracker(lambda curve, value, step: run.log({curve: value, "step": step}), run.finish)

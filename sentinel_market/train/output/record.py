@@ -71,6 +71,8 @@ class TaskMetric:
     majority: float = 0.0
 
     def __str__(self) -> str:
+        if not self.examples:
+            return "no example has a score both before and after"
         is_share = 0 <= self.before <= 1 and 0 <= self.after <= 1
         before, after = (f"{100 * score:.1f} %" if is_share else f"{score:.4g}" for score in (self.before, self.after))
         text = f"{before} before, {after} after, on {self.examples} held-out examples"

@@ -24,7 +24,9 @@ MAX_JSON_CONTAINERS: Final = 256
 _NUMBER: Final = re.compile(r"((?<![\w)])-\\?\$?)?((?:\d+(?:,\d{3}(?!\d))*)(?:\.\d+)?|\.\d+)(/\d+)?", re.ASCII)
 _LATEX_FRACTION: Final = re.compile(r"(?<!\d)\\[dt]?frac\{(\d+)\}\{(\d+)\}", re.ASCII)
 _BEFORE_OPERAND: Final = re.compile(
-    r"(\d ?[-+*/x\u00d7÷] ?|\d[eE][-+]?|(\^|√|\}\{|\\(sqrt|[dt]?frac|times|cdot|div)) ?[{(]?)\Z", re.ASCII
+    r"((\d ?[-x]|[\d)] ?[+*/\u00d7÷]) ?\$?|\d([eE][-+]?|\*\*)"
+    r"|(\^|√|\}\{|\\(sqrt|[dt]?frac|times|cdot|div)) ?[{(]?)\Z",
+    re.ASCII,
 )
 _OPERATOR_CHARACTERS: Final = 8
 _AFTER_OPERAND: Final = re.compile(r" ?(\\pi|π|\}\{|[²³])")
@@ -107,7 +109,8 @@ def _expected(reward: Reward, reference: str) -> str:
 
 def _plain_numbers(text: str) -> str:
     """Return the last box, or else the whole text, with its fractions and minus signs in plain ASCII."""
-    return _LATEX_FRACTION.sub(r"\1/\2", unbox(text)).replace("\u2212", "-").replace("{,}", ",")
+    text = re.sub(r"(?<=[0-9])(\{,\}|,\\!|\\,)", ",", re.sub("[\u2212\u2013]", "-", unbox(text)))
+    return re.sub("(?<=[0-9]) (?=[0-9]+/[0-9])", "+", _LATEX_FRACTION.sub(r"\1/\2", text))  # "1 1/2" is a sum.
 
 
 def _last_number(text: str) -> tuple[Decimal, str] | None:

@@ -12,7 +12,7 @@ from typing import Final
 
 _FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
 _IMPORTS: Final = (ast.Import, ast.ImportFrom)
-_BINDINGS: Final = (*_FUNCTIONS, *_IMPORTS, ast.ClassDef, ast.Assign)
+_BINDINGS: Final = (*_FUNCTIONS, *_IMPORTS, ast.ClassDef, ast.Assign, ast.AnnAssign)
 """Statements that make earlier values of their names irrelevant."""
 _FLAGS: Final = __future__.annotations.compiler_flag | ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
 """The sandbox does not evaluate annotations, so their names are not needed."""

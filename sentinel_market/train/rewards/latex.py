@@ -34,17 +34,23 @@ _REWRITES: Final = tuple(
         (r"\\text\{\s*(and|or)\s*\}", ", "),
         (r"\\(cdot|times)(?![a-z])|\u00d7", "*"),
         (r"\u2212", "-"),
+        (r"(^|[(\[,])\s*\+", r"\1"),
+        (r"\\([lgn]e)q(?![a-z])", r"\\\1"),
         (r"π", r"\\pi "),
         (r"(?<=\d) +(\d+)/(\d+)", r"\\frac{\1}{\2}"),
         (r"^\s+|(?<![\s.])[\s.]+$", ""),
     )
 )
-_VARIABLE: Final = re.compile(r"(?:^|(?<=,))\s*[a-zA-Z]\s*(=|\\in(?![a-z]))", re.ASCII)
-_UNIT: Final = re.compile(r"(?<=\S)\s*\\text\{(?![^}]*(illion|thousand|\bor\b))[a-zA-Z ./]+\}(\^\{?\d\}?)?$", re.ASCII)
+_VARIABLE: Final = re.compile(r"(?:^|(?<=,))\s*(\\[a-z]+|[a-zA-Z])(_\w)?(\(\w+\))?\s*(=|\\in(?![a-z]))", re.ASCII)
+_UNIT: Final = re.compile(
+    r"(?<=\S)\s*\\(text|mathrm)\{(?![^}]*(illion|thousand|hundred|\b(or|p?i|e)\b))[a-zA-Z ./]+\}(\^\{?\d\}?)?$",
+    re.ASCII,
+)
 _THOUSANDS: Final = re.compile(r"\s*-?[1-9]\d{0,2}(,\d{3})+(\.\d+)?\s*", re.ASCII)
 _FONT: Final = re.compile(r"\\(?:text|mathrm|mathbf)\s*\{([^{}]*)\}", re.ASCII)
 _TOKEN: Final = re.compile(r"\\[a-zA-Z]+|\\?\S", re.ASCII)
 _BRACED_TOKEN: Final = re.compile(r"(?<!\\)\{\s*(\\[a-zA-Z]+|\w)\s*\}", re.ASCII)
+_INTEGER: Final = re.compile(r"-?\d+(\.0*)?", re.ASCII)
 _NUMBER: Final = re.compile(r"-?([\d.]+(/\d+)?|\d*\\frac(\d|\{-?\d+\}){2})", re.ASCII)
 _MIXED_NUMBER: Final = re.compile(r"(-?)(\d+)(\\frac(?:\d|\{\d+\}){2})", re.ASCII)
 _SYMBOL: Final = re.compile(r"[a-zA-Z]|\\(pi|alpha|beta|theta)")
@@ -82,8 +88,8 @@ def are_equivalent(answer: str, reference: str) -> bool:
     given, expected = map(_tokenize, texts)
     if not given or not expected or max(len(given), len(expected)) > _MAX_TOKENS:
         return bool(given) and given == expected
-    if _NUMBER.fullmatch("".join(expected)) and not _NUMBER.fullmatch("".join(given)):
-        return False  # Otherwise a copy of the question, such as "6 * 7", would be right.
+    if any(form.fullmatch("".join(expected)) and not form.fullmatch("".join(given)) for form in (_INTEGER, _NUMBER)):
+        return False  # Otherwise a copy of the question, such as "6 * 7" or "84 / 2", would be right.
     with localcontext(_ARITHMETIC):
         return _canonical(given) == _canonical(expected)
 

@@ -141,7 +141,7 @@ class RowReader:
     def read_references(self) -> tuple[str, ...]:
         """Return the reference answers in a prompt's completion column, or none if they are no text.
 
-        A list holds alternatives, unless the column's name says that it is the model's output, as in SFT.
+        A list holds alternatives, unless it has objects, or the column's name says that it is the model's output.
         """
         column, cell = self._first_cell("completion")
         with suppress(DropRowError, RefuseDataError):
@@ -150,7 +150,8 @@ class RowReader:
             elif _is_text_parts(cell):
                 texts = [self._messages.read_content(cell)]
             else:
-                are_alternatives = isinstance(cell, list) and column.lower() not in COMPLETION_COLUMNS
+                are_alternatives = isinstance(cell, list) and not any(isinstance(item, dict) for item in cell)
+                are_alternatives &= column.lower() not in COMPLETION_COLUMNS
                 texts = list(map(read_any_as_text, cell if are_alternatives else [cell]))
             return tuple(filter(None, texts))
         return ()

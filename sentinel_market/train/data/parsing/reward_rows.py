@@ -52,5 +52,5 @@ def as_json(columns: Mapping[str, Any]) -> dict[str, Any]:
     converted: dict[str, Any] = {}
     for column, cell in columns.items():
         with suppress(ValueError):
-            converted |= from_json(to_json({column: cell}))
+            converted |= from_json(to_json([{column: cell}]))[0]  # The depth is limited, and a row adds a level.
     return converted

@@ -17,7 +17,7 @@ from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenization.template_header import reads_variable, with_argument, with_header
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.files import expand_path
-from sentinel_market.utils.text import decode_text, escape_controls
+from sentinel_market.utils.text import decode_text
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -59,12 +59,15 @@ def read_template_option(option: str, tokenizer: PreTrainedTokenizerBase, inheri
         if not reads_variable(template, name):
             raise ConfigError(f"the model's chat template has no argument {name}; remove --chat-template {option}")
         parsed = int(value) if value.isdecimal() else {"true": True, "false": False}.get(value.lower(), value)
+        if name == "enable_thinking" and not isinstance(parsed, bool):
+            raise ConfigError(f"enable_thinking is {value}; it must be true or false")
         return with_argument(template, name, parsed)
     try:
         template = decode_text(expand_path(option).read_bytes()).replace("\r\n", "\n")
     except (OSError, ValueError) as error:
         raise ConfigError(
-            f"{option} cannot be read ({short_reason(error)}); give --chat-template a Jinja file, none or fold-system"
+            f"{option} cannot be read ({short_reason(error)}); "
+            "give --chat-template a Jinja file, none, fold-system or one NAME=VALUE"
         ) from None
     require_template(template, tokenizer, name=option)
     return template
@@ -78,7 +81,7 @@ def require_template(source: TemplateSource, tokenizer: PreTrainedTokenizerBase,
         text = tokenizer.apply_chat_template(messages, chat_template=template or " ", tokenize=False)
         problem = "" if _PROBE in text else "it does not write the user's message"
     except Exception as error:  # noqa: BLE001 (a template is a program, and can raise anything)
-        problem = escape_controls(short_reason(error))
+        problem = short_reason(error)
     if template.lstrip().removeprefix("{").lstrip().startswith('"'):  # JSON renders too, with its keys and quotes.
         problem = "it is JSON"
     if problem:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import json
 import math
 from pathlib import Path
 from typing import Any
@@ -46,6 +47,7 @@ def read_first(rows: Any, reward: Reward, **settings: Any) -> tuple[str, RewardR
         ({"question": "q", "answer": ["Earth", "", 3, ["a"]]}, "", ("Earth", "3", '["a"]')),
         ({"question": "q", "answer": ["long " * 40, "a"]}, "", ("long " * 40, "a")),
         ({"question": "q", "answer": {"a": 1}}, "", ('{"a": 1}',)),
+        ({"question": "q", "answer": [{"a": 1}, {"a": 2}]}, "", ('[{"a": 1}, {"a": 2}]',)),
         ({"question": "q", "answer": 0}, "", ("0",)),
         ({"prompt": "q", "completion": ["a", "b"]}, "", ('["a", "b"]',)),
         ({"prompt": "q", "answer": ["a", "b"]}, "{answer:json}", ('["a", "b"]',)),
@@ -162,3 +164,8 @@ def test_an_input_is_not_appended_to_a_formatted_prompt() -> None:
         prepare(
             [{"instruction": CHAT, "input": "i", "output": "a"}], get_tokenizer("qwen3"), max_seq_len=99, held_out=0
         )
+
+
+def test_a_deeply_nested_column_is_readable_or_left_out() -> None:
+    columns = {str(depth): json.loads("[" * depth + "1" + "]" * depth) for depth in range(195, 205)}
+    assert "195" in read_first([{"prompt": "q", **columns}], PYTHON)[1].columns

@@ -103,6 +103,8 @@ def test_the_option_sets_an_argument_for_rows_that_have_none() -> None:
     )
     with pytest.raises(ConfigError, match="no argument think"):
         plan([row], chat_template="thinks=false")
+    with pytest.raises(ConfigError, match="true or false"):  # The template would take it for true.
+        plan([row], chat_template="enable_thinking=off")
 
 
 def test_a_caller_chooses_among_the_formats_of_mixed_rows() -> None:

@@ -292,3 +292,7 @@ def test_a_function_that_a_notebook_has_replaced_does_not_get_the_new_source():
     replaced = namespace["f"]
     exec(cells[2], namespace)
     assert read_source(replaced).text == ""
+
+
+def test_an_annotated_assignment_hides_the_earlier_value(load):
+    assert "secret" not in read_source(load("a: str = 'secret'\na: int = 1\ndef f(**kwargs): return a")).text

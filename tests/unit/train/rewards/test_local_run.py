@@ -1,0 +1,117 @@
+"""A reward function in a local run: its inputs, its failures, and the ways to resume."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import sys
+from pathlib import Path
+
+import pytest
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers
+from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedTokenizerFast
+
+import sentinel_market
+from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
+from sentinel_market.train.data.vocabulary import make_vocabulary
+from sentinel_market.train.output.record import TaskMetric, read_record
+from tests.support.command_line import CommandLine
+from tests.support.models import CONFIGS
+from tests.unit.submitter.support import write_rows
+
+TUNE = shlex.split(
+    "tune base rows.jsonl --objective grpo --group-size 2 --batch-size 2 --max-tokens 3 --steps 2 --eval-steps 1 --yes"
+)
+FUNCTION = """
+import numpy
+calls = []
+def f(completion_ids, **kwargs):
+    calls.append(1)
+    if len(calls) >= {call}:
+        raise {error}
+    return [numpy.sum(ids) for ids in completion_ids]
+"""
+
+
+@pytest.fixture(autouse=True)
+def sentinel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> CommandLine:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", sys.path.copy())
+    monkeypatch.setenv("SENTINEL_HOME", str(tmp_path / "home"))
+    sizes = {"num_hidden_layers": 1, "vocab_size": len(byte_tokenizer()), "tie_word_embeddings": False}
+    model = AutoModelForCausalLM.from_config(AutoConfig.for_model(**CONFIGS["qwen3"] | sizes))
+    model.lm_head.weight.data.zero_()  # Greedy decoding repeats the first token.
+    model.save_pretrained("base")
+    byte_tokenizer().save_pretrained("base")
+    write_rows(Path("rows.jsonl"), [{"prompt": str(number)} for number in range(10)])
+    return CommandLine(tmp_path / "home")
+
+
+def write_function(call: int, error: str = "ValueError") -> None:
+    Path("r.py").write_text(FUNCTION.format(call=call, error=error))
+
+
+def test_the_advice_after_ctrl_c_names_the_function_again(sentinel: CommandLine) -> None:
+    write_function(4, "KeyboardInterrupt")
+    output = sentinel(*TUNE, "--reward", "r.py:f", "--out", "first", code=130).output
+    write_function(99)
+    sentinel(*shlex.split(output.partition("To resume: sentinel ")[2].splitlines()[0]), "--yes")
+    warnings = sentinel.json("job", "continue", "first", "--local", "--dry-run")["warnings"]
+    assert any("sandbox" in warning for warning in warnings)
+
+
+def test_a_run_resumes_with_the_last_evaluation_if_that_has_failed(sentinel: CommandLine) -> None:
+    write_function(5)
+    assert "same command" in sentinel(*TUNE, "--reward", "r.py:f", "--out", "first", code=2).output
+    write_function(4)  # The evaluation, and the answers before and after.
+    sentinel(*TUNE, "--reward", "r.py:f", "--out", "second")
+    assert [point.steps for point in read_record(Path("second")).held_out] == [0, 1, 2]
+
+
+def test_the_answers_are_saved_if_a_metric_fails(sentinel: CommandLine) -> None:
+    write_function(2)
+    sentinel(*TUNE, "--reward", "length", "--metric", "r.py:f", "--out", "result", code=2)
+    assert "after" in json.loads(Path("result/samples.jsonl").read_text())
+
+
+def test_a_metric_without_examples_has_no_score() -> None:
+    assert "%" not in str(TaskMetric(name="f", examples=0, before=0, after=0))
+
+
+@pytest.mark.parametrize("stops", [False, True])
+def test_validation_and_the_metric_get_the_same_text(stops: bool) -> None:
+    path = Path("base/tokenizer.json")
+    content = json.loads(path.read_text())
+    vocabulary = content["model"]["vocab"]
+    first = min(vocabulary, key=vocabulary.get)
+    vocabulary[first], vocabulary["\u010a"] = vocabulary["\u010a"], 0  # A line break.
+    path.write_text(json.dumps(content))
+    Path("base/generation_config.json").write_text(json.dumps({"eos_token_id": [0] if stops else []}))
+    greedy = []
+
+    def record(completions: list[str], **_: object) -> list[int]:
+        greedy.extend(completions if len(completions) == 1 else [])
+        return [0] * len(completions)
+
+    sizes = {"group_size": 2, "batch_size": 2, "max_tokens": 3, "steps": 1}
+    sentinel_market.tune("base", "rows.jsonl", objective="grpo", rewards=[record], **sizes)
+    assert greedy == ["" if stops else "\n\n\n"] * 4
+
+
+@pytest.mark.parametrize("adds_space", [False, True])
+def test_the_first_space_is_decoded_as_sentencepiece_does(adds_space: bool) -> None:
+    names = ["</s>", "\u2581", "\u2581a", "a", *(f"<0x{byte:02X}>" for byte in range(256))]
+    backend = Tokenizer(models.BPE({name: index for index, name in enumerate(names)}, [], byte_fallback=True))
+    backend.pre_tokenizer = pre_tokenizers.Metaspace(prepend_scheme="first" if adds_space else "never")
+    steps = [decoders.Replace("\u2581", " "), decoders.ByteFallback(), decoders.Fuse()]
+    backend.decoder = decoders.Sequence([*steps, decoders.Strip(" ", int(adds_space), 0)])
+    tokenizer = PreTrainedTokenizerFast(tokenizer_object=backend, eos_token="</s>")
+    vocabulary = make_vocabulary(tokenizer, len(names))
+    for ids in ([2, 2], [3, 2], [1, 2], [0, 2]):
+        assert vocabulary.decode(ids) == tokenizer.decode(ids, skip_special_tokens=True)
+
+
+def test_a_template_cannot_steer_the_terminal(sentinel: CommandLine) -> None:
+    sentinel(*TUNE, "--reward", "length", "--held-out", "0", "--out", "result")
+    Path("result/chat_template.jinja").write_text("{{ raise_exception('\x07') }}")
+    assert "\x07" not in sentinel("generate", "result", "a", code=2).output
