@@ -24,12 +24,12 @@ MAX_JSON_CONTAINERS: Final = 256
 _NUMBER: Final = re.compile(r"((?<![\w)])-\\?\$?)?((?:\d+(?:,\d{3}(?!\d))*)(?:\.\d+)?|\.\d+)(/\d+)?", re.ASCII)
 _LATEX_FRACTION: Final = re.compile(r"(?<!\d)\\[dt]?frac\{(\d+)\}\{(\d+)\}", re.ASCII)
 _BEFORE_OPERAND: Final = re.compile(
-    r"((\d ?[-x]|[\d)] ?[+*/\u00d7÷]) ?\$?|\d([eE][-+]?|\*\*)"
+    r"((\d ?[-x]|[\d)] ?[+*/\u00d7÷]) ?\$?|\d([eE][-+]?|\*\*)|\b[a-z]( [-+*/] |[+/])"
     r"|(\^|√|\}\{|\\(sqrt|[dt]?frac|times|cdot|div)) ?[{(]?)\Z",
     re.ASCII,
 )
 _OPERATOR_CHARACTERS: Final = 8
-_AFTER_OPERAND: Final = re.compile(r" ?(\\pi|π|\}\{|[²³])")
+_AFTER_OPERAND: Final = re.compile(r" ?(\\pi|π|\}\{|[²³]|(hundred|thousand|[mb]illion)\b)", re.ASCII)
 # The range has the alphabets that put spaces between words, from accented Latin to those of India.
 _WORD: Final = re.compile(r"(?:(?<!\w)-(?=\d))?(?:[\w\u00c0-\u0dff]|(?<=\d)[.,/](?=\d))+|\S", re.ASCII)
 _LOWER_CASE: Final = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)

@@ -40,6 +40,7 @@ def score(reward: str, text: str, *references: str, finished: bool = True) -> fl
         ("number", "5", ["2 + 3 = 5", r"\boxed{5}, not 6"], [r"\frac{1}{5}", "1 / 5", "2^5", "1e5", "2 + 5", "-$5"]),
         ("number", "5", [r"5^\circ"], [r"\sqrt{5}", r"5\pi", r"\frac{5}{x}", "\u22125", r"\boxed{6}, not 5"]),
         ("number", "5", ["**5**", "2 + 3 = $5"], ["\u20135", "2 + $5", "(2 + 3) * 5", "2**5"]),
+        ("number", "5", ["x = 5", "Total - 5", "5 millers"], ["x + 5", "n+5", "y - 5", "5 million", "5 thousand"]),
         ("number", "1/2", ["in 3, 1/2"], ["1 1/2"]),
         ("number", "1000", [r"1,\!000", r"1\,000"], []),
         ("number", r"\sqrt{5}", [], ["5", r"\sqrt{5}"]),
