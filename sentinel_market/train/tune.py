@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from contextlib import closing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -46,8 +46,8 @@ class TuneResult:
     """
 
     folder: Path
-    record: RunRecord
-    answers: tuple[AnswerComparison, ...] = ()
+    record: RunRecord = field(repr=False)
+    answers: tuple[AnswerComparison, ...] = field(default=(), repr=False)
 
 
 def tune_locally(
@@ -109,11 +109,7 @@ def plan_continuation(earlier: EarlierRun, changes: Mapping[str, Any], settings:
     if not earlier.spec.model.is_on_hub and not Path(earlier.source.model).is_dir():  # The result needs its tokenizer.
         folder = escape_controls(earlier.source.model)
         raise ConfigError(f"the model's folder {folder} is not on this machine; put a copy there")
-    run = prepare_continuation(earlier, changes)
-    if any(grader.reward.is_python and grader.function is None for grader in run.graders):
-        warning = "Saved reward functions run in the sandbox. To run your own natively, name them again with --reward."
-        run = replace(run, warnings=(warning,))
-    return plan_or_resume(run, settings.runs_dir)
+    return plan_or_resume(prepare_continuation(earlier, changes), settings.runs_dir)
 
 
 def choose_folder(plan: TrainPlan, out: str | Path | None) -> Path:

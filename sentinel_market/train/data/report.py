@@ -156,7 +156,7 @@ class DataReport:
         if self.prompts:
             spans = [span for span in self.example if span.text]
             return [
-                "The model completes the prompt, and only the rewards see the reference.",
+                "The model completes the prompt, and rewards grade its text.",
                 *_span_lines(spans, "reference ", width),
             ]
         if self.rejected_example:

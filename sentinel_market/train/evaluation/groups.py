@@ -25,7 +25,7 @@ class SampledGroup:
     """The best and the worst completion of one prompt in a step, each with its reward, or None if it has none.
 
     Attributes:
-        prompt: The prompt in its chat template, without special tokens.
+        prompt: The data's own text if the run keeps it, or else the prompt in its template, without special tokens.
         flat_groups: How many of the step's `num_groups` have equal rewards, and so no gradient.
     """
 
@@ -54,14 +54,15 @@ def choose_group(prompts: Prompts, completions: Completions, sampling: SamplingS
     spreads = [scored.get(rows[-1], 0) - scored.get(rows[0], 0) for rows in ranked]
     group = spreads.index(max(spreads))
     prompt = prompts.rows()[group]
+    own = RewardRow.from_bytes(*prompts.reward_rows.take([group]))
 
     def describe(row: int) -> tuple[str, float | None]:
         return read_completion(prompts.vocabulary, prompt, completions.rows()[row], sampling).text, rewards[row]
 
     return SampledGroup(
         step=step,
-        prompt=prompts.vocabulary.decode(prompt),
-        reference=" | ".join(RewardRow.from_bytes(*prompts.reward_rows.take([group])).references),
+        prompt=own.prompt if own.prompt and isinstance(own.prompt, str) else prompts.vocabulary.decode(prompt),
+        reference=" | ".join(own.references),
         best=describe(ranked[group][-1]),
         worst=describe(ranked[group][0]),
         flat_groups=spreads.count(0),

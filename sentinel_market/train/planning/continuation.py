@@ -6,11 +6,12 @@ single run with the steps of both would have. Each option's `inherit` says wheth
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, fields, is_dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from sentinel_market.train.config.fields import get_options, validate_values
 from sentinel_market.train.config.options import TrainOptions
@@ -26,6 +27,11 @@ from sentinel_market.train.planning.prepare import get_inheritable, make_request
 from sentinel_market.train.rewards.grading import load_graders
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
+
+_SAVED_CODE: Final = (
+    "The reward functions are the saved copies from the earlier run. They have none of your later edits, and run in "
+    "the sandbox, which lacks most libraries. To use your files, name all rewards again with --reward."
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -108,6 +114,7 @@ def prepare_continuation(
         start_blobs=earlier.blobs,
         samples=tuple(samples),
         graders=graders,
+        warnings=(_SAVED_CODE,) if any(grader.reward.is_python and not grader.function for grader in graders) else (),
     )
 
 
@@ -118,14 +125,14 @@ def _with_rewards(sampling: SamplingSection, rewards: Sequence[Reward]) -> Sampl
         ConfigError: Something else has changed.
     """
 
-    def list_kinds(rewards: Sequence[Reward]) -> set[Reward | None]:
-        return {None if reward.is_python else replace(reward, weight=1.0) for reward in rewards}
+    def list_kinds(rewards: Sequence[Reward]) -> Counter[Reward | None]:
+        return Counter(None if reward.is_python else replace(reward, weight=1.0) for reward in rewards)
 
     if list_kinds(rewards) != list_kinds(sampling.rewards):
         earlier = escape_controls(", ".join(map(str, sampling.rewards)))
         raise ConfigError(
             f"of the rewards {earlier}, a continued run can change only the weights and replace the Python functions; "
-            "remove --reward, or start a new run with --adapter"
+            "pass a --reward for each of them or for none, or start a new run with --adapter"
         )
     return replace(sampling, rewards=tuple(rewards))
 

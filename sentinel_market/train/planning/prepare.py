@@ -17,6 +17,7 @@ from sentinel_market.train.data.splitting import parse_share
 from sentinel_market.train.data.tokenization.template_option import read_template_option, require_template
 from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.engine.checks import require_trainable, require_trainable_spec
+from sentinel_market.train.engine.inputs import read_corpus
 from sentinel_market.train.evaluation.samples import check_metrics, choose_answered, require_answer_memory
 from sentinel_market.train.models.architecture import with_architecture
 from sentinel_market.train.models.base_model import has_weights, identify_weights, resolve_model
@@ -28,7 +29,10 @@ from sentinel_market.train.planning.data import absolute_name, held_out_name, me
 from sentinel_market.train.planning.plan import PENDING_DIGEST, PreparedRun, TrainPlan, TrainRequest
 from sentinel_market.train.planning.sampling import plan_sampling
 from sentinel_market.train.planning.tokens import choose_trainable_tokens
+from sentinel_market.train.rewards.calls import require_parameters
+from sentinel_market.train.rewards.functions import read_source
 from sentinel_market.train.rewards.grading import load_graders
+from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, InsufficientMemoryError
 
@@ -143,9 +147,10 @@ def complete_plan(run: PreparedRun, spec: TrainSpec) -> TrainPlan:
     """Return the plan of a chosen spec, with its first checkpoint and all warnings.
 
     Raises:
-        ConfigError: The model cannot be trained with this spec, or the metrics cannot be measured.
+        ConfigError: The model cannot be trained with this spec, or a reward or a metric cannot be computed.
     """
     require_trainable_spec(spec)
+    _require_callable_rewards(run, spec)
     options = run.request.options
     if run.adapter is not None:  # Its files depend on the number of stages.
         run = replace(run, start_blobs=adapters.make_start_blobs(spec, run.adapter))
@@ -189,3 +194,11 @@ def _apply_model_options(model: ModelSection, options: TrainOptions, *, name: st
         seq_len=given_or(options.seq_len, 0),
     )
     return with_architecture(model, json.loads(model.architecture))
+
+
+def _require_callable_rewards(run: PreparedRun, spec: TrainSpec) -> None:
+    functions = [grader.function for grader in run.graders if grader.function is not None]
+    if functions and (rows := read_corpus(spec, run.data).train.reward_rows) is not None:
+        row = RewardRow.from_bytes(*rows.take([0]))  # Each row has all columns.
+        for function in functions:
+            require_parameters(function, row, description=read_source(function).describe())

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import inspect
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from contextlib import suppress
 from copy import deepcopy
 from typing import Any, Final
 
@@ -82,6 +84,16 @@ def wrong_arguments(error: str, keywords: Keywords) -> CallError:
     names = shorten(", ".join(sorted(keywords)))
     reason = f"cannot be called ({shorten(error)}). Its keywords are {names}; take the unused ones with **kwargs"
     return CallError(reason, has_row=False)
+
+
+def require_parameters(function: Callable[..., Any], row: RewardRow, *, description: str) -> None:
+    """Raise RewardError unless a function takes the keywords of this row. It is not called, as that may cost money."""
+    keywords: Keywords = {name: [] for name in ("prompts", "completions", "completion_ids", *_column_names([row]))}
+    try:
+        with suppress(ValueError):  # A compiled function may have no signature.
+            inspect.signature(function, follow_wrapped=False).bind(**keywords, **dict.fromkeys(LOGGERS))
+    except TypeError as error:
+        raise RewardError(f"{description} {wrong_arguments(str(error), keywords).reason}") from None
 
 
 def _as_turn(row: RewardRow, text: str) -> tuple[object, object]:

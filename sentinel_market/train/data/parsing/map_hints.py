@@ -101,6 +101,8 @@ def make_columns_error(name: str, row: Row, column_map: ColumnMap) -> ColumnsErr
     elif list(column_map.main.values()) in (["prompt"], ["completion"]):
         other = "completion" if "prompt" in column_map.main.values() else "prompt"
         problem, proposal = f"has no clear {other} column", f"--{other} '{{{_PLACEHOLDER}}}'"
+    elif "prompt" in row and _PLACEHOLDER in proposal:
+        problem = "has no clear completion column, which only --objective grpo can do without"
     if missing := [column for column in column_map.main if column not in row]:
         problem = f"has no column {missing[0]}"
     advice = f"name yours in place of {_PLACEHOLDER} in" if _PLACEHOLDER in proposal else "try"
