@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 import torch
@@ -17,7 +18,7 @@ from torch import Tensor
 from sentinel_market.node.job_process import require_working_devices
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.costs.workload import evaluation_part_size
-from sentinel_market.protocol.messages import HeldOutLossMessage, encode_metric, to_micronats
+from sentinel_market.protocol.messages import HeldOutLossMessage, encode_metric, to_micronats, to_printable
 from sentinel_market.train.config.metrics import find_best
 from sentinel_market.train.config.spec import PPM
 from sentinel_market.train.engine.checkpoint import Checkpoint
@@ -138,6 +139,9 @@ class HeldOutEvaluator:
         config, size = training_config(spec), evaluation_part_size(spec)
         start = len(pending.measurements) * size
         batch = held_out_batch(spec, corpus, slice(start, start + size))
+        report = partial(
+            HeldOutLossMessage, job=self._session.job_id, checkpoint=pending.checkpoint, steps=pending.steps
+        )
         try:
             pending.measurements.append(measure_batch(self._context.stages, pending.weights, batch, config=config))
         except NonFiniteError:
@@ -146,9 +150,11 @@ class HeldOutEvaluator:
             return None
         except RewardError as error:  # The part is tried again, because a busy machine can exceed a time limit.
             self._count_failure()
-            if self._failures >= _MAX_FAILURES:
-                self.failure = str(error)
-            return None
+            if self._failures < _MAX_FAILURES:
+                return None
+            self.failure = str(error)
+            # After the last step, no record is left to carry the reason.
+            return report(loss=None, error=to_printable(self.failure)) if pending.steps == spec.training.steps else None
         except ProcessFailedError:
             require_working_devices(self._session.participant.devices)
             self._count_failure()
@@ -156,10 +162,7 @@ class HeldOutEvaluator:
         if start + size < min(len(corpus.validation), spec.training.eval_sequences):
             return None
         metrics = summarize_measurements(torch.cat(self._pending.popleft().measurements), config)
-        message = HeldOutLossMessage(
-            job=self._session.job_id,
-            checkpoint=pending.checkpoint,
-            steps=pending.steps,
+        message = report(
             loss=None if metrics.loss is None else to_micronats(metrics.loss),
             reward=None if metrics.reward is None else encode_metric(metrics.reward),
             accuracy_ppm=None if metrics.accuracy is None else round(metrics.accuracy * PPM),

@@ -119,6 +119,8 @@ def watch(context: CommandContext, *, number: int, key: str, once: bool) -> None
             elif progress != previous:
                 click.echo(json.dumps(to_json(progress)))
             if once:
+                if progress.failure:
+                    context.print_note(f"The verifiers ended the job: {progress.failure}.")
                 return
             previous = progress
     key_flag = f" --key {key}" if key else ""

@@ -28,6 +28,7 @@ from sentinel_market.train.compute.classes import portable_class, probe_native_c
 from sentinel_market.train.compute.device import Devices
 from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.train.engine.batches import Microbatch
+from sentinel_market.train.engine.completions import Completions, Grade, Prompts, grade_completions
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.memory import RESIDENT
@@ -51,7 +52,7 @@ class RemoteStage(Stage):
     """A proxy of a stage that computes in a `JobProcess`. Its methods raise the errors of `JobProcess.call`.
 
     Attributes:
-        compute_seconds: The time of all its forward and backward passes so far.
+        compute_seconds: The time of all its passes and rewards so far.
     """
 
     def __init__(self, process: JobProcess, stage: int, specs: Sequence[ParameterSpec]) -> None:
@@ -92,10 +93,16 @@ class RemoteStage(Stage):
     def sample(
         self, prompts: Sequence[Sequence[int]], config: TrainingConfig, index: int | None
     ) -> tuple[Tensor, Tensor]:
-        start = time.monotonic()
         [sampled] = self.process.call(rank.sample, self.stage, prompts, config, index)
-        self.compute_seconds += time.monotonic() - start
         return sampled
+
+    def compute_completions(
+        self, prompts: Prompts, config: TrainingConfig, *, grade: Grade = grade_completions, greedy: bool = False
+    ) -> Completions:
+        start = time.monotonic()
+        completions = super().compute_completions(prompts, config, grade=grade, greedy=greedy)
+        self.compute_seconds += time.monotonic() - start
+        return completions
 
     def accumulated_gradient(self) -> Tensor:
         gradient, *_ = self.process.call(rank.accumulated_gradient, self.stage)

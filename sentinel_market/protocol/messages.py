@@ -285,6 +285,7 @@ class HeldOutLossMessage(_JobMessage):
 
     In DPO, `accuracy_ppm` is the share of held-out pairs that the checkpoint ranks correctly, in parts per million.
     GRPO has the mean `reward` in place of the loss, or neither if the rewards have skipped every completion.
+    If a reward fails after the job's last record, `error` has the reason.
     """
 
     kind: Literal["held_out_loss"] = "held_out_loss"
@@ -293,11 +294,13 @@ class HeldOutLossMessage(_JobMessage):
     loss: Loss | None
     accuracy_ppm: Annotated[int, Field(ge=0, le=PPM)] | None = None
     reward: Annotated[_Metric | None, _OMIT_NONE] = None
+    error: Annotated[PrintableText, Field(exclude_if=operator.not_)] = ""
 
     def to_point(self) -> HeldOutPoint:
         """Return the evaluation with its values as floats."""
-        values = (None if value is None else value / PPM for value in (self.loss, self.accuracy_ppm, self.reward))
-        return HeldOutPoint(self.steps, self.checkpoint, *values)
+        stated = self.loss, self.accuracy_ppm, self.reward
+        loss, accuracy, reward = (None if value is None else value / PPM for value in stated)
+        return HeldOutPoint(self.steps, self.checkpoint, loss, accuracy, reward, self.error)
 
 
 def find_agreed_points(reports: Iterable[tuple[str, HeldOutLossMessage]], threshold: int) -> list[HeldOutPoint]:

@@ -46,10 +46,6 @@ def describe_incidents(history: JobHistory) -> list[str]:
     for case in history.cases:
         lines = _describe_case(case, _name_worker(history, case.report.accused))
         notes += [f"Case {case.id[:8]}: {line}." for line in lines]
-    if history.diverged:
-        notes.append(f"Training diverged after {history.steps_seen} steps: the next one gives NaN or Inf.")
-    elif history.failure:
-        notes.append(f"The verifiers ended the job: {history.failure}.")
     if not history.is_training:
         notes += [steps.describe(history.job.number, replicas) for steps in history.unaudited]
     return list(dict.fromkeys(notes))

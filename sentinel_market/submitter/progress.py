@@ -34,10 +34,12 @@ class JobProgress(TrainProgress):
         step: The steps that workers have published.
         recorded: The steps that are verified, paid and in a checkpoint.
         paid: The earnings of workers and verifiers, in base units.
+        failure: The verifiers' reason for ending the job early, or "". `Client.follow` then raises it.
     """
 
     recorded: int = 0
     paid: int = 0
+    failure: str = ""
 
 
 def read_progress(history: JobHistory, statuses: Sequence[SeenStatus], wait: Wait) -> JobProgress:
@@ -49,6 +51,7 @@ def read_progress(history: JobHistory, statuses: Sequence[SeenStatus], wait: Wai
         step=steps_before + min(job.terms.steps, max(history.steps_seen, job.recorded_steps)),
         recorded=steps_before + job.recorded_steps,
         paid=job.paid,
+        failure=history.failure,
         notes=tuple(describe_incidents(history)),
         wait=_add_advice(wait.text, history, statuses),
         is_stalled=wait.is_stalled,

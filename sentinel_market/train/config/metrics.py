@@ -20,6 +20,7 @@ class HeldOutPoint:
         loss: The held-out loss in nats. GRPO has none.
         accuracy: In DPO, the share of the held-out pairs that are ranked correctly.
         reward: In GRPO, the mean reward of greedy decoding, unless the rewards have skipped every completion.
+        error: The failure of a reward that has left a job's last checkpoint without a value.
     """
 
     steps: int
@@ -27,6 +28,7 @@ class HeldOutPoint:
     loss: float | None = None
     accuracy: float | None = None
     reward: float | None = None
+    error: str = ""
 
     @property
     def value(self) -> float | None:

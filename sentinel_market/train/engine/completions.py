@@ -13,13 +13,14 @@ from typing import Final
 import torch
 from torch import Tensor
 
+from sentinel_market.train.config.rewards import MAX_STEP_ROW_BYTES
 from sentinel_market.train.config.spec import ModelSection, SamplingSection, TrainingSection
 from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.data.vocabulary import read_completion
 from sentinel_market.train.engine.tensors import require_tensor
 from sentinel_market.train.rewards.grading import Grader, sum_scores
 from sentinel_market.train.rewards.inputs import RewardRow
-from sentinel_market.utils.errors import MalformedError
+from sentinel_market.utils.errors import MalformedError, RewardError
 
 PADDING: Final = -1
 """It fills a row after the last token of a prompt or a completion."""
@@ -134,10 +135,12 @@ def grade_completions(
         graders: The user's own graders for `sampling.rewards`. Without them, Python functions run in the sandbox.
 
     Raises:
-        RewardError: A Python function has failed, or a row is malformed.
+        RewardError: A Python function has failed, or the rows are malformed or too large.
     """
     num_prompts, prompt_ids = len(prompts.tokens), prompts.rows()
     group_size = len(tokens) // num_prompts
+    if not graders and group_size * len(prompts.reward_rows.content) > MAX_STEP_ROW_BYTES:
+        raise RewardError(f"a step's rows exceed {MAX_STEP_ROW_BYTES >> 20} MiB; remove columns, or lower --batch-size")
     prompt_rows = [RewardRow.from_bytes(data) for data in prompts.reward_rows.take(range(num_prompts))]
     rows = [row for row in prompt_rows for _ in range(group_size)]
     completions = [

@@ -6,7 +6,6 @@ import inspect
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
-from copy import deepcopy
 from typing import Any, Final
 
 from sentinel_market.train.rewards.inputs import Completion, RewardRow
@@ -49,7 +48,7 @@ def collect_scores(
     """Call a function with TRL's keywords, and check its result.
 
     Args:
-        call: Calls the function, and raises CallError.
+        call: Calls the function with a copy of each cell, and raises CallError.
         describe: Names the function and its file, with a line or else that of its definition.
 
     Raises:
@@ -59,11 +58,11 @@ def collect_scores(
     turns = [_as_turn(row, completion.text) for row, completion in zip(rows, completions, strict=True)]
     keywords["prompts"] = [prompt for prompt, _ in turns]
     keywords["completions"] = [completion for _, completion in turns]
+    keywords["completion_ids"] = [list(completion.tokens) for completion in completions]
 
     def score(indices: Sequence[int]) -> list[float | None]:
-        copies = {name: [deepcopy(cells[index]) for index in indices] for name, cells in keywords.items()}
-        copies["completion_ids"] = [list(completions[index].tokens) for index in indices]
-        return _check_scores(call(copies), len(indices))
+        chosen = {name: [cells[index] for index in indices] for name, cells in keywords.items()}
+        return _check_scores(call(chosen), len(indices))
 
     try:
         return score(range(len(rows))) if rows else []

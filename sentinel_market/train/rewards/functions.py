@@ -14,6 +14,7 @@ import threading
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from copy import deepcopy
 from dataclasses import dataclass
 from functools import cache, partial
 from itertools import takewhile
@@ -172,8 +173,9 @@ def call_function(
     namespace, _ = _find_global(function)
 
     def call(keywords: Keywords) -> object:
+        copies = {name: list(map(deepcopy, cells)) for name, cells in keywords.items()}
         try:
-            result = function(**keywords, **dict.fromkeys(LOGGERS, lambda *_, **__: None))
+            result = function(**copies, **dict.fromkeys(LOGGERS, lambda *_, **__: None))
             if inspect.iscoroutine(result):
                 result = asyncio.run_coroutine_threadsafe(result, _event_loop()).result()
             if isinstance(result, Iterator):  # A generator's code runs only now.

@@ -9,9 +9,10 @@ import json
 import math
 import resource
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime
 from functools import partial
+from time import thread_time
 from typing import Final
 
 import psutil
@@ -30,6 +31,7 @@ _GRACE_SECONDS: Final = 0.5
 """The time after which a process is killed that has not noticed its limit, as in one long operation."""
 _WALL_FACTOR: Final = 10
 """The limit on wall-clock time, as a multiple of that on CPU time."""
+_TOO_SLOW: Final = "exceeded the sandbox's time limit"
 _MEMORY_BYTES: Final = 128 << 20
 _RECURSION_DEPTH: Final = 500
 _POLICY: Final[monty.OSPolicy] = {
@@ -38,14 +40,13 @@ _POLICY: Final[monty.OSPolicy] = {
     "random_start": {"seed": 0},
     "sleep": "zero",
 }
-# This follows the source. The source can redefine every name, but an f-string and a slice always give a short string.
+# This follows the source, which can redefine every name, or return first. So its result can be any value.
 _DRIVER: Final = """
 import json as _json
-_scores = {function}(**_keywords, **{{name: lambda *args, **kwargs: None for name in {loggers}}})
+_scores = {function}(**_json.loads(_keywords), **{{name: lambda *args, **kwargs: None for name in {loggers}}})
 if type(_scores).__name__ == "coroutine":
     _scores = await _scores
-_scores = _json.dumps(_scores, default=lambda value: float(value) if "Decimal" in str(type(value)) else list(value))
-f"{{_scores}}"[:{max_chars}]
+_json.dumps(_scores, default=lambda value: float(value) if "Decimal" in str(type(value)) else list(value))
 """
 
 
@@ -73,21 +74,25 @@ def require_working_sandbox() -> None:
 def _call(source: Source, keywords: Keywords, *, may_retry: bool = True) -> object:
     if not (source.text and source.function.isidentifier()):
         raise CallError("has no source for the sandbox. Define it at the top level of a file", has_row=False)
-    count = len(keywords["completions"])
-    driver = _DRIVER.format(function=source.function, loggers=LOGGERS, max_chars=100_000 + 100 * count)
+    count, start = len(keywords["completions"]), thread_time()
+    code = source.text + "\n" + _DRIVER.format(function=source.function, loggers=LOGGERS)
     with _start_session(count) as session:
         try:
-            result = session.feed_run(
-                source.text + "\n" + driver, inputs={"_keywords": keywords}, print_callback=lambda *_: None
-            )
+            inputs = {"_keywords": json.dumps(keywords, ensure_ascii=False)}
+            result = session.feed_run(code, inputs=inputs, print_callback=lambda *_: None)
         except (monty.MontyError, ValueError) as error:  # The latter is for text that is not Unicode.
             if may_retry and isinstance(error, monty.MontyCrashedError) and not error.timed_out:
                 return _call(source, keywords, may_retry=False)  # The machine may have killed the process.
             raise _explain(error, source, keywords) from None
-    try:
-        return json.loads(result)
-    except (ValueError, RecursionError):
-        raise CallError("returned much more than a number for each completion") from None
+        # Monty's clock leaves out the transfers of inputs, printed text and refused requests, on both sides.
+        with suppress(psutil.Error):
+            used = psutil.Process(session.worker_pid).cpu_times()
+            if used.user + used.system + thread_time() - start > time_limit_seconds(count):
+                raise CallError(_TOO_SLOW)
+    if isinstance(result, str) and len(result) <= 100_000 + 100 * count:
+        with suppress(ValueError, RecursionError):
+            return json.loads(result)
+    raise CallError("returned much more than a number for each completion")
 
 
 @contextmanager
@@ -126,9 +131,8 @@ def _start_session(num_completions: int) -> Iterator[monty.MontySession]:
 
 def _explain(error: Exception, source: Source, keywords: Keywords) -> CallError:
     """Translate an error. Monty's own messages about limits hold measurements, which differ between machines."""
-    too_slow = "exceeded the sandbox's time limit"
     if isinstance(error, monty.MontyCrashedError):
-        return CallError(too_slow if error.timed_out else "crashed the sandbox")
+        return CallError(_TOO_SLOW if error.timed_out else "crashed the sandbox")
     if not isinstance(error, monty.MontyRuntimeError | monty.MontySyntaxError):
         return CallError("cannot be passed to the sandbox with its inputs")
     frames = [frame.line for frame in error.traceback() if frame.filename != "<string>"]
@@ -136,7 +140,7 @@ def _explain(error: Exception, source: Source, keywords: Keywords) -> CallError:
     line = next((line for line in reversed(frames) if line <= num_lines), None)
     cause, text = error.exception(), shorten(error.display("type-msg"))
     if isinstance(cause, TimeoutError):
-        return CallError(too_slow)
+        return CallError(_TOO_SLOW)
     if isinstance(cause, MemoryError):
         return CallError(f"exceeded the sandbox's {_MEMORY_BYTES >> 20} MiB of memory", line)
     if isinstance(error, monty.MontySyntaxError) or (frames and frames[0] <= num_lines):

@@ -258,8 +258,8 @@ def test_an_unfit_record_is_named_and_the_job_can_be_closed(script: ScriptedJob)
 def test_a_job_that_fails_at_its_verifiers_has_not_diverged(script: ScriptedJob) -> None:
     script.vote(script.verifiers[0], script.record(1, last=True), reason="its process keeps crashing")
     script.history.refresh()
-    assert not script.history.diverged
-    assert describe_incidents(script.history) == ["The verifiers ended the job: its process keeps crashing."]
+    assert (script.history.diverged, script.history.failure) == (False, "its process keeps crashing")
+    assert describe_incidents(script.history) == []  # `Client.follow` raises the failure, so a note would repeat it.
 
 
 def test_the_best_checkpoint_is_a_result_of_its_own(script: ScriptedJob, base: ModelSection, tmp_path: Path) -> None:

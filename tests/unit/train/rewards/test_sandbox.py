@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 import socket
 import subprocess
 import sys
 import time
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext, suppress
 
@@ -121,6 +123,29 @@ def test_a_hostile_function_is_contained(name, tmp_path, monkeypatch, capfd):
     assert list(tmp_path.iterdir()) == [path]
     assert capfd.readouterr() == ("", "")
     assert not sandboxes()
+
+
+@pytest.mark.parametrize("value", ["5", "{1: 2}", "'[1' + ' ' * 10**6 + ']'"])
+def test_a_return_at_the_top_level_gets_no_value_past_the_checks(value):
+    with pytest.raises(RewardError, match="much more"):
+        call_in_sandbox(Source("rewards.py", "f", f"return {value}"), [RewardRow()], [Completion(text="", answer="")])
+
+
+def test_the_work_that_a_function_causes_outside_the_interpreter_counts_as_its_time(monkeypatch):
+    monkeypatch.setattr(sandbox, "thread_time", itertools.count(step=100).__next__)
+    with pytest.raises(RewardError, match=TIME):
+        run("return [1]")
+
+
+def test_only_the_sandbox_holds_a_copy_of_a_row_for_each_completion():
+    source = Source("rewards.py", "f", "def f(cell, **kwargs):\n  return [len(own.pop()) + len(own) for own in cell]")
+    rows = [RewardRow(columns={"cell": [[] for _ in range(2000)]})] * 16
+    tracemalloc.start()
+    scores = call_in_sandbox(source, rows, [Completion(text="", answer="")] * 16)
+    _, peak = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert scores == [1999] * 16
+    assert peak < 1 << 20
 
 
 def test_a_hostile_name_is_neither_run_nor_shown_raw():
