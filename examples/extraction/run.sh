@@ -4,7 +4,8 @@
 #   Any room for six people this Tue at 8pm?  ->  {"day": "Tuesday", "time": "8:00", "people": 6}
 #
 # The SFT data is tidy, so its model stumbles over "Tue" and "8pm". It still samples the right value at times, and
-# GRPO reinforces that. The reward reads reference answers, so more SFT could learn from the same labels.
+# GRPO reinforces that. The reward reads reference answers, and more SFT on those helps at least as much
+# (see lab/measurements.md). GRPO is for tasks where you can check an answer, but have none to show.
 set -euo pipefail
 
 MODEL=${MODEL:-HuggingFaceTB/SmolLM2-135M-Instruct}
