@@ -31,10 +31,10 @@ from verifier.checkpoints import CheckpointManager
 from verifier.replica import JobContext
 
 _MAX_FAILURES: Final = 2
-"""After this many evaluations that give NaN or Inf, or in which a reward or the process fails, there are no more."""
+"""After this many evaluations that give NaN or Inf, or in which the job's process fails, there are no more."""
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(kw_only=True)
 class _PendingEvaluation:
     """A checkpoint that waits for its evaluation.
 
@@ -43,19 +43,21 @@ class _PendingEvaluation:
         steps: The steps that the job had done at this checkpoint.
         weights: The trained weights of each pipeline stage.
         measurements: The result of `measure_batch` for each part so far.
+        has_retried: Whether a reward has failed once. A busy machine can exceed a time limit.
     """
 
     checkpoint: str
     steps: int
     weights: Sequence[Tensor]
     measurements: list[Tensor] = field(default_factory=list)
+    has_retried: bool = False
 
 
 class HeldOutEvaluator:
     """The evaluations of one verifier in one job, oldest first.
 
     Attributes:
-        failure: The error of a reward that keeps failing on a held-out row, which ends the job as it ends a local run.
+        failure: The error of a reward that fails twice in one evaluation, which ends the job as it ends a local run.
     """
 
     def __init__(self, context: JobContext, checkpoints: CheckpointManager) -> None:
@@ -102,7 +104,7 @@ class HeldOutEvaluator:
         assert plan.checkpoint is not None
         steps, interval = plan.recorded_steps, training.eval_steps
         is_paid = steps in (0, training.steps) or steps // interval > (steps - plan.parent_steps) // interval
-        is_possible = training.eval_sequences > 0 and self._failures < _MAX_FAILURES
+        is_possible = training.eval_sequences > 0 and self._failures < _MAX_FAILURES and self.failure is None
         if is_paid and is_possible and plan.checkpoint not in self._scheduled:
             self._scheduled.add(plan.checkpoint)
             weights = [state.weights for state in states]
@@ -148,11 +150,12 @@ class HeldOutEvaluator:
             self._pending.popleft()
             self._count_failure()
             return None
-        except RewardError as error:  # The part is tried again, because a busy machine can exceed a time limit.
-            self._count_failure()
-            if self._failures < _MAX_FAILURES:
+        except RewardError as error:
+            if not pending.has_retried:
+                pending.has_retried = True
                 return None
             self.failure = str(error)
+            self._pending.clear()
             # After the last step, no record is left to carry the reason.
             return report(loss=None, error=to_printable(self.failure)) if pending.steps == spec.training.steps else None
         except ProcessFailedError:

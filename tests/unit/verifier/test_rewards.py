@@ -8,6 +8,7 @@ from itertools import count
 from typing import Any
 
 import pytest
+import torch
 from torch import Tensor
 
 from lab.harness.prompts import DIGITS_SAMPLING, SEVEN, digits_corpus
@@ -17,6 +18,7 @@ from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.engine.completions import grade_completions
 from sentinel_market.train.engine.inputs import train_batch
+from sentinel_market.train.engine.step import measure_batch
 from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.utils.errors import RewardError
 from tests.support.in_memory import JOB, MIN_HOLD_SECONDS
@@ -211,6 +213,19 @@ def test_a_failure_on_a_held_out_row_ends_the_job(start: StartJob) -> None:
 
     assert (job.records[-1].last, job.dropped) == (True, set())
     assert "row 103" in job.last_vote.reasons[0]
+
+
+def test_a_busy_machine_may_fail_once_in_each_evaluation(start: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
+    calls = count()
+    monkeypatch.setattr(
+        "verifier.evaluation.measure_batch",
+        lambda *args, config: measure_batch(*args, config=config) if next(calls) % 2 else fail(torch.empty(0)),
+    )
+    job = start(steps=5, eval_steps=1, eval_sequences=1)
+    job.train(2)
+    job.wait(3)
+
+    assert (job.records[-1].last, job.paid_steps(), next(calls)) == (False, 2, 6)
 
 
 @pytest.mark.parametrize("kind", ["fails", "varies"])
