@@ -48,7 +48,7 @@ def _select(statements: Sequence[ast.stmt], name: str) -> dict[ast.stmt, set[str
     stored = [_names(code, "STORE_NAME", "STORE_GLOBAL") for code in codes]
     # A module's settings stay out, because they can hold secrets, as in `os.environ["TOKEN"] = ...`.
     imported = {n for node, names in zip(statements, stored, strict=True) if isinstance(node, _IMPORTS) for n in names}
-    changed = [set(_changed_names(node)) - imported for node in statements]
+    changed = [{*_changed_names(node), *_changed_by_decorators(node, statements)} - imported for node in statements]
     stars = [node for node in statements if isinstance(node, ast.ImportFrom) and node.names[0].name == "*"]
 
     selected: dict[ast.stmt, set[str]] = {}
@@ -96,6 +96,16 @@ def _changed_names(node: ast.AST) -> Iterator[str]:
         yield target.id
     for child in ast.iter_child_nodes(node):
         yield from _changed_names(child)
+
+
+def _changed_by_decorators(node: ast.stmt, statements: Sequence[ast.stmt]) -> Iterator[str]:
+    """Yield the names that a definition's decorators change in place, such as a registry of functions."""
+    decorators = (getattr(item, "func", item) for item in getattr(node, "decorator_list", ()))
+    names = {decorator.id for decorator in decorators if isinstance(decorator, ast.Name)}
+    for definition in statements:
+        if isinstance(definition, _FUNCTIONS) and definition.name in names:
+            for part in ast.walk(definition):
+                yield from _changed_names(part)
 
 
 def _first_line(node: ast.stmt) -> int:

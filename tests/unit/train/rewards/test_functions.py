@@ -296,3 +296,23 @@ def test_a_function_that_a_notebook_has_replaced_does_not_get_the_new_source():
 
 def test_an_annotated_assignment_hides_the_earlier_value(load):
     assert "secret" not in read_source(load("a: str = 'secret'\na: int = 1\ndef f(**kwargs): return a")).text
+
+
+def test_the_source_has_the_functions_that_a_decorator_registers(load):
+    text = """
+    CHECKS = {}
+
+    def check(name):
+        def register(function):
+            CHECKS[name] = function
+            return function
+        return register
+
+    @check("length")
+    def length(text):
+        return 7
+
+    def f(completions, **kwargs):
+        return [sum(function(text) for function in CHECKS.values()) for text in completions]
+    """
+    assert call_in_sandbox(read_source(load(text)), ROWS, COMPLETIONS) == [7, 7, 7]
