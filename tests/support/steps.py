@@ -28,7 +28,7 @@ from sentinel_market.train.models.initialization import seeded_normals
 from tests.support.models import chats, make_job_spec, pairs, with_corpus
 
 # With so many rewards, some completion of a group is better than another, and there is a gradient.
-_REWARDS = tuple(Reward(kind="contains", text=str(digit), weight=1 << digit) for digit in range(8))
+_REWARDS = tuple(Reward(kind="contains", text=str(digit), weight=2**digit / 255) for digit in range(8))
 _SAMPLING = replace(DIGITS_SAMPLING, max_tokens=3, rewards=_REWARDS)
 
 
@@ -67,7 +67,8 @@ class TinyJob:
         if spec.training.eval_sequences:
             weights = [start.weights for start in starts]
             metrics = evaluate(stages, weights, held_out_batch(spec, self.corpus), config=config)
-            results["held-out loss"] = torch.tensor(metrics.loss, dtype=torch.float64)
+            held_out = metrics.loss if config.sampling is None else metrics.reward
+            results["held-out loss"] = torch.tensor(held_out, dtype=torch.float64)
         return results
 
 

@@ -27,7 +27,7 @@ def test_every_objective_has_its_code() -> None:
 
 
 @pytest.mark.parametrize("objective", OBJECTIVES)
-def test_an_objective_lowers_its_loss_and_can_be_audited(lora: ModelSection, objective: str) -> None:
+def test_an_objective_learns_and_can_be_audited(lora: ModelSection, objective: str) -> None:
     if OBJECTIVES[objective].uses_sampling:
         corpus, sampling, batch_size, steps = digits_corpus(), DIGITS_SAMPLING, 64, 20
     else:
@@ -41,10 +41,11 @@ def test_an_objective_lowers_its_loss_and_can_be_audited(lora: ModelSection, obj
     batch = train_batch(spec, read_corpus(spec, corpus.to_bytes()), 0, 0)
 
     state = Checkpoint.initial(model, seed=0)
-    loss_before = evaluate([model], [state.weights], batch, config=config).loss
+    before = evaluate([model], [state.weights], batch, config=config)
     for position in range(steps):
         state, _ = train_step(model, state, batch, config=config, position=position)
-    assert evaluate([model], [state.weights], batch, config=config).loss < loss_before
+    after = evaluate([model], [state.weights], batch, config=config)
+    assert after.loss < before.loss if sampling is None else after.reward > before.reward
 
     honest = StepClaim(state.weights, batch, compute_update(model, state.weights, batch, config=config))
     no_gradient = quantize_gradient(torch.zeros(model.size), config.bits)
