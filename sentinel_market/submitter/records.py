@@ -98,12 +98,12 @@ def metrics_by_position(
         steps: The cursors that count, for each replica of each round.
         stated: The known metrics, by run (the id of a replica's series of steps) and cursor, and then by stage.
     """
-    found = defaultdict(list)
+    by_position = defaultdict(list)
     for plan, replica, cursors in steps:
         for cursor in cursors:
             if metrics := _join_stages(stated.get((replica.run, cursor), {}), len(replica.members)):
-                found[plan.position(replica, cursor)].append(metrics)
-    return {position: _average(found[position]) for position in sorted(found)}
+                by_position[plan.position(replica, cursor)].append(metrics)
+    return {position: _average(by_position[position]) for position in sorted(by_position)}
 
 
 def _join_stages(stages: Mapping[int, StepMetrics], num_stages: int) -> StepMetrics:

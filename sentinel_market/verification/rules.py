@@ -102,7 +102,7 @@ def find_false_scores(claim: StepClaim, config: TrainingConfig) -> str | None:
         return None
     if first is not None and (varies := _differs(first, second).any(dim=0)).any():
         reward = config.sampling.rewards[varies.tolist().index(True)]
-        function = Source(reward.file, reward.function, reward.source).describe()
+        function = Source.from_reward(reward).describe()
         raise RewardError(f"{function} has given the same completions different scores in two calls")
     return f"the rewards of {num_false} of its {len(second)} completions differ from a second grading"
 

@@ -91,7 +91,7 @@ def read_status(chain: ChainClient, settings: Settings, accounts: Sequence[Ident
 def _list_slots(chain: ChainClient, account: str, block: int) -> list[tuple[Job, int]]:
     leases = chain.market.list_held_leases(account, block=block)
     slots = [(chain.market.get_job(lease.job, block=block), lease.id.slot) for lease in leases]
-    return sorted(slots, key=lambda held: (held[0].number, held[1]))
+    return sorted(slots, key=lambda job_and_slot: (job_and_slot[0].number, job_and_slot[1]))
 
 
 def _read_drops(chain: ChainClient, account: str) -> tuple[Drop, ...] | None:

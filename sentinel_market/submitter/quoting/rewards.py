@@ -84,7 +84,7 @@ def _compare(grader: Grader, rows: list[RewardRow], completions: list[Completion
     for index, own in enumerate(native or ()):
         if _as_float32(own) != _as_float32(sandboxed[index]):
             raise RewardError(
-                f"{Source(reward.file, reward.function, reward.source).describe()} scores the completion "
+                f"{Source.from_reward(reward).describe()} scores the completion "
                 f"{completions[index].text!r:.60} of {shorten(rows[index].location)} with {own} here, and with "
                 f"{sandboxed[index]} in a network's sandbox; make it depend only on its arguments, or {_WAY_OUT}"
             )

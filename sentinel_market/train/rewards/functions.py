@@ -22,6 +22,7 @@ from pathlib import Path
 from types import FrameType, ModuleType
 from typing import Any, Final
 
+from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.rewards.calls import LOGGERS, CallError, Keywords, collect_scores, shorten, wrong_arguments
 from sentinel_market.train.rewards.extraction import extract_definition
 from sentinel_market.train.rewards.inputs import Completion, RewardRow
@@ -49,6 +50,11 @@ class Source:
     file: str
     function: str
     text: str
+
+    @classmethod
+    def from_reward(cls, reward: Reward) -> Source:
+        """Return the source that a Python reward of a spec holds."""
+        return cls(reward.file, reward.function, reward.source)
 
     def describe(self, line: int | None = None) -> str:
         """Name the function for a message, with a line or else that of its definition. All fields may be hostile."""

@@ -37,8 +37,7 @@ class Grader:
         if self.function is not None:
             return call_function(self.function, rows, completions)
         if reward.is_python:
-            source = Source(file=reward.file, function=reward.function, text=reward.source)
-            return call_in_sandbox(source, rows, completions)
+            return call_in_sandbox(Source.from_reward(reward), rows, completions)
         pairs = zip(rows, completions, strict=True)
         return [score_builtin(reward, completion, row.references) for row, completion in pairs]
 
