@@ -173,7 +173,7 @@ test-services: setup-dev ## the tests with PostgreSQL, SeaweedFS, HAProxy, Prome
 	@$(BIN)/python -m tests.integration.services -rfE $(PYTEST_ARGS)
 
 test-kernels: setup-dev triton ## compile the kernels of the portable class for this CPU and for an NVIDIA GPU, and check them
-	@$(BIN)/python -m pytest -rfE -n 2 -m 'compiler and not soak' tests/unit/train $(PYTEST_ARGS)
+	@$(BIN)/python -m pytest -rfE -n 2 -m compiler tests/unit/train $(PYTEST_ARGS)
 
 coverage: setup ## the lines of the contracts that no Solidity test runs: none; some minutes
 	@$(BIN)/python scripts/coverage.py
@@ -195,7 +195,7 @@ soak: setup-dev ## the invariant campaigns, 100,000 calls each, and the long run
 	@echo "Solidity: invariants and fuzz tests, profile soak."
 	@$(BIN)/node scripts/soak.mjs
 	@echo "Python: the long runs that make test leaves out."
-	@$(MAKE) --no-print-directory test-python PYTEST_ARGS="-m soak $(PYTEST_ARGS)"
+	@$(MAKE) --no-print-directory test-python PYTEST_ARGS="-m 'soak and not compiler' $(PYTEST_ARGS)"
 
 # ---- check
 

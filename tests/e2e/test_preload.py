@@ -17,7 +17,7 @@ import pytest
 from lab.harness.forking import ModuleProgram, PreloadedSupervisor
 from sentinel_market.utils.supervisor import Supervisor, describe_log
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.e2e, pytest.mark.soak, pytest.mark.timeout(600)]
 
 PROBE = """
 import json, multiprocessing, os, subprocess, sys, time

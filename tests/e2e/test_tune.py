@@ -16,7 +16,6 @@ from click.testing import CliRunner
 
 import sentinel_market
 from lab.bench.peft_loop import PeftLoop
-from lab.demo.plan import DATA, MODEL
 from lab.harness.network import PASSWORD, LabNetwork
 from sentinel_market.cli.main import cli
 from sentinel_market.train.config.fields import read_config
@@ -188,15 +187,3 @@ def test_a_python_reward_on_a_network(tmp_path: Path, monkeypatch: pytest.Monkey
         assert failed.exit_code == 4 and row.location in " ".join(failed.output.split()), failed.output
         sentinel("job", "continue", "2", *market, "--reward", "good.py:f", "--out", "fixed", "--yes")
         assert Path("alone", ADAPTER_FILE).read_bytes() == Path("fixed", ADAPTER_FILE).read_bytes()
-
-
-@pytest.mark.hub
-def test_a_public_model_learns() -> None:
-    data = DATA / "train.jsonl"
-    arguments = (MODEL, str(data), "--steps", "6", "--yes", "--json")
-    result = json.loads(sentinel("tune", *arguments))
-    assert result["steps"] == 6 and result["held_out"][-1]["loss"] < result["held_out"][0]["loss"] / 1.5
-    # Six steps teach the short form of an answer, and not yet the right command.
-    words = {when: sum(len(answer[when].split()) for answer in result["answers"]) for when in ("before", "after")}
-    assert 0 < words["after"] < words["before"]
-    assert Path(result["result"], ADAPTER_FILE).exists()

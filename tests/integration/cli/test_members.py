@@ -353,6 +353,7 @@ def test_a_running_program_gets_gas_from_the_faucet(market: SharedMarket, member
     assert member.status()["pid"] is None
 
 
+@pytest.mark.soak
 def test_the_service_runs_what_was_agreed(
     market: SharedMarket, member: Member, tmp_path: Path, served: list[JobPolicy]
 ) -> None:

@@ -67,6 +67,7 @@ def run_without_torch(home: Path, exit_codes: dict[str, int]) -> None:
     assert result.returncode == 0, result.stderr
 
 
+@pytest.mark.soak
 def test_every_other_command_runs_without_torch(home: Path) -> None:
     port = find_free_port()
     start = {f"network up --detach --port {port} {COORDINATOR_ONLY}": 0}

@@ -20,7 +20,7 @@ from tests.support.models import pairs
 pytestmark = pytest.mark.chain
 
 
-@pytest.mark.live
+@pytest.mark.soak
 def test_more_pairs_are_ranked_correctly_and_a_cheat_is_slashed(
     localnet: LocalNet, model: ModelSection, tmp_path: Path
 ) -> None:

@@ -27,7 +27,8 @@ def assert_no_stake_is_lost(market: Market) -> None:
     assert stakes == {0, 5 * STAKE}  # Verifiers have none.
 
 
-@pytest.mark.parametrize("stages", [pytest.param(1, marks=pytest.mark.soak), pytest.param(2, marks=pytest.mark.live)])
+@pytest.mark.soak
+@pytest.mark.parametrize("stages", [1, 2])
 def test_the_coordinator_loses_its_storage(market: Market, model: ModelSection, stages: int) -> None:
     verifiers = [market.start_verifier().party for _ in range(2)]
     for slot in range(stages):
@@ -66,7 +67,7 @@ def test_a_verifier_restarts_from_its_disk_when_the_coordinator_has_lost_everyth
     assert_complete(market, spec, market.wait_for_end(job_id))
 
 
-@pytest.mark.live
+@pytest.mark.soak
 def test_the_rpc_node_answers_wrongly(market: Market, model: ModelSection, localnet: LocalNet) -> None:
     modes = itertools.cycle(name for name in MODES if name != "hangs")
     done = threading.Event()

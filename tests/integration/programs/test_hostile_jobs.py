@@ -41,7 +41,7 @@ def test_a_submitter_cannot_verify_its_own_job(market: Market, model: ModelSecti
     assert rejection.value.name == "NotAdmitted"
 
 
-@pytest.mark.live
+@pytest.mark.soak
 def test_idle_jobs_do_not_fill_a_verifier_and_a_silent_claim_costs_its_deposit(
     quick_market: Market, model: ModelSection, monkeypatch: pytest.MonkeyPatch
 ) -> None:

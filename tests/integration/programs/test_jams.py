@@ -136,7 +136,7 @@ def test_twenty_open_jobs_finish_and_a_new_verifier_gets_work(
     assert_all_finish(market, [*job_ids, job.id], timeout=1000)
 
 
-@pytest.mark.live
+@pytest.mark.soak
 def test_a_worker_that_wakes_is_told_why_it_was_dropped_and_returns(
     impatient_market: Market, model: ModelSection, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -22,7 +22,7 @@ def flip_one_bit(activation: torch.Tensor) -> torch.Tensor:
     return flipped.float()
 
 
-@pytest.mark.live
+@pytest.mark.soak
 def test_one_flipped_bit_is_slashed_and_honest_workers_finish_the_job(
     localnet: LocalNet, model: ModelSection, tmp_path: Path
 ) -> None:

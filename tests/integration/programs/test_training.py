@@ -57,7 +57,7 @@ def test_a_verifier_that_streams_audits_workers_that_do_not(
     assert not dropped_accounts(market, records)
 
 
-@pytest.mark.live
+@pytest.mark.soak
 def test_the_programs_serve_one_job_after_another_and_two_at_once(market: Market, model: ModelSection) -> None:
     verifier = market.start_verifier().party
     specs = [make_spec(model, steps=steps) for steps in (1, 2, 3)]

@@ -201,7 +201,7 @@ def test_waits_and_the_reasons_of_skipping_workers_reach_the_terminal(sam: Submi
     assert "my disk is full" in sentinel("job", "watch", "1", "--once")
 
 
-@pytest.mark.live
+@pytest.mark.soak
 @pytest.mark.parametrize("sam", [{"contact_seconds": 15}], indirect=True)
 def test_one_command_continues_a_job_whose_only_verifier_is_gone(sam: Submitter) -> None:
     market, first = sam.market, sam.market.start_verifier(sam.verifier)

@@ -27,7 +27,7 @@ for bracket in "[", '{{"a":':
         "sentinel_market.protocol.signing",
         "sentinel_market.network.keys",
         "sentinel_market.network.chain.client",
-        "worker.service",
+        pytest.param("worker.service", marks=pytest.mark.soak),
     ],
 )
 def test_no_library_raises_the_limit_of_recursion(module: str) -> None:

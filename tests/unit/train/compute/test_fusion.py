@@ -47,6 +47,14 @@ def test_a_kernel_runs_eagerly_if_the_compiler_fails(
 
 
 @pytest.mark.compiler
+@pytest.mark.usefixtures("compiled")
+def test_a_compiled_kernel_has_the_known_digest(caplog: pytest.LogCaptureFixture) -> None:
+    assert dict(compute_digests(["operations/exp"])).items() < load_vectors()["digests"].items()
+    assert torch._dynamo.utils.counters["stats"]["unique_graphs"] and "more slowly" not in caplog.text
+
+
+@pytest.mark.soak
+@pytest.mark.compiler
 @pytest.mark.timeout(1500)
 @pytest.mark.usefixtures("compiled")
 def test_compiled_steps_have_the_known_digests_and_new_lengths_need_no_graph(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -22,6 +22,7 @@ INEXACT = re.compile(
 )
 # Inductor passes each size as such an argument. It must be used only for indices.
 SIZE_AS_FLOAT = re.compile(r"ks\d+\)*\.to\(tl\.float|= ks\d+\n")
+SLOW = ("attend_tile", "differentiate_tile", "multiply")
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -44,7 +45,9 @@ def compile_kernel(name: str) -> None:
         fusion.KERNELS[name].compile(example)
 
 
-@pytest.mark.parametrize("name", fusion.KERNELS)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.soak] if name in SLOW else []) for name in fusion.KERNELS]
+)
 def test_a_kernel_has_no_inexact_instruction(name: str) -> None:
     assert not call_on_gpu(Gpu(has_values=False), find_faults, compile_kernel, name)
 

@@ -39,8 +39,8 @@ KERNELS = {
     },
 }
 MACHINES = [
-    pytest.param(*machine, marks=() if machine == ("baseline", 3) else pytest.mark.soak)
-    for machine in product(KERNELS, (1, 2, 3))
+    ("baseline", 3, ["host/", "operations/", "steps/llama-3.2", "steps/gpt-oss", "steps/sampling"]),
+    *(pytest.param(*machine, [], marks=pytest.mark.soak) for machine in product(KERNELS, (1, 2, 3))),
 ]
 
 
@@ -49,11 +49,11 @@ def test_this_process_gives_the_known_digests() -> None:
     assert dict(compute_digests()) == VECTORS["digests"]
 
 
-@pytest.mark.parametrize(("kernels", "threads"), MACHINES)
-def test_other_kernels_and_thread_counts_give_the_known_digests(kernels: str, threads: int) -> None:
+@pytest.mark.parametrize(("kernels", "threads", "vectors"), MACHINES)
+def test_other_kernels_and_thread_counts_give_the_known_digests(kernels: str, threads: int, vectors: list[str]) -> None:
     limits = KERNELS[kernels] if platform.machine() == "x86_64" else {}
     result = subprocess.run(
-        [sys.executable, "-m", "lab.bench.portable", "--threads", str(threads)],
+        [sys.executable, "-m", "lab.bench.portable", "--threads", str(threads), *vectors],
         env=with_deterministic_settings(os.environ | limits),
         cwd=ROOT,
         capture_output=True,

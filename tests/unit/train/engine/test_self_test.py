@@ -57,7 +57,7 @@ def examine_gpu() -> tuple[SelfTest, list[str], int]:
 @pytest.mark.parametrize(
     ("gpu", "expected"),
     [
-        (Gpu(other_rounding=True), Implementation(tensor_cores=True)),
+        pytest.param(Gpu(other_rounding=True), Implementation(tensor_cores=True), marks=pytest.mark.soak),
         (Gpu(tensor_core_bits=23), EAGER),
         (Gpu(tensor_core_bits=23, fp32_gemm_bits=8), None),
     ],
@@ -96,6 +96,7 @@ def run_with_compiler(compiler: Path) -> dict[str, Any]:
     return outcome
 
 
+@pytest.mark.soak
 @pytest.mark.compiler
 @pytest.mark.timeout(900)
 @needs_compiler

@@ -45,8 +45,8 @@ PACKED[0, SECOND_DOCUMENT] = ~PACKED[0, SECOND_DOCUMENT]
 
 
 ONLY_ADAPTERS = [name for name, config in ALL_CONFIGS.items() if "num_experts" in config or "gemma-4" in name]
-SIMILAR = ("gemma-4-unified", "qwen4-moe", "qwen4-exp", "olmoe")
-"""These share most of their code with another family, so they run only in `make soak`."""
+QUICK = (*CONFIGS, "phi-4-mini", "gemma-3-4b", "gemma-4-e2b", "qwen3-moe", "qwen3.5")
+"""The others share most of their code with one of these or have another case, so they run only in `make soak`."""
 VARIANTS: dict[str, dict[str, Any]] = {
     "lora": {},
     "full": {"method": "full"},
@@ -55,9 +55,9 @@ VARIANTS: dict[str, dict[str, Any]] = {
     "tokens": {"target_modules": ("v_proj",), "trainable_tokens": (int(TARGETS[0, 3]), int(TOKENS[0, 9]))},
 }
 CASES = [
-    *(pytest.param(name, "lora", marks=[pytest.mark.soak] if name in SIMILAR else []) for name in ALL_CONFIGS),
+    *(pytest.param(name, "lora", marks=[] if name in QUICK else [pytest.mark.soak]) for name in ALL_CONFIGS),
     *(
-        pytest.param(name, "full", marks=[] if name in CONFIGS else [pytest.mark.soak])
+        pytest.param(name, "full", marks=[] if name in ("llama-3.2", "gpt-2") else [pytest.mark.soak])
         for name in ALL_CONFIGS
         if name not in ONLY_ADAPTERS
     ),
