@@ -16,7 +16,7 @@ x-coordinator: &coordinator
     SENTINEL_NETWORK: /run/secrets/network
     SENTINEL_DATABASE: postgresql://sentinel:${POSTGRES_PASSWORD:?}@postgres:5432/sentinel
     SENTINEL_BLOBS: s3://sentinel-blobs/market
-  command: ["--trusted-proxy=172.29.87.0/24", "--public-s3-url=${PUBLIC_URL:?}"]
+  command: ["--trusted-proxy=172.29.87.0/24"]
   secrets: [network]
   depends_on:
     postgres: {condition: service_healthy}

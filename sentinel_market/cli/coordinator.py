@@ -38,7 +38,6 @@ from sentinel_market.utils.startup import end_startup
     help="postgresql://USER@HOST/NAME instead of SQLite. If it has a password, set SENTINEL_DATABASE instead.",
 )
 @click.option("--blobs", envvar="SENTINEL_BLOBS", metavar="URL", help="s3://BUCKET/PREFIX instead of local files.")
-@click.option("--public-s3-url", metavar="URL", help="S3 endpoint for members, if it differs from AWS_ENDPOINT_URL.")
 @click.option(
     "--max-account-gb",
     default=2000,
@@ -94,7 +93,6 @@ def coordinator(
     directory: Path | None,
     database: str | None,
     blobs: str | None,
-    public_s3_url: str | None,
     max_account_gb: int,
     max_job_gb: int,
     max_unaccepted_gb: int,
@@ -112,7 +110,6 @@ def coordinator(
         directory=directory or context.settings.home / "coordinator" / context.reader.label,
         database=database,
         blobs=blobs,
-        public_s3_url=public_s3_url,
         max_account_bytes=max_account_gb * GB,
         max_job_bytes=max_job_gb * GB,
         max_job_messages=max_job_gb * MESSAGES_PER_GB,

@@ -25,7 +25,6 @@ class CoordinatorSettings:
         directory: The folder for the coordinator's local files.
         database: The URL of a PostgreSQL database. The default is an SQLite file in `directory`.
         blobs: Where blobs are stored, as `s3://BUCKET/PREFIX`. By default, they are files in `directory`.
-        public_s3_url: The S3 endpoint that parties use, if it differs from the one that the coordinator uses.
         max_account_bytes: A submitter whose jobs together store this much can upload no more.
         max_blob_bytes: The size limit of one blob.
         max_job_bytes: The storage limit of one job.
@@ -41,7 +40,6 @@ class CoordinatorSettings:
     directory: Path
     database: str | None = field(default=None, repr=False)
     blobs: str | None = None
-    public_s3_url: str | None = None
     max_account_bytes: int = 2000 * GB
     max_blob_bytes: int = DEFAULT_CAPS.max_blob_bytes
     max_job_bytes: int = DEFAULT_CAPS.max_job_bytes

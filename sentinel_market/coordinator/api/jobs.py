@@ -12,7 +12,6 @@ from collections.abc import AsyncIterator, Collection
 from typing import Annotated
 
 from fastapi import APIRouter, Depends, HTTPException, Path, Query, Request, Response
-from fastapi.responses import PlainTextResponse
 
 from sentinel_market.coordinator.api.bodies import BlobResponse, BodyDep
 from sentinel_market.coordinator.api.dependencies import (
@@ -24,14 +23,14 @@ from sentinel_market.coordinator.api.dependencies import (
     get_coordinator,
     get_gateway,
 )
-from sentinel_market.coordinator.api.openapi import BINARY, BINARY_BODY, BODY_ERRORS, TEXT, errors, json_body
+from sentinel_market.coordinator.api.openapi import BINARY, BINARY_BODY, BODY_ERRORS, errors, json_body
 from sentinel_market.coordinator.services.authorization import ALL_ROLES, MEMBERS, MEMBERS_AND_JUDGES
 from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.coordinator.services.delivery import require_readable
 from sentinel_market.coordinator.services.jobs import JobAccess
 from sentinel_market.coordinator.services.retention import evict_former_worker
 from sentinel_market.coordinator.storage.limits import Role, RoleLimitError, max_message_bytes
-from sentinel_market.network.transport.api import MAX_STATUS_BYTES, FeedResponse, ReportedJobs, SignedUpload
+from sentinel_market.network.transport.api import MAX_STATUS_BYTES, FeedResponse, ReportedJobs
 from sentinel_market.protocol.job import MAX_JOB_FILE_BYTES
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import Envelope
@@ -131,23 +130,11 @@ async def get_blob_size(*, access: _MemberOrJudge, coordinator: CoordinatorDep, 
     return Response(headers={"Content-Length": str(await _require_blob_size(coordinator, access, digest))})
 
 
-@router.get(
-    "/jobs/{job}/blobs/{digest}",
-    response_class=Response,
-    responses=_PARTY_ERRORS | {200: {"content": BINARY}, 307: {"description": "A signed URL.", "content": TEXT}},
-)
-async def get_blob(
-    *,
-    access: _AnyParty,
-    coordinator: CoordinatorDep,
-    digest: _BlobDigest,
-    signed: Annotated[bool, Query(description="Whether a large blob may be a redirect to S3.")] = False,
-) -> Response:
+@router.get("/jobs/{job}/blobs/{digest}", response_class=Response, responses=_PARTY_ERRORS | {200: {"content": BINARY}})
+async def get_blob(*, access: _AnyParty, coordinator: CoordinatorDep, digest: _BlobDigest) -> Response:
     """Download a blob. Until a record has paid for it, only its author and the job's verifiers may read it."""
     size = await _require_blob_size(coordinator, access, digest)
     await require_readable(coordinator, access, digest)
-    if signed and (url := await coordinator.blobs.sign_download(access, digest, size=size)):
-        return PlainTextResponse(url, 307, {"Location": url})
     return BlobResponse(coordinator, access, digest, size=size)
 
 
@@ -156,35 +143,6 @@ async def put_blob(*, access: _Member, coordinator: CoordinatorDep, digest: _Blo
     """Upload a blob, which counts against the sender's storage quota."""
     async with _storing(coordinator, access):
         await coordinator.blobs.put(access, digest, body.stream(), size=body.size)
-
-
-@router.post(
-    "/jobs/{job}/blobs/{digest}/upload",
-    response_model=SignedUpload,
-    responses=_PARTY_ERRORS | errors(413) | {204: {"description": "The blob must go through the coordinator."}},
-)
-async def start_signed_upload(
-    *,
-    access: _Member,
-    coordinator: CoordinatorDep,
-    digest: _BlobDigest,
-    size: Annotated[int, Query(ge=0, lt=2**53, description="The size of the blob in bytes.")],
-) -> SignedUpload | Response:
-    """Return a presigned URL for uploading a large blob directly to S3."""
-    async with _storing(coordinator, access):
-        return await coordinator.blobs.start_signed_upload(access, digest, size=size) or Response(status_code=204)
-
-
-@router.post("/jobs/{job}/uploads/{upload}", status_code=204, responses=_PARTY_ERRORS | errors(413))
-async def finish_signed_upload(
-    *,
-    access: _Member,
-    coordinator: CoordinatorDep,
-    upload: Annotated[Digest, Path(description="The `name` that came with the signed URL.")],
-) -> None:
-    """Verify the digest of a blob that was uploaded to a presigned URL, and store it."""
-    with coordinator.jobs.count_request(access):
-        await coordinator.blobs.finish_signed_upload(access, upload)
 
 
 @router.get("/jobs/{job}/file", responses=errors(404, 422))

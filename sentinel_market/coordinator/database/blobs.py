@@ -1,36 +1,24 @@
 """SQL queries for the quota accounting of blobs, whose bytes are in the blob store.
 
-The party that first uploads a blob is *charged*: its size counts against that party's quota. An upload to S3 with a
-presigned URL is charged in advance, by a reservation.
+The party that first uploads a blob is *charged*: its size counts against that party's quota.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from typing import Final
 
-from sqlalchemy import Connection, bindparam, delete, insert, select, update
+from sqlalchemy import bindparam, delete, insert, select, update
 
 from sentinel_market.coordinator.database.engine import DatabaseEngine
-from sentinel_market.coordinator.database.tables import BLOBS, UPLOADS
+from sentinel_market.coordinator.database.tables import BLOBS
 from sentinel_market.coordinator.database.usage import charge_party, lock_submitter, require_space
-from sentinel_market.coordinator.storage.blob_store import StagedUpload
 from sentinel_market.coordinator.storage.limits import Party, Role, StorageLimits
 from sentinel_market.protocol.costs.storage import Usage
 
 _DELETE_BATCH_SIZE: Final = 1000
 _SELECT_BLOB: Final = select(BLOBS).where(BLOBS.c.job == bindparam("job"), BLOBS.c.digest == bindparam("digest"))
-
-
-@dataclass(frozen=True, kw_only=True)
-class Reservation:
-    """The quota that a party holds for a blob while it uploads to a presigned URL."""
-
-    staged: StagedUpload
-    digest: str
-    size: int
 
 
 class BlobRepository:
@@ -54,18 +42,8 @@ class BlobRepository:
             require_space(connection, job_id, party, usage=usage, limits=limits, submitter_bytes=submitter_bytes)
             return None
 
-    def add(
-        self,
-        job_id: str,
-        digest: str,
-        party: Party,
-        *,
-        size: int,
-        stored_at: int,
-        limits: StorageLimits,
-        staged: StagedUpload | None = None,
-    ) -> None:
-        """Charge a party for a blob, unless the job has it already. This replaces the reservation of `staged`.
+    def add(self, job_id: str, digest: str, party: Party, *, size: int, stored_at: int, limits: StorageLimits) -> None:
+        """Charge a party for a blob, unless the job has it already.
 
         Raises:
             StorageLimitError: The party's quota is exhausted.
@@ -73,8 +51,6 @@ class BlobRepository:
         key = {"job": job_id, "digest": digest}
         usage = Usage(size, messages=0)
         with self._engine.begin() as connection:
-            if staged is not None:
-                _release_reserved_space(connection, staged)
             submitter_bytes = lock_submitter(connection, job_id)
             if connection.execute(_SELECT_BLOB, key).first() is not None:
                 return
@@ -127,67 +103,3 @@ class BlobRepository:
             for row in connection.execute(query):
                 sizes.setdefault(row.party, {})[row.digest] = row.size
         return sizes
-
-    def add_reservation(
-        self, job_id: str, party: Party, reservation: Reservation, *, limits: StorageLimits, expires_at: int
-    ) -> None:
-        """Reserve a party's quota for a presigned upload.
-
-        Raises:
-            StorageLimitError: The party's quota is exhausted.
-        """
-        usage = Usage(reservation.size, messages=0)
-        new_row = insert(UPLOADS).values(
-            name=reservation.staged.name,
-            upload_id=reservation.staged.upload_id,
-            job=job_id,
-            digest=reservation.digest,
-            role=party.role.value,
-            party=party.address,
-            size=reservation.size,
-            is_claimed=False,
-            expires_at=expires_at,
-        )
-        with self._engine.begin() as connection:
-            submitter_bytes = lock_submitter(connection, job_id)
-            require_space(connection, job_id, party, usage=usage, limits=limits, submitter_bytes=submitter_bytes)
-            connection.execute(new_row)
-            charge_party(connection, job_id, party, usage=usage)
-
-    def claim_reservation(self, job_id: str, party: Party, name: str, *, expires_at: int) -> Reservation | None:
-        """Mark a party's reservation as being finished, move its expiry, and return it.
-
-        Return None if it is absent or already claimed. So two requests never finish the same upload.
-        """
-        is_own = (UPLOADS.c.name == name, UPLOADS.c.job == job_id, UPLOADS.c.party == party.address)
-        statement = update(UPLOADS).where(*is_own, ~UPLOADS.c.is_claimed).values(is_claimed=True, expires_at=expires_at)
-        with self._engine.begin() as connection:
-            if connection.execute(statement).rowcount == 0:
-                return None
-            row = connection.execute(select(UPLOADS).where(*is_own)).one()
-            return Reservation(staged=StagedUpload(name, row.upload_id), digest=row.digest, size=row.size)
-
-    def delete_reservation(self, staged: StagedUpload) -> None:
-        """Delete the row of an upload whose bytes are gone, and release its quota."""
-        with self._engine.begin() as connection:
-            _release_reserved_space(connection, staged)
-            connection.execute(delete(UPLOADS).where(UPLOADS.c.name == staged.name))
-
-    def list_expired_uploads(self, *, now: int, limit: int) -> list[StagedUpload]:
-        """Return the presigned uploads that were not finished in time."""
-        query = select(UPLOADS.c.name, UPLOADS.c.upload_id).where(UPLOADS.c.expires_at < now).limit(limit)
-        return [StagedUpload(name, upload_id) for name, upload_id in self._engine.fetch(query)]
-
-
-def _release_reserved_space(connection: Connection, staged: StagedUpload) -> None:
-    """Give the reserved bytes back to the uploader. The row stays with size 0, so a second call does nothing."""
-    query = select(UPLOADS).where(UPLOADS.c.name == staged.name)
-    row = connection.execute(query).first()
-    if row is None:
-        return
-    lock_submitter(connection, row.job)
-    row = connection.execute(query).first()  # Another coordinator may have released it before we got the lock.
-    if row is not None and row.size:
-        connection.execute(update(UPLOADS).where(UPLOADS.c.name == staged.name).values(size=0))
-        uploader = Party(Role(row.role), row.party)
-        charge_party(connection, row.job, uploader, usage=Usage(-row.size, messages=0))

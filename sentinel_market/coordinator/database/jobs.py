@@ -18,7 +18,6 @@ from sentinel_market.coordinator.database.tables import (
     PARTY_USAGE,
     STATUSES,
     SUBMITTER_USAGE,
-    UPLOADS,
 )
 from sentinel_market.coordinator.database.usage import charge_submitter, lock_submitter
 from sentinel_market.coordinator.storage.limits import Role, StorageLimitError
@@ -104,11 +103,10 @@ class JobRepository:
             connection.execute(update(JOBS).where(JOBS.c.job == job_id).values(file=data))
 
     def delete(self, job_id: str) -> None:
-        """Delete a job with its feed and its statuses, and free its space. Its unfinished uploads expire at once."""
+        """Delete a job with its feed and its statuses, and free its space."""
         with self._engine.begin() as connection:
             lock_submitter(connection, job_id)
             size = sum(connection.scalars(select(PARTY_USAGE.c.size).where(PARTY_USAGE.c.job == job_id)))
             charge_submitter(connection, job_id, -size)
-            connection.execute(update(UPLOADS).where(UPLOADS.c.job == job_id).values(size=0, expires_at=0))
             for table in (JOBS, MESSAGES, BLOBS, PARTY_USAGE, STATUSES):
                 connection.execute(delete(table).where(table.c.job == job_id))

@@ -59,21 +59,6 @@ BLOBS: Final = Table(
     Column("stored_at", BigInteger, nullable=False),  # Block time.
 )
 
-UPLOADS: Final = Table(
-    "uploads",
-    METADATA,
-    Column("name", String, primary_key=True),
-    Column("upload_id", String, nullable=False),
-    Column("job", String, nullable=False),
-    Column("digest", String, nullable=False),
-    Column("role", String, nullable=False),
-    Column("party", String, nullable=False),
-    Column("size", BigInteger, nullable=False),  # The reserved bytes, or 0 once they are released.
-    Column("is_claimed", Boolean, nullable=False),  # True once a request has begun to finish the upload.
-    Column("expires_at", BigInteger, nullable=False, index=True),  # Unix seconds.
-)
-"""The pending uploads to presigned S3 URLs."""
-
 PARTY_USAGE: Final = Table(
     "party_usage",
     METADATA,

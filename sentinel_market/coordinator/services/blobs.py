@@ -1,60 +1,39 @@
 """Upload and download the blobs of a job.
 
-A blob streams through the coordinator (`put`), or a large one goes directly to S3 (`start_signed_upload`, then
-`finish_signed_upload`). It becomes readable only after its digest is verified and its size is charged to the uploader.
+A blob becomes readable only after its digest is verified and its size is charged to the uploader.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import secrets
 import shutil
-import time
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, BinaryIO, Final, TypeVar, TypeVarTuple
+from typing import BinaryIO, Final, TypeVar, TypeVarTuple
 
 from blake3 import blake3
 from fastapi import HTTPException
 
-from sentinel_market.coordinator.database.blobs import Reservation
 from sentinel_market.coordinator.database.database import Database
 from sentinel_market.coordinator.services.jobs import JobAccess, JobService
 from sentinel_market.coordinator.settings import CoordinatorSettings
-from sentinel_market.coordinator.storage.blob_store import (
-    MAX_SIGNED_BYTES,
-    STORE_THREADS,
-    BlobStore,
-    StagedUpload,
-)
-from sentinel_market.coordinator.storage.files import FileBlobStore
-from sentinel_market.network.transport.api import (
-    MIN_BYTES_PER_SECOND,
-    MIN_SEAL_BYTES_PER_SECOND,
-    MIN_SIGNED_BYTES,
-    SignedUpload,
-)
+from sentinel_market.coordinator.storage.blob_store import STORE_THREADS, BlobStore
 from sentinel_market.protocol.costs.storage import MIN_BLOB_BYTES
-
-if TYPE_CHECKING:  # boto3 is optional.
-    from sentinel_market.coordinator.storage.s3 import S3BlobStore
 
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
 
 _WRITE_BYTES: Final = 1 << 20
-_EXPIRY_BATCH_SIZE: Final = 100
 
 
 class BlobService:
     """Transfers blobs between the parties and the blob store, within each party's quota."""
 
     def __init__(
-        self, store: FileBlobStore | S3BlobStore, database: Database, jobs: JobService, *, settings: CoordinatorSettings
+        self, store: BlobStore, database: Database, jobs: JobService, *, settings: CoordinatorSettings
     ) -> None:
-        self.store: BlobStore = store
-        self._s3 = None if isinstance(store, FileBlobStore) else store
+        self.store = store
         self._database = database
         self._jobs = jobs
         self._settings = settings
@@ -78,7 +57,8 @@ class BlobService:
 
     async def put(self, access: JobAccess, digest: str, chunks: AsyncIterator[bytes], *, size: int) -> None:
         """Store a blob of `size` bytes, and charge its sender unless the job has the blob already."""
-        self._require_allowed_size(size)
+        if size > self._settings.max_blob_bytes:
+            raise HTTPException(413, f"the blob has {size:,} bytes, and the limit is {self._settings.max_blob_bytes:,}")
         party = access.party
         charged_size = max(size, MIN_BLOB_BYTES)
         limits = self._jobs.get_limits(access, party)
@@ -134,77 +114,3 @@ class BlobService:
                     await self.run_in_thread(write, bytes(buffer))
                     buffer.clear()
             await self.run_in_thread(write_and_commit, bytes(buffer))
-
-    async def sign_download(self, access: JobAccess, digest: str, *, size: int) -> str | None:
-        """Return a presigned download URL, or None if the blob must go through the coordinator."""
-        if self._s3 is None or size < MIN_SIGNED_BYTES:
-            return None
-        return await self.run_in_thread(self._s3.sign_download, access.job.id, digest)
-
-    async def start_signed_upload(self, access: JobAccess, digest: str, *, size: int) -> SignedUpload | None:
-        """Reserve quota and return a presigned upload URL, or None if the blob must go through the coordinator."""
-        self._require_allowed_size(size)
-        store = self._s3
-        if store is None or not MIN_SIGNED_BYTES <= size <= MAX_SIGNED_BYTES:
-            return None
-        limits = self._jobs.get_limits(access, access.party)
-        expires_at = int(time.time() + 2 * self._settings.idle_seconds + size / MIN_BYTES_PER_SECOND)
-
-        def stage_and_sign() -> SignedUpload:
-            staged = store.stage_upload(secrets.token_hex(32))
-            reservation = Reservation(staged=staged, digest=digest, size=size)
-            try:
-                self._database.blobs.add_reservation(
-                    access.job.id, access.party, reservation, limits=limits, expires_at=expires_at
-                )
-            except BaseException:
-                store.discard_upload(staged)
-                raise
-            return SignedUpload(name=staged.name, url=store.sign_upload(staged, size))
-
-        return await self.run_in_thread(stage_and_sign)
-
-    async def finish_signed_upload(self, access: JobAccess, name: str) -> None:
-        """Verify the digest of a presigned upload, and publish it as a blob. The staged copy is always deleted."""
-        store = self._s3
-        job = access.job
-        limits = self._jobs.get_limits(access, access.party)
-        # Move the reservation's expiry, so that the upload is not deleted while its bytes are hashed.
-        expires_at = int(time.time() + MAX_SIGNED_BYTES / MIN_SEAL_BYTES_PER_SECOND)
-
-        def seal_and_publish() -> None:
-            reservation = self._database.blobs.claim_reservation(job.id, access.party, name, expires_at=expires_at)
-            if reservation is None or store is None:
-                raise HTTPException(404, f"the sender has no upload {name[:16]} in progress")
-            staged = reservation.staged
-            digest = reservation.digest
-            size = reservation.size
-            try:
-                if store.seal_upload(staged, size) != digest:
-                    raise HTTPException(422, f"the upload does not hold {size:,} bytes with the digest {digest[:16]}")
-                self._database.blobs.add(
-                    job.id, digest, access.party, size=size, stored_at=job.time, limits=limits, staged=staged
-                )
-                store.publish_upload(staged, job.id, digest)
-            finally:
-                self._discard_upload(store, staged)
-
-        await self.run_in_thread(seal_and_publish)
-
-    async def delete_expired_uploads(self) -> None:
-        """Delete one batch of expired presigned uploads."""
-        if self._s3 is not None:
-            await self.run_in_thread(self._discard_expired_uploads, self._s3)
-
-    def _discard_expired_uploads(self, store: S3BlobStore) -> None:
-        for staged in self._database.blobs.list_expired_uploads(now=int(time.time()), limit=_EXPIRY_BATCH_SIZE):
-            self._discard_upload(store, staged)
-
-    def _discard_upload(self, store: S3BlobStore, staged: StagedUpload) -> None:
-        """Delete a staged upload, and only then release its quota."""
-        store.discard_upload(staged)
-        self._database.blobs.delete_reservation(staged)
-
-    def _require_allowed_size(self, size: int) -> None:
-        if size > self._settings.max_blob_bytes:
-            raise HTTPException(413, f"the blob has {size:,} bytes, and the limit is {self._settings.max_blob_bytes:,}")

@@ -19,6 +19,7 @@ from sentinel_market.coordinator.services.jobs import JobService
 from sentinel_market.coordinator.services.stalls import StallService
 from sentinel_market.coordinator.services.statuses import StatusService, note_status
 from sentinel_market.coordinator.settings import CoordinatorSettings
+from sentinel_market.coordinator.storage.blob_store import BlobStore
 from sentinel_market.coordinator.storage.files import FileBlobStore
 
 log = logging.getLogger(__name__)
@@ -44,13 +45,13 @@ class Coordinator:
 
     def __init__(self, chain: ChainCache, settings: CoordinatorSettings) -> None:
         settings.directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-        blob_store: FileBlobStore | s3.S3BlobStore
+        blob_store: BlobStore
         if settings.blobs is None:
             blob_store = FileBlobStore(settings.directory / "blobs")
         else:
             from sentinel_market.coordinator.storage import s3  # boto3 is optional.
 
-            blob_store = s3.S3BlobStore(settings.blobs, settings.directory, public_url=settings.public_s3_url)
+            blob_store = s3.S3BlobStore(settings.blobs, settings.directory)
         self.chain = chain
         self.settings = settings
         self.database = Database(settings.database or settings.directory / "coordinator.sqlite3")

@@ -89,7 +89,6 @@ async def run_retention(coordinator: Coordinator) -> None:
             for job_id, pruning in prunings.items():
                 await _prune_history(coordinator, job_id, pruning)
             await _sweep_unaccepted_jobs(coordinator)
-            await coordinator.blobs.delete_expired_uploads()
         except Exception as error:  # noqa: BLE001
             # No failure of the chain or the disk may end this task. SQLAlchemy's `orig` omits the statement.
             log.warning("Old blobs cannot be deleted now: %s", getattr(error, "orig", error))

@@ -7,11 +7,8 @@ from __future__ import annotations
 
 import contextlib
 from abc import ABC, abstractmethod
-from dataclasses import dataclass
 from typing import BinaryIO, Final
 
-MAX_SIGNED_BYTES: Final = 5 * 10**9
-"""S3 takes or copies no more than this in one request."""
 STORE_THREADS: Final = 32
 """The maximum number of concurrent calls to a store."""
 
@@ -66,11 +63,3 @@ class BlobStore(ABC):
             return b""
         with contextlib.closing(file):
             return file.read(max_bytes)
-
-
-@dataclass(frozen=True)
-class StagedUpload:
-    """A multipart upload whose bytes are not checked yet. We choose the random name, and S3 chooses the id."""
-
-    name: str
-    upload_id: str

@@ -1,12 +1,6 @@
 """Store blobs in an S3 bucket, under the key `PREFIX/JOB_ID/DIGEST`.
 
-The endpoint, the region and the credentials come from the usual AWS_* variables. Clients transfer large blobs directly,
-by signed URLs. S3 cannot check a BLAKE3 digest, so no client ever gets a URL that writes to a blob's key. Instead, an
-upload has three phases (see decision 0045 in docs/decisions):
-
-1. Stage: the client gets a URL for the only part of a multipart upload under a random name.
-2. Seal: the coordinator completes that upload, so the URL can no longer change the bytes. Then it hashes them.
-3. Publish: if the digest is right, the coordinator copies the bytes to the blob's key. Then it discards the upload.
+The endpoint, the region and the credentials come from the usual AWS_* variables.
 """
 
 from __future__ import annotations
@@ -21,31 +15,24 @@ from typing import Any, BinaryIO, Final, cast
 
 import boto3
 import urllib3
-from blake3 import blake3
 from boto3.exceptions import Boto3Error
 from boto3.s3.transfer import TransferConfig
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
 
-from sentinel_market.coordinator.storage.blob_store import (
-    MAX_SIGNED_BYTES,
-    STORE_THREADS,
-    BlobStore,
-    BlobWriter,
-    StagedUpload,
-)
+from sentinel_market.coordinator.storage.blob_store import STORE_THREADS, BlobStore, BlobWriter
 from sentinel_market.coordinator.storage.recent import RecentCache
-from sentinel_market.network.transport.api import MIN_SIGNED_BYTES, SIGNED_UPLOAD_HEADERS
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.settings import host_of
 
 _URL: Final = re.compile(r"s3://([A-Za-z0-9._-]{3,63})(?:/([A-Za-z0-9._/-]*))?")
-_SIGNED_URL_SECONDS: Final = 60
-"""A transfer must begin within this time. It may take longer."""
+_MAX_CACHED_BYTES: Final = 4 << 20
+_MAX_PUT_BYTES: Final = 5 * 10**9
+"""S3 takes no more than this in one request."""
 _CHUNK_BYTES: Final = 1 << 20
 _DELETE_BATCH_SIZE: Final = 1000
 _RECENT_BYTES: Final = 64 << 20
-_NOT_FOUND_CODES: Final = frozenset({"404", "NoSuchKey", "NoSuchUpload"})
+_NOT_FOUND_CODES: Final = frozenset({"404", "NoSuchKey"})
 _S3_ERRORS: Final = (BotoCoreError, Boto3Error, ClientError, urllib3.exceptions.HTTPError)
 _CONFIG: Final = Config(
     signature_version="s3v4",
@@ -64,14 +51,13 @@ class S3BlobStore(BlobStore):
     A small blob is read from memory right after its upload, because a request to S3 costs more CPU than one of ours.
 
     Args:
-        directory: The spool folder, in which a relayed upload waits until its digest is checked.
-        public_url: The endpoint under which clients reach S3, if that is not the coordinator's endpoint.
+        directory: The spool folder, in which an upload waits until its digest is checked.
 
     Raises:
         ConfigError: The URL is wrong, or the bucket cannot be used.
     """
 
-    def __init__(self, url: str, directory: Path, *, public_url: str | None = None) -> None:
+    def __init__(self, url: str, directory: Path) -> None:
         match = _URL.fullmatch(url)
         if match is None:
             raise ConfigError(
@@ -83,15 +69,12 @@ class S3BlobStore(BlobStore):
         self._directory = directory
         self._recent: RecentCache[bytes] = RecentCache(_RECENT_BYTES)
         try:
-            session = boto3.Session()
-            self._client = session.client("s3", config=_CONFIG)
-            self._signer = session.client("s3", config=_CONFIG, endpoint_url=public_url)
+            self._client = boto3.Session().client("s3", config=_CONFIG)
         except (BotoCoreError, ValueError):
             raise ConfigError(
                 "the settings of S3 are not valid; check AWS_PROFILE and AWS_DEFAULT_REGION, and write "
-                "AWS_ENDPOINT_URL and --public-s3-url like https://s3.example"
+                "AWS_ENDPOINT_URL like https://s3.example"
             ) from None
-        self._signer.meta.events.register("before-sign.s3.UploadPart", _add_upload_headers)
         try:
             self._client.head_bucket(Bucket=self._bucket)
         except _S3_ERRORS as error:
@@ -147,60 +130,8 @@ class S3BlobStore(BlobStore):
             for page in paginator.paginate(Bucket=self._bucket, Prefix=f"{self._prefix}{job_id}/"):
                 self.delete(job_id, *(entry["Key"].rpartition("/")[2] for entry in page.get("Contents", [])))
 
-    def sign_download(self, job_id: str, digest: str) -> str:
-        """Return a presigned URL for downloading one blob."""
-        return self._sign("get_object", self._locate_blob(job_id, digest))
-
-    def stage_upload(self, name: str) -> StagedUpload:
-        """Begin an upload under a temporary name."""
-        with _as_os_error():
-            return StagedUpload(name, self._client.create_multipart_upload(**self._locate_staged(name))["UploadId"])
-
-    def sign_upload(self, staged: StagedUpload, size: int) -> str:
-        """Return a presigned URL for uploading exactly `size` bytes."""
-        part = {"UploadId": staged.upload_id, "PartNumber": 1, "ContentLength": size}
-        return self._sign("upload_part", self._locate_staged(staged.name) | part)
-
-    def seal_upload(self, staged: StagedUpload, size: int) -> str | None:
-        """Make the upload immutable and return its digest, or None if it does not have `size` bytes."""
-        location = self._locate_staged(staged.name)
-        with contextlib.suppress(FileNotFoundError), _as_os_error():
-            parts = self._client.list_parts(**location, UploadId=staged.upload_id).get("Parts", [])
-            if not parts:
-                return None
-            completed = {"Parts": [{"PartNumber": 1, "ETag": parts[-1]["ETag"]}]}
-            self._client.complete_multipart_upload(**location, UploadId=staged.upload_id, MultipartUpload=completed)
-            response = self._client.get_object(**location)
-            with contextlib.closing(response["Body"]) as body:
-                if response["ContentLength"] != size:
-                    return None
-                hasher = blake3()
-                for chunk in body.iter_chunks(_CHUNK_BYTES):
-                    hasher.update(chunk)
-                return str(hasher.hexdigest())
-        return None
-
-    def publish_upload(self, staged: StagedUpload, job_id: str, digest: str) -> None:
-        """Copy a sealed upload to the key of its blob, server-side."""
-        with _as_os_error():
-            self._client.copy_object(**self._locate_blob(job_id, digest), CopySource=self._locate_staged(staged.name))
-
-    def discard_upload(self, staged: StagedUpload) -> None:
-        """Abort a staged upload, and delete its bytes, sealed or not."""
-        with contextlib.suppress(FileNotFoundError), _as_os_error():
-            self._client.abort_multipart_upload(**self._locate_staged(staged.name), UploadId=staged.upload_id)
-        with contextlib.suppress(FileNotFoundError), _as_os_error():
-            self._client.delete_object(**self._locate_staged(staged.name))
-
     def _locate_blob(self, job_id: str, digest: str) -> dict[str, Any]:
         return {"Bucket": self._bucket, "Key": f"{self._prefix}{job_id}/{digest}"}
-
-    def _locate_staged(self, name: str) -> dict[str, Any]:
-        return {"Bucket": self._bucket, "Key": f"{self._prefix}staged/{name}"}
-
-    def _sign(self, operation: str, parameters: dict[str, Any]) -> str:
-        with _as_os_error():
-            return str(self._signer.generate_presigned_url(operation, parameters, ExpiresIn=_SIGNED_URL_SECONDS))
 
 
 class _SpooledWriter(BlobWriter):
@@ -221,11 +152,11 @@ class _SpooledWriter(BlobWriter):
         size = self._file.tell()
         self._file.seek(0)
         with _as_os_error():
-            if size < MIN_SIGNED_BYTES:
+            if size < _MAX_CACHED_BYTES:
                 data = self._file.read()
                 self._client.put_object(**self._location, Body=data)
                 self._keep(data)
-            elif size <= MAX_SIGNED_BYTES:
+            elif size <= _MAX_PUT_BYTES:
                 self._client.put_object(**self._location, Body=self._file)
             else:
                 self._client.upload_fileobj(self._file, **self._location, Config=TransferConfig(use_threads=False))
@@ -246,11 +177,6 @@ class _ObjectReader:
 
     def close(self) -> None:
         self._body.close()
-
-
-def _add_upload_headers(request: Any, **_: object) -> None:
-    for name, value in SIGNED_UPLOAD_HEADERS.items():
-        request.headers[name] = value
 
 
 @contextlib.contextmanager

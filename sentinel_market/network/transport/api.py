@@ -28,13 +28,6 @@ KEEP_ALIVE_SECONDS: Final = 75
 MAX_SPEED_TEST_BYTES: Final = 4 << 20
 MIN_BYTES_PER_SECOND: Final = 16 * 1024
 """The minimum average throughput, below which both sides abort a transfer."""
-MIN_SIGNED_BYTES: Final = 4 << 20
-"""A smaller blob goes through the coordinator, because a signed URL costs more requests."""
-MIN_SEAL_BYTES_PER_SECOND: Final = 5 << 20
-"""The coordinator hashes a blob after its upload to S3. Timeouts assume that it is at least this fast."""
-SIGNED_UPLOAD_HEADERS: Final = {"x-amz-copy-source-range": "none"}
-"""The signature of an upload covers these. Some stores obey a header that is not signed, and `x-amz-copy-source` would
-then copy another job's blob. With a range that is not valid, every copy fails."""
 MAX_PAGE_MESSAGES: Final = 512
 MAX_PAGE_BYTES: Final = 2 * MAX_MESSAGE_BYTES + 4096
 """The size limit of a `FeedResponse`. Quoting can double the text of a message."""
@@ -95,13 +88,6 @@ class Health(JsonModel):
     """The response of a coordinator that can read the chain and its storage."""
 
     ok: bool
-
-
-class SignedUpload(JsonModel):
-    """A presigned URL for a large blob. After the upload, the client passes `name` to the coordinator to finish it."""
-
-    name: Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
-    url: str
 
 
 class ReportedJobs(JsonModel):

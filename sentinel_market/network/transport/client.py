@@ -1,7 +1,6 @@
 """The coordinator's client, for submitters, workers and verifiers.
 
-It verifies each blob and job file by its digest, and each message by its signature. Large blobs go directly to and from
-S3 if the coordinator offers that, and otherwise through the coordinator.
+It verifies each blob and job file by its digest, and each message by its signature.
 """
 
 from __future__ import annotations
@@ -23,18 +22,14 @@ from sentinel_market.network.transport.api import (
     MAX_REPORTED_JOBS,
     MAX_STATUS_BYTES,
     MAX_WAIT_SECONDS,
-    MIN_SEAL_BYTES_PER_SECOND,
-    MIN_SIGNED_BYTES,
     TOKEN_SECONDS,
     UNKNOWN_BLOCK,
     FaucetRequest,
     FeedResponse,
     ReportedJobs,
-    SignedUpload,
     sign_access_token,
 )
 from sentinel_market.network.transport.http import HttpClient, Response
-from sentinel_market.network.transport.signed_urls import SignedUrlClient
 from sentinel_market.network.transport.tls import client_context
 from sentinel_market.protocol.history import AccountDrops, Drop, VerifierHistories
 from sentinel_market.protocol.job import MAX_JOB_FILE_BYTES, JobSpec
@@ -62,7 +57,6 @@ log = logging.getLogger(__name__)
 _TOKEN_RENEWAL_SECONDS: Final = 60
 _FAUCET_SECONDS: Final = 120
 """The faucet answers when its transactions are mined, and after the requests that came earlier."""
-_MAX_SIGNED_URL_BYTES: Final = 8192
 _MAX_STEP_ENVELOPE_BYTES: Final = 8192
 _MAX_HISTORIES_BYTES: Final = 1 << 19
 _MAX_STATUSES_BYTES: Final = 2 * MAX_SLOTS * MAX_STATUS_BYTES
@@ -162,7 +156,6 @@ class CoordinatorClient:
         tls = None if certificate is None else client_context(certificate)
         self._http = HttpClient(url, timeout=timeout, tls=tls, is_coordinator=True)
         self.url = self._http.url
-        self._signed_urls = SignedUrlClient(self.url, timeout=timeout, tls=tls)
         self._uplink = self._downlink = Throttle()
         self._domain = domain
         self._key = key
@@ -178,7 +171,6 @@ class CoordinatorClient:
     def close(self) -> None:
         """Close all connections. This also ends the long polls of other threads."""
         self._http.close()
-        self._signed_urls.close()
 
     def __enter__(self) -> Self:
         return self
@@ -198,28 +190,8 @@ class CoordinatorClient:
             self._uplink.wait(num_bytes)
 
         digest = digest_blob(data)
-        may_use_s3 = len(data) >= MIN_SIGNED_BYTES and not self._signed_urls.is_paused
-        if may_use_s3 and self._put_signed(job_id, digest, data, pause=wait):
-            return digest
         self._require_success(self._request("PUT", f"/jobs/{job_id}/blobs/{digest}", body=data, pause=wait))
         return digest
-
-    def _put_signed(self, job_id: str, digest: str, data: bytes, *, pause: Callable[[int], None] | None) -> bool:
-        """Upload a blob straight to S3. Return False if it has to go through the coordinator."""
-        path = f"/jobs/{job_id}/blobs/{digest}/upload?size={len(data)}"
-        response = self._request("POST", path, body=b"", max_bytes=_MAX_SIGNED_URL_BYTES)
-        if response.status == 204:  # The coordinator offers no signed URL for this blob.
-            self._signed_urls.pause()
-            return False
-        # The job's quota is full, but a plain PUT of a blob that the job already has still succeeds.
-        if response.status == 413 and self.has_blob(job_id, digest):
-            return False
-        upload = self._parse_response(response, SignedUpload, "a signed URL")
-        is_sent = self._signed_urls.transfer("PUT", upload.url, body=data, max_bytes=1024, pause=pause) is not None
-        # Finish the upload after a failure too, because that frees the reserved space.
-        hashing_seconds = len(data) / MIN_SEAL_BYTES_PER_SECOND
-        response = self._request("POST", f"/jobs/{job_id}/uploads/{upload.name}", body=b"", wait=hashing_seconds)
-        return is_sent and response.status == 204
 
     def has_blob(self, job_id: str, digest: str) -> bool:
         """Return whether the coordinator says that it has a blob."""
@@ -236,16 +208,7 @@ class CoordinatorClient:
             MalformedError: The coordinator sends more than `max_bytes`.
         """
         path = f"/jobs/{job_id}/blobs/{digest}"
-        wait = self._downlink.wait
-        may_use_s3 = max_bytes >= MIN_SIGNED_BYTES and not self._signed_urls.is_paused
-        response = self._request("GET", f"{path}?signed=1" if may_use_s3 else path, max_bytes=max_bytes, pause=wait)
-        if may_use_s3 and response.status == 307:  # The body is a signed URL.
-            url = (response.body or b"").decode(errors="replace")
-            data = self._signed_urls.transfer("GET", url, max_bytes=max_bytes, pause=wait)
-            if data is not None and digest_blob(data) == digest:
-                return data
-            # The download from S3 has failed, so get the blob through the coordinator.
-            response = self._request("GET", path, max_bytes=max_bytes, pause=wait)
+        response = self._request("GET", path, max_bytes=max_bytes, pause=self._downlink.wait)
         if response.status == 404:
             return None
         self._require_success(response)

@@ -1,4 +1,4 @@
-"""The HTTP client for the coordinator, S3 and RPC nodes. Servers are untrusted, so time and size are bounded.
+"""The HTTP client for the coordinator and for RPC nodes. Servers are untrusted, so time and size are bounded.
 
 It is built on httpcore, the layer below httpx, which follows no redirects, decompresses nothing, and allows one
 deadline for a whole request, headers included. httpx only has a timeout per read, so a server that sends one byte at a

@@ -53,8 +53,8 @@ class Pipeline:
         send_record(self.job.read(), replace(record, work=tuple(work)), self.job.parties.verifiers)
 
     def list_readers(self, digest: str) -> set[str]:
-        """Return the roles that get a blob. They also ask for a presigned URL."""
-        url = f"{self.server.url}/jobs/{self.job.id}/blobs/{digest}?signed=1"
+        """Return the roles that get a blob."""
+        url = f"{self.server.url}/jobs/{self.job.id}/blobs/{digest}"
         with httpx.Client(trust_env=False, timeout=60) as http:
             statuses = {
                 name: http.get(url, headers=self.server.headers(party)).status_code

@@ -75,8 +75,6 @@ ROUTES = {
     ("GET", "/jobs/{job}/blobs/{digest}"): RouteSpec(Audience.BLOB_READERS),
     ("HEAD", "/jobs/{job}/blobs/{digest}"): RouteSpec(Audience.SIZE_READERS),
     ("PUT", "/jobs/{job}/blobs/{digest}"): RouteSpec(Audience.PARTIES, 204),
-    ("POST", "/jobs/{job}/blobs/{digest}/upload"): RouteSpec(Audience.PARTIES, 204),
-    ("POST", "/jobs/{job}/uploads/{upload}"): RouteSpec(Audience.PARTIES, 404),
     ("GET", "/jobs/{job}/feed"): RouteSpec(Audience.FEED_READERS),
     ("POST", "/jobs/{job}/feed"): RouteSpec(Audience.PARTIES, 204),
     ("GET", "/jobs/{job}/feed/{digest}"): RouteSpec(Audience.PARTIES),
@@ -109,7 +107,7 @@ ROUTES = {
     ("GET", "/api/join"): RouteSpec(Audience.ANYBODY),
     ("GET", "/api/jobs/{number}"): RouteSpec(Audience.ANYBODY),
 }
-QUERY = {"after": "0", "wait": "0", "size": str(len(DATA)), "signed": "1", "page": "1", "origin": "https://a.example"}
+QUERY = {"after": "0", "wait": "0", "page": "1", "origin": "https://a.example"}
 """Valid query parameters, including all that a route requires."""
 OPERATIONS = {
     (method.upper(), path): operation
@@ -170,7 +168,6 @@ def prepared(parties: Parties, tmp_path_factory: pytest.TempPathFactory) -> Iter
     parameters = {
         "job": job.id,
         "digest": submitter.put_blob(job.id, DATA),
-        "upload": digest_blob(b"no upload"),
         "role": "worker",
         "file": "index.html",
         "filename": build_wheel().release.filename,

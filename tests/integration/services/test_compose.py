@@ -19,7 +19,6 @@ import pytest
 from lab.harness.ports import find_free_port
 from sentinel_market.network.hosting.certificate import leaf_certificate, make_certificate
 from sentinel_market.network.testnet.process import HOST
-from sentinel_market.network.transport.api import MIN_SIGNED_BYTES
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.network.transport.tls import client_context
 from tests.integration.programs.checks import assert_complete, dropped_accounts
@@ -90,7 +89,6 @@ def test_a_job_is_exact_although_one_of_two_coordinators_is_killed(
     to_this_machine = {
         "${S3_SECRET:?}": seaweed.secret,
         "${POSTGRES_PASSWORD:?}": postgres.password,
-        "${PUBLIC_URL:?}": url,
         "postgres:5432": f"{HOST}:{postgres.port}",
         "seaweedfs:8333": f"{HOST}:{seaweed.port}",
         "bind :8700": f"bind {HOST}:{ports['proxy']}",
@@ -127,7 +125,7 @@ def test_a_job_is_exact_although_one_of_two_coordinators_is_killed(
         market.wait_for_steps(job_id, 2)
         for own_url in coordinators:
             assert 'method="POST",route="/jobs/{job}/feed",status="204"' in http.get(f"{own_url}/metrics").text
-        large_blob = secrets.token_bytes(MIN_SIGNED_BYTES)
+        large_blob = secrets.token_bytes(4 << 20)
         uploader = stack.enter_context(market.connect(verifier))  # The submitter's quota has no room for it.
         digest = uploader.put_blob(job_id, large_blob)
         next(iter(coordinators.values())).kill()
@@ -137,6 +135,3 @@ def test_a_job_is_exact_although_one_of_two_coordinators_is_killed(
         assert_complete(market, spec, records)
         assert not dropped_accounts(market, records)
         assert uploader.get_blob(job_id, digest, max_bytes=len(large_blob)) == large_blob
-        assert not uploader._signed_urls.is_paused
-        assert not market.client._signed_urls.is_paused
-        assert http.get(f"{url}/{seaweed.bucket}/market/{job_id}/{digest}").status_code == 403
