@@ -1,8 +1,4 @@
-"""`sentinel doctor`: print a table of checks, and a fix for each one that fails.
-
-The checks are in `cli.membership.diagnostics`. With `--device`, it runs `worker.device_check` instead, and writes its
-report to a file.
-"""
+"""`sentinel doctor`: run `worker.device_check`, print its report, and write it to a file."""
 
 from __future__ import annotations
 
@@ -11,9 +7,8 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from sentinel_market.cli.common import CommandContext, command
+from sentinel_market.cli.common import DEFAULT_DEVICE_HELP, CommandContext, command
 from sentinel_market.cli.output import format_fields, format_table, to_json
-from sentinel_market.utils.errors import UserError
 from sentinel_market.utils.files import write_atomically
 
 if TYPE_CHECKING:
@@ -22,42 +17,22 @@ if TYPE_CHECKING:
 _SHOWN_DIGITS: Final = 16
 
 
-@command(
-    "doctor",
-    example="sentinel doctor\nsentinel doctor alice --json\nsentinel doctor --device cuda --burn-in 10",
-)
-@click.argument("name", required=False)
-@click.option("--device", help="Check only this device, such as cuda, and write a report on its bits and its speed.")
+@command("doctor", example="sentinel doctor\nsentinel doctor --device cuda --burn-in 10")
+@click.option("--device", help=DEFAULT_DEVICE_HELP)
 @click.option(
     "--burn-in",
-    "minutes",
+    "burn_in_minutes",
     type=click.FloatRange(min=0),
     default=0,
     metavar="MINUTES",
-    help="With --device, repeat a large step for this long, and fail at the first digest that differs.",
+    help="Repeat a large step for this long, and fail at the first digest that differs.",
 )
-def doctor(context: CommandContext, name: str | None, *, device: str | None, minutes: float) -> int:
-    """Diagnose this machine, the network and optionally the identity NAME. Exits with code 2 on a problem."""
-    from sentinel_market.cli.membership.diagnostics import run_checks
-
-    if device is not None:
-        if name is not None:
-            raise UserError("--device checks only the device; run doctor again for NAME")
-        return _report_on_device(context, device, minutes)
-    if minutes:
-        raise UserError(f"--burn-in {minutes:g} needs a device; add --device cuda or --device cpu")
-    checks = run_checks(context.settings, name=name)
-    fixes = [f"\n{check.name}: {check.fix}" for check in checks if check.fix]
-    rows = [("FAIL" if check.fix else "ok", check.name, check.result) for check in checks]
-    context.print_result(
-        {"ok": not fixes, "checks": checks}, "\n".join([format_table(("", "CHECK", "RESULT"), rows), *fixes])
-    )
-    return 2 if fixes else 0
-
-
-def _report_on_device(context: CommandContext, device: str, burn_in_minutes: float) -> int:
+def doctor(context: CommandContext, *, device: str | None, burn_in_minutes: float) -> int:
+    """Check that a device repeats its bits, and measure its speed. Exits with code 2 on a problem."""
+    from sentinel_market.train.compute.device import choose_device
     from worker.device_check import check_device
 
+    device = device or choose_device()
     duration = f"{burn_in_minutes:g} minutes and a few more" if burn_in_minutes else "a few minutes"
     click.echo(f"Running each kind of training step on {device}. That takes {duration}.", err=True)
     report = check_device(device, burn_in_seconds=60 * burn_in_minutes)

@@ -28,6 +28,7 @@ SECTIONS: Final[dict[str, CommandTable]] = {
     "Earn with a machine": {
         "join": ("sentinel_market.cli.join:join", "Set up this machine as a worker or a verifier, and run it."),
         "run": ("sentinel_market.cli.run:run", "Run a worker, verifier or coordinator that is set up."),
+        "doctor": ("sentinel_market.cli.doctor:doctor", "Check a GPU or CPU before you stake with it."),
         "pause": ("sentinel_market.cli.pause:pause", "Finish the current work, and free this machine."),
         "resume": ("sentinel_market.cli.pause:resume", "Take jobs again after a pause."),
     },
@@ -36,7 +37,6 @@ SECTIONS: Final[dict[str, CommandTable]] = {
         "send": ("sentinel_market.cli.send:send", "Send money to another address."),
         "stake": ("sentinel_market.cli.stake:stake", "Deposit and unbond stake, and withdraw pay."),
         "key": ("sentinel_market.cli.key:key", "Make, back up, move and rotate keys."),
-        "doctor": ("sentinel_market.cli.doctor:doctor", "Check this machine, the network and the keys."),
     },
     "Operate a network": {
         "network": (

@@ -154,11 +154,6 @@ class Keystore:
     def _next_path(self, name: str) -> Path:
         return self.directory / f"{_require_name(name)}.hot-next.json"
 
-    def list_exposed_files(self) -> list[Path]:
-        """Return the key files and folders with permissions for the group or for others."""
-        paths = [self.directory, *sorted(self.directory.glob("*.json"))]
-        return [path for path in paths if path.exists() and path.stat().st_mode & 0o077]
-
     def read_encrypted(self, file: Path, name: str) -> dict[str, Any]:
         """Return the content of a key file of the identity with this name."""
         try:

@@ -1,4 +1,4 @@
-"""`network` and `doctor` against real chains."""
+"""`network` against real chains."""
 
 from __future__ import annotations
 
@@ -47,13 +47,8 @@ def test_a_network_on_loopback_is_administered_and_can_be_shared_later(sentinel:
     assert set(sentinel.json("network", "status")["verifiers"]) == {STRANGER, status["verifiers"][1]}
 
     sentinel("key", "new", "alice", "--light")
-    fixes = [check["fix"] for check in sentinel.json("doctor", "alice", code=2)["checks"] if check["fix"]]
-    assert "`sentinel network faucet alice`" in fixes
-    assert any("`sentinel stake deposit alice 0.1`" in fix for fix in fixes)
     sentinel("network", "faucet", "alice")
     sentinel("stake", "deposit", "alice", 1)
-    sentinel("doctor", "alice")
-    assert "wrong password" in sentinel("doctor", "alice", code=2, SENTINEL_PASSWORD="other").output
 
     sentinel("network", "transfer-ownership", "alice")
     assert sentinel.json("network", "accept-ownership")["owner"] == sentinel.json("status", "alice")[0]["account"]

@@ -81,6 +81,5 @@ def test_a_burn_in_ends_at_the_first_flipped_bit(tmp_path: Path, monkeypatch: py
     assert "run 7 gave" in CommandLine(tmp_path)("doctor", "--device", "cpu", "--burn-in", "60", code=2).stdout
 
 
-@pytest.mark.parametrize("option", [("--device", "cuda:99"), ("--burn-in", "5")])
-def test_a_mistake_names_its_option(option: tuple[str, str], tmp_path: Path) -> None:
-    assert " ".join(option) in CommandLine(tmp_path)("doctor", *option, code=2).output
+def test_a_mistake_names_its_option(tmp_path: Path) -> None:
+    assert "--device cuda:99" in CommandLine(tmp_path)("doctor", "--device", "cuda:99", code=2).output

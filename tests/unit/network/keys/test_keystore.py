@@ -43,9 +43,6 @@ def test_files_are_private_and_standard(keys: Keystore) -> None:
         address = Account.from_key(Account.decrypt(content, PASSWORD)).address
         assert address in (keys.get("alice").account, keys.get("alice").hot)
     assert stat.S_IMODE(keys.directory.stat().st_mode) == 0o700
-    assert keys.list_exposed_files() == []
-    keys.path("alice", "hot").chmod(0o644)
-    assert keys.list_exposed_files() == [keys.path("alice", "hot")]
 
 
 def test_wrong_password_names_the_file_and_the_way_out(keys: Keystore) -> None:
