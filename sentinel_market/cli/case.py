@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from sentinel_market.cli.common import DEVICE_HELP, CommandContext, subcommand
-from sentinel_market.cli.output import format_fields, format_paragraph, format_table
+from sentinel_market.cli.output import format_fields, format_paragraph
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError, ProcessFailedError
 
@@ -19,13 +19,6 @@ if TYPE_CHECKING:
     from sentinel_market.verification.cases import Case
 
 _UNPROVEN_EXIT_CODE: Final = 6
-_ID_DIGITS: Final = 8
-_MEANINGS: Final = {
-    "open": "The report has too few countersignatures so far. Without them, nobody is slashed.",
-    "slashed": "Another verifier has replayed the step and found the same. The worker is slashed and banned.",
-    "refused": "Another verifier has found no violation. The network's owner can remove a verifier that lies.",
-    "undecided": "The machines disagree in a way that proves nothing, so nobody is slashed.",
-}
 
 
 @click.group()
@@ -37,7 +30,7 @@ def case() -> None:
 @click.argument("name")
 @click.option("--job", "number", type=int, help="List the cases of this job, in which NAME takes part.")
 def list_cases(context: CommandContext, name: str, number: int | None) -> None:
-    """List the cases of recent jobs. Without --job, NAME must be the network's owner or an admitted verifier."""
+    """Show recent cases with their rulings. Without --job, NAME must be the network's owner or an admitted verifier."""
     from sentinel_market.network.chain.submitter import get_job
 
     with _connect(context, name) as coordinator:
@@ -46,30 +39,8 @@ def list_cases(context: CommandContext, name: str, number: int | None) -> None:
         else:
             jobs = [get_job(context.reader, number)]
         cases = [(job, entry) for job in jobs for entry in read_cases(context.reader, coordinator, job)]
-    rows = [
-        (
-            job.number,
-            entry.id[:_ID_DIGITS],
-            entry.report.accused.slot,
-            context.display_name(entry.report.reporter),
-            entry.outcome,
-        )
-        for job, entry in cases
-    ]
-    text = format_table(("JOB", "CASE", "SLOT", "REPORTER", "OUTCOME"), rows) if rows else "There are no cases."
+    text = "\n\n".join(format_case(job, entry) for job, entry in cases) or "There are no cases."
     context.print_result([case_to_json(job, entry) for job, entry in cases], text)
-
-
-@subcommand(case, "show", example="sentinel case show alice 1 $CASE")
-@click.argument("name")
-@click.argument("number", metavar="JOB", type=int)
-@click.argument("case_id", metavar="CASE")
-def show(context: CommandContext, name: str, number: int, case_id: str) -> None:
-    """Show a case's report and the other verifiers' rulings. CASE can be a prefix of its id."""
-    with _connect(context, name) as coordinator:
-        job, entry = _find_case(context, coordinator, number, case_id)
-    text = f"{format_case(job, entry)}\n\n{format_paragraph(_MEANINGS[entry.outcome])}"
-    context.print_result(case_to_json(job, entry), text)
 
 
 @subcommand(case, "pull", example="sentinel case pull owner 1 $CASE evidence/")
@@ -84,7 +55,7 @@ def pull(context: CommandContext, name: str, number: int, case_id: str, folder: 
     if folder.exists() and any(folder.iterdir()):
         raise ConfigError(f"{folder} is not empty; name a new folder")
     with _connect(context, name) as coordinator:
-        _, entry = _find_case(context, coordinator, number, case_id)
+        entry = _find_case(context, coordinator, number, case_id)
         pull_evidence(context.reader, coordinator, entry.report, folder)
     context.print_result({"folder": str(folder)}, f"Judge the evidence with: sentinel case replay {folder}")
 
@@ -154,7 +125,7 @@ def case_to_json(job: Job, entry: Case) -> dict[str, Any]:
     return {**vars(entry), "job": job.number, "outcome": entry.outcome, "rulings": rulings}
 
 
-def _find_case(context: CommandContext, coordinator: CoordinatorClient, number: int, text: str) -> tuple[Job, Case]:
+def _find_case(context: CommandContext, coordinator: CoordinatorClient, number: int, text: str) -> Case:
     from sentinel_market.network.chain.submitter import get_job
 
     job = get_job(context.reader, number)
@@ -162,4 +133,4 @@ def _find_case(context: CommandContext, coordinator: CoordinatorClient, number: 
     matches = [entry for entry in read_cases(context.reader, coordinator, job) if entry.id.startswith(digits)]
     if len(matches) != 1:
         raise ConfigError(f"{len(matches)} cases of job {number} match {text}; `sentinel case list` shows the ids")
-    return job, matches[0]
+    return matches[0]

@@ -106,8 +106,7 @@ def test_every_other_command_runs_without_torch(home: Path) -> None:
         "job show 1": 0,
         "job close 1 --key alice": 2,  # It is not her job.
         "case list alice": 0,
-        f"case show alice 1 {case_id}": 1,  # She has no role in this job.
-        f"case pull alice 1 {case_id} evidence": 1,
+        f"case pull alice 1 {case_id} evidence": 1,  # She has no role in this job.
         f"run coordinator --port {port}": 2,  # It loads the whole server, and then finds the port in use.
         "network down": 0,
     }

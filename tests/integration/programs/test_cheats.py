@@ -72,8 +72,8 @@ def test_a_cheat_is_reported_slashed_and_replaced_and_anybody_can_replay_the_cas
     assert [(shown["id"], shown["outcome"]) for shown in sentinel.json("case", "list", "vera")] == [
         (case.id, "slashed")
     ]
-    assert cheat.account in sentinel("case", "show", "vera", 1, case.id[:8]).output
-    sentinel("case", "show", "vera", 1, "ab" * 32, code=2)
+    assert cheat.account in sentinel("case", "list", "vera").output
+    sentinel("case", "pull", "vera", 1, "ab" * 32, folder, code=2)
     sentinel("case", "pull", "vera", 1, case.id, folder)
     sentinel("case", "replay", folder)
     other_class = CliRunner(env={"ONEDNN_MAX_CPU_ISA": "AVX2"}).invoke(cli, ["case", "replay", str(folder)])
