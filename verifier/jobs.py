@@ -43,7 +43,6 @@ from sentinel_market.utils.errors import (
     TransactionRejectedError,
 )
 from sentinel_market.utils.files import disk_errors, require_working_disks
-from sentinel_market.utils.logs import end_progress
 from sentinel_market.utils.text import escape_controls
 from verifier.acceptance import Inspection, inspect_job, measure_capacity, require_fair_terms, require_room
 from verifier.capacity import Candidate, choose_jobs, has_complete_replica, has_threshold, queue_position
@@ -359,7 +358,6 @@ class JobTable:
             self._set_status(entry, "refused", str(error))
         finally:
             entry.task, entry.outcome = None, None
-            end_progress(entry.job.number)
         entry.retry_at = max(entry.retry_at, self._clock.now() + pause)
 
     def _set_status(self, entry: _Entry, state: State, reason: str = "") -> None:

@@ -30,7 +30,6 @@ from sentinel_market.utils.errors import (
     StoppedError,
     TransactionRejectedError,
 )
-from sentinel_market.utils.logs import show_progress
 from verifier.capacity import has_complete_replica, has_threshold
 from verifier.checkpoints import CheckpointManager
 from verifier.decision import RoundEnd, RoundState, decide_round_ends
@@ -255,9 +254,7 @@ class JobVerifier:
         )
         if plan.checkpoint is not None:
             job = snapshot.job
-            text = f"Job {job.number}: {plan.recorded_steps}/{job.terms.steps} steps verified"
-            if not show_progress(job.number, text, completed=plan.recorded_steps, total=job.terms.steps):
-                log.info("%s.", text)
+            log.info("Job %d: %d/%d steps verified.", job.number, plan.recorded_steps, job.terms.steps)
             self._evaluator.schedule(snapshot, start)
         return self._round
 

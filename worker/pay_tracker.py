@@ -16,7 +16,6 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Lease
 from sentinel_market.protocol.rounds import max_stall_seconds, max_unrecorded_seconds, max_unrecorded_steps
 from sentinel_market.utils.amounts import show_amount
-from sentinel_market.utils.logs import show_progress
 
 log = logging.getLogger(__name__)
 
@@ -167,17 +166,14 @@ class PayTracker:
             raise JobNotWorthwhileError(f"its records have left {unpaid} steps of this worker unpaid")
 
     def _log_progress(self, snapshot: JobSnapshot) -> None:
-        """Update the progress bar. Without one, log a line after the first step, and then once a minute."""
-        if (seconds := self._newest_step_seconds) is None:
+        """Log a line after the first step, and then once a minute."""
+        if (seconds := self._newest_step_seconds) is None or self._clock.now() < self._next_log_time:
             return
+        self._next_log_time = self._clock.now() + _LOG_SECONDS
         steps = snapshot.job.terms.steps
         step = min(steps, snapshot.plan.recorded_steps + len(self._unrecorded))
         earned = show_amount(self._price * self._paid_steps)
-        text = f"Job {snapshot.job.number}: step {step}/{steps}, {seconds:.1f} s/step, {earned} earned"
-        has_bar = show_progress(snapshot.job.number, text, completed=step, total=steps)
-        if not has_bar and self._clock.now() >= self._next_log_time:
-            self._next_log_time = self._clock.now() + _LOG_SECONDS
-            log.info("%s.", text)
+        log.info("Job %d: step %d/%d, %.1f s/step, %s earned.", snapshot.job.number, step, steps, seconds, earned)
 
     def may_start_step(self) -> bool:
         """Return whether the unrecorded work is below its limit."""

@@ -59,7 +59,6 @@ from sentinel_market.utils.errors import (
     TransactionRejectedError,
 )
 from sentinel_market.utils.files import disk_errors, require_working_disks
-from sentinel_market.utils.logs import end_progress
 from sentinel_market.utils.memory import release_free_memory, reuse_freed_memory
 from sentinel_market.utils.text import escape_controls, format_gigabytes, short_address
 from worker.job_selection import (
@@ -452,7 +451,6 @@ class Worker:
                 mismatch = self._work_and_leave(lease_manager, presence)
         finally:
             self._heartbeat.set_busy(False)
-            end_progress(job.number)
         with suppress(RecoverableError):
             is_stopped = isinstance(
                 lease_manager.reason, StoppedError

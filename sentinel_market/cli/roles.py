@@ -117,7 +117,7 @@ def start_patiently(context: CommandContext, name: str, start: Callable[[], None
     from sentinel_market.network.retry import WarningLog
     from sentinel_market.network.transport.client import RequestRefusedError
 
-    start_logging(with_progress=True)
+    start_logging()
     warnings = WarningLog(log)
     while True:
         try:
@@ -149,6 +149,6 @@ def running_participant(context: CommandContext, name: str, devices: Devices) ->
         native_class(devices)
         if warning := describe_untested(devices.name):
             context.print_note(warning)
-    start_logging(with_progress=True)
+    start_logging()
     with open_participant(context.settings, name, context.get_password(name), devices=devices) as participant:
         yield participant

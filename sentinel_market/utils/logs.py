@@ -1,7 +1,4 @@
-"""Logging for long-running programs: text, or with SENTINEL_LOG_FORMAT=json one JSON object per line.
-
-On a terminal, a worker or a verifier also shows a progress bar for each of its jobs below the log.
-"""
+"""Logging for long-running programs: text, or with SENTINEL_LOG_FORMAT=json one JSON object per line."""
 
 from __future__ import annotations
 
@@ -9,16 +6,12 @@ import json
 import logging
 import os
 import shutil
-import sys
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from sentinel_market.utils.errors import ConfigError
-
-if TYPE_CHECKING:  # A job's child process imports this module, and needs no rich.
-    from rich.progress import TaskID
 
 MAX_LOG_BYTES: Final = 10_000_000
 
@@ -36,73 +29,12 @@ class _JsonFormatter(logging.Formatter):
         return json.dumps(entry)
 
 
-class _TerminalHandler(logging.Handler):
-    """Prints log lines above the progress bars."""
-
-    def __init__(self) -> None:
-        from rich.console import Console
-        from rich.progress import BarColumn, Progress, TextColumn
-
-        super().__init__()
-        console = Console(stderr=True, markup=False, highlight=False, emoji=False)
-        label = TextColumn("{task.description}", markup=False)
-        self._progress = Progress(BarColumn(20), label, console=console, auto_refresh=False, transient=True)
-        self._tasks: dict[int, TaskID] = {}
-
-    def emit(self, record: logging.LogRecord) -> None:
-        line = self._progress.console.render_str(self.format(record))
-        line.stylize("yellow" if record.levelno >= logging.WARNING else "")
-        with suppress(OSError):  # A closed terminal must not end the work.
-            self._progress.console.print(line, soft_wrap=True)
-
-    def show(self, job: int, text: str, completed: int, total: int) -> None:
-        assert self.lock is not None
-        with self.lock, suppress(OSError):
-            if job not in self._tasks:
-                self._tasks[job] = self._progress.add_task(text)
-                self._progress.start()
-            self._progress.update(self._tasks[job], description=text, completed=completed, total=total, refresh=True)
-
-    def end(self, job: int) -> None:
-        assert self.lock is not None
-        with self.lock, suppress(OSError):
-            if job in self._tasks:
-                self._progress.remove_task(self._tasks.pop(job))
-                if not self._tasks:
-                    self._progress.stop()
-
-    def close(self) -> None:
-        for job in list(self._tasks):
-            self.end(job)
-        super().close()
-
-
-def _find_terminal() -> _TerminalHandler | None:
-    return next((handler for handler in logging.getLogger().handlers if isinstance(handler, _TerminalHandler)), None)
-
-
-def show_progress(job: int, text: str, *, completed: int, total: int) -> bool:
-    """Update the progress bar of the job with this number. Return False if the log has no progress bars."""
-    if (terminal := _find_terminal()) is not None:
-        terminal.show(job, text, completed, total)
-    return terminal is not None
-
-
-def end_progress(job: int) -> None:
-    """Remove a job's progress bar, if it has one."""
-    if (terminal := _find_terminal()) is not None:
-        terminal.end(job)
-
-
-def start_logging(*, with_progress: bool = False) -> None:
+def start_logging() -> None:
     """Log to the standard error, unless the process logs somewhere already. Raises ConfigError."""
     log_format = os.environ.get("SENTINEL_LOG_FORMAT") or "text"
     if log_format not in ("text", "json"):
         raise ConfigError(f"SENTINEL_LOG_FORMAT is {log_format!r}; set it to text or json")
-    is_terminal = sys.stderr is not None and sys.stderr.isatty() and os.environ.get("TERM") != "dumb"
-    output = _TerminalHandler() if with_progress and is_terminal and log_format == "text" else logging.StreamHandler()
-    date_format = "%H:%M:%S" if is_terminal else "%Y-%m-%d %H:%M:%S"
-    logging.basicConfig(format="%(asctime)s %(message)s", datefmt=date_format, handlers=[output])
+    logging.basicConfig(format="%(asctime)s %(message)s", datefmt="%Y-%m-%d %H:%M:%S")
     logging.raiseExceptions = False  # A log on a full disk only loses lines.
     root = logging.getLogger()
     root.setLevel(logging.INFO)

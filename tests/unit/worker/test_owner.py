@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import io
-import logging
 import math
 from dataclasses import replace
 from datetime import datetime
@@ -24,7 +22,7 @@ from sentinel_market.node.pause import PauseSwitch
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.listing import Listing
-from sentinel_market.utils import logs, throttle
+from sentinel_market.utils import throttle
 from sentinel_market.utils.errors import ConfigError, MalformedError
 from sentinel_market.utils.settings import load_settings
 from tests.support.command_line import CommandLine
@@ -109,18 +107,3 @@ def test_a_pause_reaches_a_running_program_and_outlasts_it(tmp_path: Path) -> No
     assert sentinel.json("resume")[0]["state"] == "stopped"
     switch.report(is_idle=True)
     assert not switch.is_paused
-
-
-def test_only_a_terminal_gets_a_progress_bar(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("TERM", "xterm")
-    monkeypatch.setattr(logging.getLogger(), "level", logging.INFO)
-    for is_terminal in (False, True):
-        output = io.StringIO()
-        monkeypatch.setattr(output, "isatty", lambda answer=is_terminal: answer)
-        monkeypatch.setattr("sys.stderr", output)
-        monkeypatch.setattr(logging.getLogger(), "handlers", [])
-        logs.start_logging(with_progress=True)
-        assert logs.show_progress(1, "step 3/4", completed=3, total=4) == is_terminal
-        logging.getLogger("worker").info("[an event]")
-        logs.end_progress(1)
-        assert ("step 3/4" in output.getvalue(), output.getvalue().count("[an event]")) == (is_terminal, 1)
