@@ -10,7 +10,6 @@ from typing import Final
 from sentinel_market.protocol.market import Lease, LeaseId
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.records import describe_steps, paid_steps
-from sentinel_market.train.output.curve import curve_svg, read_curves
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.files import write_atomically
 
@@ -40,7 +39,6 @@ def write_report(history: JobHistory, path: Path) -> None:
         f"<title>{title}</title><style>{_STYLE}</style><h1>{title}</h1>",
         f"<p>{escape(_describe_job(history))}</p>",
         *(f'<p class="warning">{escape(warning)}</p>' for warning in warnings),
-        f"<h2>Loss</h2>{curve_svg(read_curves(history.spec, history.metrics, history.held_out), 'loss')}",
         f"<h2>Workers</h2>{_render_workers(history)}",
         f"<h2>Failed audits</h2>{_render_findings(history)}",
         f"<h2>Cases</h2>{_render_cases(history)}",

@@ -123,7 +123,7 @@ def test_the_output_names_each_event_once_and_the_logs_hold_no_secret(demo: Fini
 
 
 def test_the_files_are_of_use_without_the_network(demo: FinishedDemo, tmp_path: Path) -> None:
-    assert "<svg" in (demo.folder / "report.html").read_text()
+    assert "slashed and banned" in (demo.folder / "report.html").read_text()
     assert (demo.folder / "model" / "model.safetensors").is_file()
     assert sorted(path.name for path in (demo.folder / "evidence").iterdir()) == ["worker-1", "worker-2"]
     CommandLine(tmp_path)("case", "replay", demo.folder / "evidence" / "worker-1")

@@ -40,8 +40,6 @@ print(model({prompt!r}, generation_config=settings))
 
 {adapter_note}
 
-![The {curve} curve]({curve}.svg)
-
 {best_note}
 
 | the run | |
@@ -93,7 +91,6 @@ def model_card(record: RunRecord) -> str:
         **_loading_fields(model, is_adapter=is_adapter),
         prompt=[{"role": "user", "content": "Your question"}] if record.source.chat else "The start of a text",
         adapter_note=_ADAPTER_NOTE if is_adapter else "",
-        curve=record.spec.training.main_metric,
         best_note=_BEST_NOTE if record.has_best else "",
         table="\n".join(f"| {name} | {value} |" for name, value in rows.items()),
     )

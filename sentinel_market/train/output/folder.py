@@ -27,7 +27,7 @@ from sentinel_market.train.models.base_model import identify_weights, require_ba
 from sentinel_market.train.models.layout import has_frozen_embedding
 from sentinel_market.train.output.blobs import read_checkpoints
 from sentinel_market.train.output.card import model_card
-from sentinel_market.train.output.curve import curve_csv, curve_svg, read_curves
+from sentinel_market.train.output.curve import curve_csv, read_curves
 from sentinel_market.train.output.record import (
     RECORD_FILE,
     SAMPLES_FILE,
@@ -108,7 +108,6 @@ def write_result(folder: Path, record: RunRecord, metrics: Mapping[int, StepMetr
     """
     name, curves = record.spec.training.main_metric, read_curves(record.spec, metrics, record.held_out)
     (folder / f"{name}.csv").write_text(curve_csv(curves), encoding="utf-8")
-    (folder / f"{name}.svg").write_text(curve_svg(curves, name), encoding="utf-8")
     write_tokenizer(folder, base_folder, chat=record.source.chat, chat_template=record.source.saved_template)
     weights = [checkpoint.weights for checkpoint in read_checkpoints(folder, record.spec, record.checkpoint)]
     write_model(folder, record, trained_tensors(record.spec.model, weights))

@@ -18,7 +18,7 @@ from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
 
 _WEIGHT_FILES: Final = (ADAPTER_FILE, ADAPTER_CONFIG_FILE, FULL_MODEL_FILES, INDEX_FILE, "config.json")
-_CURVE_FILES: Final = ("loss.csv", "loss.svg", "reward.csv", "reward.svg")
+_CURVE_FILES: Final = ("loss.csv", "reward.csv")
 _RESULT_FILES: Final = (*_WEIGHT_FILES, *TOKENIZER_FILES, "generation_config.json", CARD_FILE, *_CURVE_FILES)
 
 

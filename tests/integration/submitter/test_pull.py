@@ -5,7 +5,6 @@ from __future__ import annotations
 import csv
 from dataclasses import replace
 from pathlib import Path
-from xml.etree import ElementTree
 
 import pytest
 from torch import Tensor
@@ -83,7 +82,6 @@ def test_a_job_is_pulled_replayed_audited_and_continued(market: Market, base: Mo
     assert all(float(row["train/grad_norm"]) > 0 for row in rows[-10:])
     assert (float(rows[-1]["eval/loss"]), rows[-1]["step"]) == (run.held_out_loss, "10")
     assert spec.compute_class.id[:8] in (folder / "README.md").read_text()
-    assert ElementTree.parse(folder / "loss.svg").getroot().tag.endswith("svg")
     check = verify_result(folder, market.chain, num_audits=10)
     assert (check.problems, check.confirmed_by_chain) == ((), True)
     assert "audited steps 1-10," in check.sentences[-1]
@@ -200,5 +198,5 @@ def test_the_unaudited_steps_of_a_refuted_worker_are_named(market: Market, base:
 
     write_report(history, tmp_path / "report.html")
     page = (tmp_path / "report.html").read_text()
-    for words in ("<svg", "slashed and banned", "the gradient has the norm", "upheld", "--record 2", "0.10 TEST"):
+    for words in ("slashed and banned", "the gradient has the norm", "upheld", "--record 2", "0.10 TEST"):
         assert words in page

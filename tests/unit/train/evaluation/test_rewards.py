@@ -86,5 +86,5 @@ def test_a_run_logs_rewards_of_any_sign_and_size_and_warns_without_a_gradient(
     record = read_record(Path("out"))
     assert (record.last_reward, record.held_out_reward, record.last_loss) == (-300, -300, None)
     assert "| held-out reward after | -300.0000 |" in Path("out/README.md").read_text()
-    assert {"reward.svg", "samples.jsonl"} <= record.files.keys()
+    assert {"reward.csv", "samples.jsonl"} <= record.files.keys()
     assert find_changes(Path("out")) == []

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import csv
-import re
 from dataclasses import replace
 
 import pytest
 
 from sentinel_market.train.config.metrics import HeldOutPoint
 from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.output.curve import curve_csv, curve_svg, read_curves
+from sentinel_market.train.output.curve import curve_csv, read_curves
 from tests.support.models import make_job_spec
 
 
@@ -27,11 +26,3 @@ def test_steps_count_from_1_and_from_the_base_model(steps_before: int, lora: Mod
         (steps_before + 1, "5", ""),
         (steps_before + 2, "4", "7"),
     ]
-
-
-@pytest.mark.parametrize("rewards", [(-3.0, -1.0), (-1e40, 1e44), (0.0, 0.0), (1e-9, 2e-9)])
-def test_rewards_of_any_sign_and_size_are_inside_the_chart(rewards: tuple[float, float]) -> None:
-    chart = curve_svg({("eval/reward", step): reward for step, reward in enumerate(rewards)}, "reward")
-    heights = [float(y) for y in re.findall(r'cy="([^"]+)"', chart)]
-    assert len(heights) == 2 and all(0 < y < 300 for y in heights)
-    assert (heights[0] > heights[1]) == (rewards[0] < rewards[1])
