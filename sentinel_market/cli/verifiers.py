@@ -1,6 +1,6 @@
 """`sentinel network verifiers`: list the verifiers that a submitter can choose for a job.
 
-It combines the admissions on the chain with the coordinator's listings and event index.
+It combines the admissions on the chain with the coordinator's listings.
 """
 
 from __future__ import annotations
@@ -14,48 +14,31 @@ from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.text import format_speed
 
 if TYPE_CHECKING:  # These are slow to import.
-    from sentinel_market.protocol.history import AccountHistory
     from sentinel_market.protocol.listing import Listing
 
 
 @command("verifiers", example="sentinel network verifiers\nsentinel network verifiers --json")
 def verifiers(context: CommandContext) -> None:
-    """List the verifiers that the network's owner has admitted, with their history.
+    """List the verifiers that the network's owner has admitted.
 
     Price, hardware and compute classes are self-reported.
     """
     from sentinel_market.network.connect import connect_coordinator
-    from sentinel_market.protocol.history import AccountHistory
 
     with connect_coordinator(context.reader) as coordinator:
         listings = coordinator.get_listings()
-        histories = coordinator.get_verifier_histories()
     online = {listing.account.lower(): listing for listing in listings if listing.role == "verifier"}
-    known = [
-        (account, online.get(account.lower()), histories.accounts.get(account, AccountHistory()))
-        for account in context.reader.registry.list_verifiers()
-    ]
-    known.sort(key=lambda verifier: _rank(*verifier[1:]))
+    known = [(account, online.get(account.lower())) for account in context.reader.registry.list_verifiers()]
+    known.sort(key=lambda verifier: verifier[1] is None)
     paragraphs = [format_fields(_describe_verifier(*verifier)) for verifier in known]
-    if not histories.is_complete:
-        paragraphs.append("The coordinator is still indexing the chain, so the histories are incomplete.")
     paragraphs.append("A quote chooses among them, unless --verifier names one.")
     text = (
         "\n\n".join(paragraphs) if known else "No verifier is admitted. The owner runs: sentinel network admit ADDRESS"
     )
-    context.print_result(
-        {"is_history_complete": histories.is_complete, "verifiers": [_verifier_json(*verifier) for verifier in known]},
-        text,
-    )
+    context.print_result({"verifiers": [_verifier_json(*verifier) for verifier in known]}, text)
 
 
-def _rank(listing: Listing | None, history: AccountHistory) -> tuple[bool, int]:
-    """Verifiers that are online come first, and then those with more verified steps."""
-    return listing is None, -history.steps_verified
-
-
-def _describe_verifier(account: str, listing: Listing | None, history: AccountHistory) -> Iterator[tuple[str, str]]:
-    counts = _count_history(history)
+def _describe_verifier(account: str, listing: Listing | None) -> Iterator[tuple[str, str]]:
     yield "Verifier", account
     if listing is None:
         yield "Online", "not listed"
@@ -69,24 +52,13 @@ def _describe_verifier(account: str, listing: Listing | None, history: AccountHi
         yield "Hardware", f"{machine.device}, {memory:.1f} GB free"
         for compute_class in machine.classes:
             yield "Class", f"{compute_class}, {format_speed(machine.class_flops(compute_class))}"
-    yield "History", ", ".join(f"{name.replace('_', ' ')}: {count:,}" for name, count in counts.items())
 
 
-def _count_history(history: AccountHistory) -> dict[str, int]:
-    return {
-        "jobs": history.jobs_verified,
-        "steps": history.steps_verified,
-        "slashes_reported": history.slashes_reported,
-        "slashes_countersigned": history.slashes_countersigned,
-    }
-
-
-def _verifier_json(account: str, listing: Listing | None, history: AccountHistory) -> dict[str, Any]:
+def _verifier_json(account: str, listing: Listing | None) -> dict[str, Any]:
     return {
         "account": account,
         "name": "" if listing is None else listing.name,
         "online": listing is not None,
         "hourly_price": None if listing is None else str(listing.hourly_price),
         "machine": None if listing is None else listing.machine.model_dump(),
-        **_count_history(history),
     }

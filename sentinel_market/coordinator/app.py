@@ -20,8 +20,7 @@ from fastapi.staticfiles import StaticFiles
 from sqlalchemy.exc import DatabaseError
 from starlette.exceptions import HTTPException
 
-from sentinel_market.coordinator.api import directory, history, jobs, network, wheel
-from sentinel_market.coordinator.api.cache import ViewCache
+from sentinel_market.coordinator.api import directory, jobs, network, wheel
 from sentinel_market.coordinator.api.openapi import build_schema, errors
 from sentinel_market.coordinator.gateway.gateway import Gateway
 from sentinel_market.coordinator.gateway.middleware import GatewayMiddleware
@@ -43,7 +42,6 @@ RESPONSE_HEADERS: Final = [
 router = APIRouter(responses=errors(429, 503, 507), generate_unique_id_function=lambda route: route.name)
 router.include_router(jobs.router)
 router.include_router(directory.router)
-router.include_router(history.router)
 router.include_router(network.router)
 router.include_router(wheel.router)
 router.include_router(page.router)
@@ -89,7 +87,6 @@ def create_app(coordinator: Coordinator, gateway: Gateway) -> FastAPI:
     app.state.coordinator = coordinator
     app.state.gateway = gateway
     app.state.page = page.Page(coordinator)
-    app.state.history_cache = ViewCache(max_age=0)  # It only limits the time that these answers take.
     app.include_router(router)
     app.mount("/static", StaticFiles(directory=page.STATIC))
     app.add_middleware(GatewayMiddleware, gateway=gateway)

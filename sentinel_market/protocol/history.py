@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal
 
 from pydantic import ConfigDict, Field
 
-from sentinel_market.protocol.market import Address, Job, Uint32
+from sentinel_market.protocol.market import Job, Uint32
 from sentinel_market.protocol.messages import PrintableText
 from sentinel_market.utils.blobs import JsonModel
 
@@ -59,12 +59,11 @@ class Round:
 
 @dataclass(frozen=True, kw_only=True)
 class IndexHead:
-    """The last indexed block. `is_complete` is false while the index catches up with the chain."""
+    """The last indexed block."""
 
     block: int
     block_hash: str
     time: int
-    is_complete: bool
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -73,10 +72,6 @@ class AccountHistory:
 
     earned: int = 0
     burnt_deposits: int = 0
-    jobs_verified: int = 0
-    steps_verified: int = 0
-    slashes_reported: int = 0
-    slashes_countersigned: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -118,10 +113,3 @@ class AccountDrops(JsonModel):
 
     model_config = ConfigDict(extra="ignore")
     drops: Annotated[tuple[Drop, ...], Field(max_length=MAX_DROPS, fail_fast=True)]
-
-
-class VerifierHistories(JsonModel):
-    """The history of each admitted verifier. `is_complete` is false while the index catches up with the chain."""
-
-    accounts: dict[Address, AccountHistory]
-    is_complete: bool

@@ -1,4 +1,4 @@
-"""Cache the *views* (JSON responses) of the web page and the history, within a time budget for building them.
+"""Cache the *views* (JSON responses) of the web page, within a time budget for building them.
 
 Anybody can ask for a view, and building one reads the chain and the database. The time budget keeps visitors from
 slowing down the jobs. `page/routes.py` has one cache for each kind of view. See decision 0049 in docs/decisions.

@@ -107,7 +107,6 @@ INDEX_HEAD: Final = Table(
     Column("block", BigInteger, nullable=False),
     Column("block_hash", String, nullable=False),
     Column("time", BigInteger, nullable=False),
-    Column("is_complete", Boolean, nullable=False),  # If true, this was the newest block when it was indexed.
 )
 """One row with the last block of the event index. Without it, the index is built again from the chain."""
 

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from typing import Final
 
 from sentinel_market.coordinator.database.engine import DatabaseEngine
@@ -28,7 +26,6 @@ MAX_BLOCKS: Final = 10_000
 _MAX_READS: Final = 50
 """One step reads at most this many block headers, and as many jobs."""
 _MIN_STEP_SECONDS: Final = 0.25
-_MAX_WAIT_SECONDS: Final = 5
 _EVENT_LOGS: Final = frozenset({*JOB_LOGS, "RoundClosed", "StakeSlashed"})
 """The logs that always yield at least one event."""
 
@@ -43,15 +40,11 @@ class Indexer:
         self._blocks_per_request = MAX_BLOCKS
         self._caught_up_hash = ""  # The chain's head when the index last caught up.
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="index")
-        self._refresh_requested = asyncio.Event()
-        self._caught_up = asyncio.Condition()
-        self._caught_up_at = -math.inf  # The start of the last step that caught up or failed.
 
     async def run(self, poll_seconds: float) -> None:
         """Index new blocks until the task is cancelled. While there are none, a poll is one request to the node."""
         has_failed = False
         while True:
-            self._refresh_requested.clear()
             began_at = time.monotonic()
             try:
                 is_caught_up = await asyncio.get_running_loop().run_in_executor(self._thread, self.step)
@@ -62,20 +55,8 @@ class Indexer:
                     log.warning("The event index cannot be updated now: %s", getattr(error, "orig", error))
                 is_caught_up = has_failed = True
             if is_caught_up:
-                async with self._caught_up:
-                    self._caught_up_at = began_at
-                    self._caught_up.notify_all()
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(self._refresh_requested.wait(), poll_seconds)
+                await asyncio.sleep(poll_seconds)
             await asyncio.sleep(began_at + _MIN_STEP_SECONDS - time.monotonic())
-
-    async def refresh(self) -> None:
-        """Wait until the index has caught up with the chain, for a few seconds at most."""
-        asked_at = time.monotonic()
-        self._refresh_requested.set()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_MAX_WAIT_SECONDS), self._caught_up:
-                await self._caught_up.wait_for(lambda: self._caught_up_at >= asked_at)
 
     def close(self) -> None:
         """Cancel the queued steps."""
@@ -138,7 +119,7 @@ class Indexer:
             self._blocks_per_request = last - first + 1
         logs = [entry for entry in logs if head.block < entry.block <= last]
         last_time = chain.reader.block_time(last) if last_hash else head.time
-        new_head = IndexHead(block=last, block_hash=last_hash, time=last_time, is_complete=last == newest)
+        new_head = IndexHead(block=last, block_hash=last_hash, time=last_time)
 
         hashes = {(head.block, head_hash), (last, last_hash), *((entry.block, entry.block_hash) for entry in logs)}
         block_times = {entry.block: chain.reader.block_time(entry.block) for entry in logs}

@@ -122,20 +122,10 @@ class History:
 
     def get_account(self, account: str) -> AccountHistory:
         """Return an account's totals over all jobs."""
-        of_account = (INDEX_TOTALS.c.account == account, _OVER_ALL_DAYS)
-        totals = {row.kind: row for row in self._fetch(select(INDEX_TOTALS).where(*of_account).filter_by(job=ALL_JOBS))}
-        is_verified_job = (INDEX_TOTALS.c.kind == "verifier", INDEX_TOTALS.c.job != ALL_JOBS, INDEX_TOTALS.c.steps > 0)
-
-        def get_total(kind: str, column: str) -> int:
-            return int(getattr(totals[kind], column)) if kind in totals else 0
-
+        query = select(INDEX_TOTALS).where(_OVER_ALL_DAYS).filter_by(account=account, job=ALL_JOBS)
+        amounts = {row.kind: int(row.amount) for row in self._fetch(query)}
         return AccountHistory(
-            earned=sum(get_total(role, "amount") for role in _PAID_ROLES),
-            burnt_deposits=get_total("dropped", "amount"),
-            jobs_verified=self._fetch(select(func.count()).where(*of_account, *is_verified_job))[0][0],
-            steps_verified=get_total("verifier", "steps"),
-            slashes_reported=get_total("reporter", "events"),
-            slashes_countersigned=get_total("countersigner", "events"),
+            earned=sum(amounts.get(role, 0) for role in _PAID_ROLES), burnt_deposits=amounts.get("dropped", 0)
         )
 
     def list_account_jobs(self, account: str, *, limit: int = 20) -> list[AccountJob]:

@@ -45,7 +45,7 @@ class IndexStore:
     def __init__(self, engine: DatabaseEngine, deployment: str, first_block: int) -> None:
         self._engine = engine
         self._deployment = deployment
-        self._start = IndexHead(block=first_block - 1, block_hash="", time=0, is_complete=False)
+        self._start = IndexHead(block=first_block - 1, block_hash="", time=0)
 
     def open_head(self) -> IndexHead:
         """Return the last indexed block. If there is none, begin an empty index."""
@@ -111,7 +111,7 @@ class IndexStore:
         with self._engine.begin() as connection:
             new_head = self._start
             if row := connection.execute(earlier.limit(1)).first():
-                new_head = IndexHead(block=row.block, block_hash=row.block_hash, time=row.time, is_complete=False)
+                new_head = IndexHead(block=row.block, block_hash=row.block_hash, time=row.time)
             if not self._move_head(connection, head, new_head):
                 return
             removal = delete(INDEX_EVENTS).where(INDEX_EVENTS.c.block > new_head.block).returning(INDEX_EVENTS)
@@ -177,7 +177,7 @@ def read_head(connection: Connection, deployment: str) -> IndexHead | None:
     row = connection.execute(select(INDEX_HEAD).where(INDEX_HEAD.c.deployment == deployment)).first()
     if row is None:
         return None
-    return IndexHead(block=row.block, block_hash=row.block_hash, time=row.time, is_complete=row.is_complete)
+    return IndexHead(block=row.block, block_hash=row.block_hash, time=row.time)
 
 
 def read_rounds(connection: Connection, job_id: str, limit: int) -> list[Round]:

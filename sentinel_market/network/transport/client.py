@@ -31,7 +31,7 @@ from sentinel_market.network.transport.api import (
 )
 from sentinel_market.network.transport.http import HttpClient, Response
 from sentinel_market.network.transport.tls import client_context
-from sentinel_market.protocol.history import AccountDrops, Drop, VerifierHistories
+from sentinel_market.protocol.history import AccountDrops, Drop
 from sentinel_market.protocol.job import MAX_JOB_FILE_BYTES, JobSpec
 from sentinel_market.protocol.limits import StorageCaps
 from sentinel_market.protocol.listing import (
@@ -58,7 +58,7 @@ _TOKEN_RENEWAL_SECONDS: Final = 60
 _FAUCET_SECONDS: Final = 120
 """The faucet answers when its transactions are mined, and after the requests that came earlier."""
 _MAX_STEP_ENVELOPE_BYTES: Final = 8192
-_MAX_HISTORIES_BYTES: Final = 1 << 19
+_MAX_ACCOUNT_VIEW_BYTES: Final = 1 << 19
 _MAX_STATUSES_BYTES: Final = 2 * MAX_SLOTS * MAX_STATUS_BYTES
 _Model = TypeVar("_Model", bound=JsonModel)
 
@@ -302,14 +302,9 @@ class CoordinatorClient:
         response = self._request("GET", "/reported-jobs", max_bytes=128 * MAX_REPORTED_JOBS)
         return self._parse_response(response, ReportedJobs, "a list of jobs").jobs
 
-    def get_verifier_histories(self) -> VerifierHistories:
-        """Return the track record of each admitted verifier, from the event index. It is for display only."""
-        response = self._request("GET", "/history/verifiers", max_bytes=_MAX_HISTORIES_BYTES)
-        return self._parse_response(response, VerifierHistories, "the history of verifiers")
-
     def get_drops(self, account: str) -> tuple[Drop, ...]:
         """Return an account's newest drops, from its view on the public page. They are for display only."""
-        response = self._request("GET", f"/api/accounts/{account}", max_bytes=_MAX_HISTORIES_BYTES)
+        response = self._request("GET", f"/api/accounts/{account}", max_bytes=_MAX_ACCOUNT_VIEW_BYTES)
         return self._parse_response(response, AccountDrops, "an account").drops
 
     def put_listing(self, listing: Listing) -> None:

@@ -42,7 +42,7 @@ from sentinel_market.train.planning import speed
 from sentinel_market.utils.settings import environment_without_settings, load_settings
 from tests.support.command_line import PASSWORD, CommandLine
 from tests.support.coordinator import RunningCoordinator
-from tests.support.jobs_on_chain import close_round, make_report, post_job, slash
+from tests.support.jobs_on_chain import post_job
 from tests.support.localnet import UNIT, LocalNet, Party, TestNetwork, new_key
 from tests.unit.submitter.support import CLASSES, chat_rows, write_rows
 
@@ -455,22 +455,11 @@ def test_a_submitter_needs_only_the_line(
     assert member.status("submitter")["wallet"] == str(100 * UNIT)
 
 
-def test_verifiers_are_listed_with_their_history(market: SharedMarket, member: Member) -> None:
-    net, offline = market.net, market.verifier
-    online, worker = net.verifier(), net.party(stake=10 * UNIT)
+def test_verifiers_are_listed_with_their_offers(market: SharedMarket, member: Member) -> None:
+    online, offline = market.net.verifier(), market.verifier
     market.list_online(online, "verifier")
-    for steps in (3, 4):
-        job_id = post_job(net, offline, [online])
-        claim = worker.chain.market.claim_slot(job_id, 0, worker.account)
-        close_round(job_id, [online], claim, steps)
-    slash(make_report(job_id, online, claim), online, [offline])
-
     market.network.served_at(market.line().partition("#")[0]).save(member.home / "network.json")
     listed = member.json("network", "verifiers")["verifiers"]
-    assert [(entry["account"], entry["online"], entry["jobs"], entry["steps"]) for entry in listed] == [
-        (online.account, True, 2, 7),
-        (offline.account, False, 0, 0),
-    ]
+    assert [(row["account"], row["online"]) for row in listed] == [(online.account, True), (offline.account, False)]
     output = member("network", "verifiers").output
     assert "1.00 TEST an hour" in output and str(CLASSES["cpu"]) in output
-    assert [(entry["slashes_reported"], entry["slashes_countersigned"]) for entry in listed] == [(1, 0), (0, 1)]

@@ -120,9 +120,6 @@ def test_the_index_tells_who_did_what_and_was_paid_for_it(past: Past, open_index
     assert [job.id for job in history.list_jobs(account=past.honest.account)] == [first]
 
     assert history.get_account(past.submitter.account).earned == 0  # A refund is no pay.
-    verifier = history.get_account(past.verifier.account)
-    assert (verifier.jobs_verified, verifier.steps_verified, verifier.slashes_reported) == (2, 9, 1)
-    assert history.get_account(past.judge.account).slashes_countersigned == 1
     assert history.get_account(past.cheat.account).burnt_deposits == past.net.reader.deployment.min_deposit
     assert [(drop.job, drop.reason) for drop in history.list_drops(past.cheat.account)] == [(2, "")]
     running = {job.id for job, _ in history.list_running()}
@@ -152,9 +149,7 @@ def test_restarts_and_a_node_with_short_ranges_lose_nothing(
     with faulty_node(past.net.network.rpc[0]) as node:
         node.fault = short_ranges
         index = open_index(rpc=(node.url,))
-        assert not index.history.get_head().is_complete
         index_all_blocks(index.indexer)
-    assert index.history.get_head().is_complete
     assert_matches_chain(past, index.history)
 
 

@@ -88,7 +88,6 @@ ROUTES = {
     ("GET", "/jobs/{job}/file"): RouteSpec(Audience.ANYBODY),
     ("GET", "/listings"): RouteSpec(Audience.ANYBODY),
     ("GET", "/open-jobs"): RouteSpec(Audience.ANYBODY),
-    ("GET", "/history/verifiers"): RouteSpec(Audience.ANYBODY),
     ("GET", "/caps"): RouteSpec(Audience.ANYBODY),
     ("GET", "/manifest"): RouteSpec(Audience.ANYBODY),
     ("GET", "/wheel/{filename}"): RouteSpec(Audience.ANYBODY),
