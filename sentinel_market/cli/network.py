@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
 _PORT: Final = click.IntRange(1, 65_535)
 _MINUTES: Final = click.IntRange(1, 365 * 24 * 60)
-_FILE: Final = click.Path(exists=True, dir_okay=False)
 
 
 @click.group()
@@ -46,7 +45,6 @@ for _command in (verifiers, *OWNER_COMMANDS):
 @click.option("--port", type=_PORT, help="The port of the coordinator and its page. [8700]")
 @click.option("--detach", is_flag=True, help="Run in the background until `sentinel network down`.")
 @click.option("--service", is_flag=True, help="Write a systemd user unit instead of running now.")
-@click.option("--owner", metavar="NAME|ADDRESS", help="Who admits and removes verifiers. It must accept that first.")
 @click.option(
     "--verifier",
     multiple=True,
@@ -83,8 +81,6 @@ for _command in (verifiers, *OWNER_COMMANDS):
 @click.option(
     "--faucet-cap", metavar="AMOUNT", help="Gas that the faucet may give away per day, in the chain's coin. [0.5]"
 )
-@click.option("--tls-certificate", type=_FILE, help="A certificate chain of a public authority (PEM).")
-@click.option("--tls-key", type=_FILE, help="Its private key (PEM).")
 @click.option("--behind-proxy", is_flag=True, help="Serve plain HTTP on loopback, for a proxy that terminates TLS.")
 @click.option("--database", metavar="URL", help="The coordinator's PostgreSQL database. [SENTINEL_DATABASE]")
 @click.option("--blobs", metavar="URL", help="The coordinator's s3://BUCKET/PREFIX. [SENTINEL_BLOBS]")

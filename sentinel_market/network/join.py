@@ -100,8 +100,6 @@ def join_network(settings: Settings, text: str) -> Network:
     """
     line = parse_join_line(text)
     earlier = load_network(settings.network_file) if settings.network_file.exists() else None
-    if earlier is not None and _is_operator_of(earlier, line):
-        return earlier
     network = fetch_manifest(line).served_at(line.url)
     if earlier is not None:
         _require_same_network(settings, earlier, network)
@@ -111,15 +109,6 @@ def join_network(settings: Settings, text: str) -> Network:
     ChainClient.connect(replace(network, rpc=settings.rpc or network.rpc)).close()
     network.save(settings.network_file)
     return network
-
-
-def _is_operator_of(network: Network, line: JoinLine) -> bool:
-    """Return whether `network` is the line's network with a pinned certificate that its manifest does not have.
-
-    Only the operator's own home has that, if the certificate is from a public authority. See `network.hosting.launch`.
-    """
-    manifest = replace(network, certificate=None).manifest_bytes()
-    return network.certificate is not None and digest_manifest(manifest) == line.digest
 
 
 def _require_same_network(settings: Settings, earlier: Network, network: Network) -> None:

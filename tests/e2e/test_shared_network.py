@@ -13,7 +13,6 @@ import pytest
 
 from lab.harness.ports import find_free_port
 from sentinel_market.network.connect import connect_coordinator
-from sentinel_market.network.hosting.certificate import leaf_certificate, make_certificate
 from sentinel_market.network.join import join_network
 from sentinel_market.network.testnet.anvil import BLOCKED_PORTS
 from sentinel_market.network.transport.health import find_coordinator_problem
@@ -111,22 +110,16 @@ def test_a_network_has_one_public_port_and_survives_a_crash_a_restart_and_a_powe
 
 
 @pytest.mark.soak
-def test_a_certificate_can_be_renewed_or_left_to_a_proxy(tmp_path: Path) -> None:
-    sentinel, port, file = CommandLine(tmp_path / "home"), find_free_port(), tmp_path / "tls.pem"
-    tls = ("--tls-certificate", file, "--tls-key", file)
-    digests = set()
-    for options in ((*tls, *COORDINATOR_ONLY, "--port", port), (), ("--behind-proxy",)):
-        file.write_bytes(make_certificate())
-        line = sentinel.json("network", "up", "--share", "market.example", "--detach", *options)["join_line"]
-        try:
-            scheme = "http" if "--behind-proxy" in options else "https"
-            assert not find_coordinator_problem(f"{scheme}://127.0.0.1:{port}", leaf_certificate(file.read_bytes()))
-            assert sentinel.json("network", "status")["join_line"] == line
-        finally:
-            sentinel("network", "down")
-        digests.add(line.partition("#")[2])
+def test_the_certificate_can_be_left_to_a_proxy(tmp_path: Path) -> None:
+    sentinel, port = CommandLine(tmp_path / "home"), find_free_port()
+    options = ("--behind-proxy", *COORDINATOR_ONLY, "--port", port)
+    line = sentinel.json("network", "up", "--share", "market.example", "--detach", *options)["join_line"]
+    try:
+        assert not find_coordinator_problem(f"http://127.0.0.1:{port}")
+        assert sentinel.json("network", "status")["join_line"] == line
+    finally:
+        sentinel("network", "down")
     assert line.startswith("https://market.example#")
-    assert len(digests) == 1
 
 
 @pytest.mark.soak

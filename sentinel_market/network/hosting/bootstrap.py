@@ -63,7 +63,7 @@ class Bootstrapper:
         self.identities = {name: self._ensure_identity(name) for name in (OPERATOR, *list_own_verifiers(options))}
 
     def deploy(self, plan: TransactionPlan) -> Network:
-        """Deploy the contracts, admit the first verifiers, offer the ownership, and return the new network.
+        """Deploy the contracts, admit the first verifiers, and return the new network.
 
         Call `plan.acknowledge` when the network is saved. Until then, another call returns the same deployment.
 
@@ -87,8 +87,6 @@ class Bootstrapper:
             for account in options.verifier or own_accounts:
                 if not chain.registry.is_admitted(account):
                     chain.registry.admit(account)
-            if options.owner is not None and chain.registry.pending_owner() != options.owner:
-                chain.registry.transfer_ownership(options.owner)
         return network
 
     def fund_verifiers(self, network: Network) -> dict[str, str]:

@@ -1,17 +1,13 @@
-"""The TLS certificate of the coordinator of `sentinel network up --share`: a self-signed one, or the operator's."""
+"""The self-signed TLS certificate of the coordinator of `sentinel network up --share`."""
 
 from __future__ import annotations
 
-import ssl
 from datetime import UTC, datetime
-from pathlib import Path
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
-
-from sentinel_market.utils.errors import ConfigError
 
 
 def make_certificate() -> bytes:
@@ -37,18 +33,6 @@ def make_certificate() -> bytes:
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
     return key_text + certificate.public_bytes(serialization.Encoding.PEM)
-
-
-def read_certificate(certificate_file: Path, key_file: Path) -> bytes:
-    """Return a private key and its chain of certificates in PEM form. Raises ConfigError or OSError."""
-    content = key_file.read_bytes() + b"\n" + certificate_file.read_bytes()
-    try:
-        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(certificate_file, key_file, password="")
-    except ssl.SSLError:
-        raise ConfigError(
-            f"{certificate_file} and {key_file} are no certificate and its key; give PEM files without a password"
-        ) from None
-    return content
 
 
 def leaf_certificate(content: bytes) -> str:

@@ -24,7 +24,7 @@ from urllib.parse import urlsplit
 
 from sentinel_market.network.chain.plan import TransactionPlan
 from sentinel_market.network.hosting.bootstrap import OPERATOR, Bootstrapper
-from sentinel_market.network.hosting.certificate import leaf_certificate, make_certificate, read_certificate
+from sentinel_market.network.hosting.certificate import leaf_certificate, make_certificate
 from sentinel_market.network.hosting.folder import NetworkFolder
 from sentinel_market.network.hosting.home import lock_home, start_detached
 from sentinel_market.network.hosting.options import TEST_TOKEN, ShareOptions, public_url, resolve_options, to_arguments
@@ -106,13 +106,11 @@ def run_network(settings: Settings, host: str | None, given: dict[str, Any]) -> 
             anvil = _create_anvil(folder, log_dir / "chain.log")
             stack.callback(anvil.stop)
             anvil.start()
-        # Members must pin a self-signed certificate, because no public authority vouches for it.
-        pin = certificate if options.is_self_signed else None
         rpc = options.rpc if anvil is None else (anvil.url,)
         bootstrapper = Bootstrapper(folder, options, rpc=rpc, password=password.read() or "")
         if anvil is not None:
             anvil.set_balance(bootstrapper.identities[OPERATOR].account, _TEST_CHAIN_WEI)
-        network = replace(_deploy_once(folder, options, bootstrapper, pin=pin), rpc=rpc)
+        network = replace(_deploy_once(folder, options, bootstrapper, pin=certificate), rpc=rpc)
         verifiers = bootstrapper.fund_verifiers(network)
         stack.enter_context(_refilling_gas(bootstrapper, network))
         gas_price, storage_price = options.parse_prices(network.currency)
@@ -125,10 +123,9 @@ def run_network(settings: Settings, host: str | None, given: dict[str, Any]) -> 
             slashing_classes=options.slashing_class,
         )
 
-        # Programs on this machine connect to 127.0.0.1, which no certificate names, so they always pin the certificate.
         own_url = f"{'https' if has_tls else 'http'}://{HOST}:{options.port}"
         network.save(folder.coordinator_file)
-        replace(network.served_at(own_url), certificate=certificate).save(folder.member_file)
+        network.served_at(own_url).save(folder.member_file)
 
         supervisor = stack.enter_context(closing(Supervisor(log_dir / "fork-server.log", _base_environment(folder))))
 
@@ -218,9 +215,7 @@ def _prepare_certificate(folder: NetworkFolder, options: ShareOptions) -> str | 
     """Write the coordinator's TLS file, and return the certificate that it will show."""
     if options.behind_proxy:
         return None
-    if options.tls_certificate is not None and options.tls_key is not None:
-        write_atomically(folder.tls_file, read_certificate(Path(options.tls_certificate), Path(options.tls_key)))
-    elif not folder.coordinator_file.exists():
+    if not folder.coordinator_file.exists():
         write_atomically(folder.tls_file, make_certificate())
     return leaf_certificate(folder.tls_file.read_bytes())
 

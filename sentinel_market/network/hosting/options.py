@@ -9,7 +9,6 @@ from __future__ import annotations
 import ipaddress
 import os
 import re
-from pathlib import Path
 from typing import Any, Final
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
@@ -36,7 +35,6 @@ _HOST_NAME: Final = re.compile(r"(?!-)[A-Za-z0-9-]{1,63}(\.(?!-)[A-Za-z0-9-]{1,6
 _FIXED: Final = (
     "token",
     "verifier",
-    "owner",
     "countersignatures",
     "min_stake",
     "min_deposit",
@@ -46,7 +44,6 @@ _FIXED: Final = (
     "confirmations",
 )
 """These options cannot change. They have gone into the deployment, or into its first transactions."""
-_SHARED_ONLY: Final = frozenset({"tls_certificate", "tls_key", "behind_proxy"})
 _TEST_TOKEN_DEFAULTS: Final = {"min_stake": "0.1", "grace_minutes": 20, "slashable_minutes": 40}
 
 
@@ -61,7 +58,6 @@ class ShareOptions(BaseModel):
         blobs: The S3 URL at which the coordinator keeps the jobs' data and checkpoints. None uses files.
         device: The device of the operator's verifiers. With None they choose, as `sentinel join` does.
         private_for: The submitters for which the operator's verifiers serve models that are not public.
-        owner: The account to which the operator offers the ownership after the first admissions. None keeps it.
         verifier: The accounts that are admitted at the start. Without any, the operator runs two verifiers.
         slashing_class: See `Manifest.slashing_classes`. They may change, and the network then has a new join line.
         contact_seconds, gas_price, storage_price: See `Manifest`, but as decimal numbers. They may change too.
@@ -78,14 +74,11 @@ class ShareOptions(BaseModel):
     port: int = 8700
     rpc: tuple[str, ...] = Field(default=(), repr=False)
     token: str = TEST_TOKEN
-    tls_certificate: str | None = None
-    tls_key: str | None = None
     behind_proxy: bool = False
     database: str | None = Field(default=None, repr=False)
     blobs: str | None = None
     device: str | None = None
     private_for: tuple[str, ...] = Field(default=(), max_length=MAX_PRIVATE_SUBMITTERS)
-    owner: str | None = None
     verifier: tuple[str, ...] = ()
     slashing_class: tuple[Digest, ...] = Field(default=(), max_length=256)
     contact_seconds: int = 60
@@ -109,20 +102,15 @@ class ShareOptions(BaseModel):
         """Return the faucet's daily gas in wei, which is 0 with a real token. Raises ConfigError."""
         return _parse_amount_option("--faucet-cap", self.faucet_cap, COIN) if self.token == TEST_TOKEN else 0
 
-    @property
-    def is_self_signed(self) -> bool:
-        """Whether the coordinator makes its own TLS certificate, which is then the only one that members accept."""
-        return self.tls_certificate is None and not self.behind_proxy
-
 
 def normalize_options(given: dict[str, Any], settings: Settings, *, is_shared: bool) -> dict[str, Any]:
-    """Add the options from the environment, and convert names to addresses and paths to absolute ones.
+    """Add the options from the environment, and convert names to addresses.
 
     Raises:
         UserError: A URL, an address or the name of an identity is wrong, or an option needs `--share`.
     """
-    if not is_shared and (misplaced := sorted(given.keys() & _SHARED_ONLY)):
-        raise ConfigError(f"{option_flag(misplaced[0])} needs a public port; add --share HOST")
+    if not is_shared and "behind_proxy" in given:
+        raise ConfigError("--behind-proxy needs a public port; add --share HOST")
     from_environment = {
         "rpc": settings.rpc,
         "database": os.environ.get("SENTINEL_DATABASE"),
@@ -136,12 +124,8 @@ def normalize_options(given: dict[str, Any], settings: Settings, *, is_shared: b
     if "verifier" in options:
         accounts = {resolve_account(keystore, text) for text in options["verifier"]}
         options["verifier"] = tuple(sorted(accounts, key=str.lower))
-    if "owner" in options:
-        options["owner"] = resolve_account(keystore, options["owner"])
     if "private_for" in options:
         options["private_for"] = resolve_submitters(keystore, options["private_for"])
-    for name in options.keys() & {"tls_certificate", "tls_key"}:
-        options[name] = str(Path(options[name]).absolute())
     if options.get("token", TEST_TOKEN) != TEST_TOKEN:
         options["token"] = parse_address(options["token"])
     return options
@@ -153,13 +137,6 @@ def resolve_options(given: dict[str, Any], stored: ShareOptions | None) -> Share
     Raises:
         ConfigError: The options contradict each other or the stored network.
     """
-    if ("tls_certificate" in given) != ("tls_key" in given):
-        raise ConfigError("--tls-certificate and --tls-key belong together; give both")
-    if "tls_certificate" in given and "behind_proxy" in given:
-        raise ConfigError("with --behind-proxy the proxy has the certificate; leave out --tls-certificate")
-    if "tls_certificate" in given or "behind_proxy" in given:
-        # A new choice for TLS replaces all three stored options.
-        given = {"tls_certificate": None, "tls_key": None, "behind_proxy": False} | given
     if "slashing_class" in given:
         given = given | {"slashing_class": _parse_class_ids(given["slashing_class"])}
     defaults = _choose_defaults(given) if stored is None else dict(stored)
@@ -212,9 +189,8 @@ def _require_same_network(options: ShareOptions, stored: ShareOptions) -> None:
     advice = "leave the option out, or make a new network with another SENTINEL_HOME"
     if options.rpc and not stored.rpc:
         raise ConfigError(f"--rpc does not fit this network, which has its own test chain; {advice}")
-    if stored.is_self_signed and not options.is_self_signed:
-        flag = "--behind-proxy" if options.behind_proxy else "--tls-certificate"
-        raise ConfigError(f"{flag} does not fit this network, whose members trust only its own certificate; {advice}")
+    if options.behind_proxy and not stored.behind_proxy:
+        raise ConfigError(f"--behind-proxy does not fit this network, whose members pin its certificate; {advice}")
     for name in _FIXED:
         value = getattr(stored, name)
         if getattr(options, name) != value:

@@ -68,7 +68,7 @@ def test_a_network_on_loopback_is_administered_and_can_be_shared_later(sentinel:
 
 def test_a_network_overwrites_no_other_network_file(sentinel: CommandLine, tmp_path: Path) -> None:
     (tmp_path / "main.json").write_text("{}")
-    command = ("network", "up", "--detach", "--owner", STRANGER)
+    command = ("network", "up", "--detach")
     assert "main.json" in sentinel(*command, code=2, SENTINEL_NETWORK=str(tmp_path / "main.json")).output
     assert (tmp_path / "main.json").read_text() == "{}"
 

@@ -12,7 +12,6 @@ from sentinel_market.utils.errors import ConfigError
 
 ACCOUNT = "0x" + "12" * 20
 REAL: dict[str, Any] = {"rpc": ("https://node.example/secret",), "token": ACCOUNT}
-TLS: dict[str, Any] = {"tls_certificate": "/chain.pem", "tls_key": "/key.pem"}
 
 
 @pytest.mark.parametrize(
@@ -43,10 +42,10 @@ def test_no_loopback_address_opens_all_interfaces(host: str) -> None:
 
 
 def test_a_later_start_remembers_the_options_and_may_change_the_ways() -> None:
-    stored = resolve_options(REAL | TLS | {"database": "postgresql://db.example/a", "fee_bps": 0}, None)
+    stored = resolve_options(REAL | {"behind_proxy": True, "database": "postgresql://db.example/a", "fee_bps": 0}, None)
     assert resolve_options({}, stored) == stored
-    moved = resolve_options({"rpc": ("https://other.example",), "behind_proxy": True}, stored)
-    assert (moved.tls_certificate, moved.fee_bps, moved.database) == (None, 0, stored.database)
+    moved = resolve_options({"rpc": ("https://other.example",)}, stored)
+    assert (moved.fee_bps, moved.database) == (0, stored.database)
     assert public_url("market.example", moved) == "https://market.example"
 
 
@@ -62,13 +61,10 @@ def test_a_later_start_may_turn_slashing_on_and_off() -> None:
     [
         ({"rpc": REAL["rpc"]}, None, "add --token"),
         ({"token": ACCOUNT}, None, "add --rpc"),
-        ({"tls_key": "/key.pem"}, None, "give both"),
-        (TLS | {"behind_proxy": True}, None, "leave out --tls-certificate"),
         ({"slashing_class": ("abcd1234",)}, {}, "--slashing-class 'abcd1234' is no id"),
         (REAL, {}, "has its own test chain"),
-        (TLS, {}, "only its own certificate"),
+        ({"behind_proxy": True}, {}, "pin its certificate"),
         ({"token": "test"}, REAL, f"--token cannot change, and this network was made with {ACCOUNT}"),
-        ({"owner": ACCOUNT}, {}, "--owner cannot change"),
         ({"grace_minutes": 30}, {}, "--grace-minutes cannot change, and this network was made with 20"),
     ],
 )
