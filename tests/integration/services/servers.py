@@ -145,12 +145,10 @@ class Seaweed:
         return f"s3://{self.bucket}/{secrets.token_hex(8)}"
 
     def list_stored(self, url: str) -> list[str]:
-        """Return the names of the objects and the unfinished uploads under a URL."""
+        """Return the names of the objects under a URL."""
         prefix = url.removeprefix(f"s3://{self.bucket}/") + "/"
         objects = self.client.list_objects_v2(Bucket=self.bucket, Prefix=prefix).get("Contents", [])
-        uploads = self.client.list_multipart_uploads(Bucket=self.bucket).get("Uploads", [])
-        keys = [entry["Key"] for entry in objects + uploads]
-        return sorted(key.removeprefix(prefix) for key in keys if key.startswith(prefix))
+        return sorted(entry["Key"].removeprefix(prefix) for entry in objects)
 
     def is_ready(self) -> bool:
         with suppress(BotoCoreError, ClientError):
