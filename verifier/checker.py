@@ -1,7 +1,7 @@
 """Screen and regrade each step, audit it if there is a cause, and find the guilty pipeline stage.
 
 `verifier.replica` calls `StepChecker.check_step` for each complete step, and `audit_step` for the one step of a round
-that it audits before the record.
+that it audits before the record. A swarm instead compares its updates with `find_disagreeing`.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from torch import Tensor
+
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import Cause, ScreenHistory, StepMessage
@@ -22,10 +24,18 @@ from sentinel_market.train.engine.pipeline import boundary_shape, decode_publish
 from sentinel_market.train.engine.stage import Stage
 from sentinel_market.utils.errors import ProcessFailedError, RewardError
 from sentinel_market.utils.files import write_atomically
+from sentinel_market.verification import agreement
 from sentinel_market.verification.audit import AuditResult, audit_claim
 from sentinel_market.verification.draw import is_drawn
 from sentinel_market.verification.rules import find_broken_rule, find_false_scores
-from sentinel_market.verification.screen import ScreenFlag, Screening, TensorStream, screen_step, update_baselines
+from sentinel_market.verification.screen import (
+    TARGET_FALSE_POSITIVE_RATE,
+    ScreenFlag,
+    Screening,
+    TensorStream,
+    screen_step,
+    update_baselines,
+)
 from sentinel_market.verification.screen_log import ScreenLog, build_history, log_step
 from sentinel_market.verification.screen_metrics import Baseline
 from verifier.collector import SignedStep, SignedStepClaim
@@ -68,9 +78,14 @@ class StageFault:
 
 
 class StepChecker:
-    """The state of one verifier's checks in one job: the screen's baselines, and its secret for the draws."""
+    """The state of one verifier's checks in one job: the screen's baselines, and its secret for the draws.
+
+    Attributes:
+        flagged: The replicas with a step that the screen has flagged in this round.
+    """
 
     def __init__(self, spec: JobSpec, stages: Sequence[Stage], qualifications: Qualifications, folder: Path) -> None:
+        self.flagged: set[int] = set()
         # It has an empty file for each audit that has begun and not passed, so that a restart repeats that audit.
         self._folder = folder
         self._stages = stages
@@ -82,6 +97,9 @@ class StepChecker:
         self._secret = secrets.token_bytes(32)
         self._screen_offset = secrets.randbits(31)
         self._baselines: dict[TensorStream, Baseline] = {}
+        self._agreements = [agreement.AgreementBaseline()] * len(stages)
+        self._shortfalls: list[dict[int, float]] = []  # By stage and replica, from the newest `find_disagreeing`.
+        self._target_rate = TARGET_FALSE_POSITIVE_RATE
         self._screen_logs: dict[int, ScreenLog] = defaultdict(dict)  # The key is the replica.
         # A round is checked again when a worker becomes a suspect. So remember the steps that have entered the
         # baselines, and the results of audits and gradings. All are keyed by the digest of the signed message.
@@ -89,8 +107,16 @@ class StepChecker:
         self._results: dict[str, AuditResult] = {}
         self._gradings: dict[str, str | RewardError | None] = {}
 
-    def begin_round(self) -> None:
-        """Forget the results of the previous round."""
+    def begin_round(self, num_replicas: int) -> None:
+        """Forget the results of the previous round, and begin one in which this many replicas work."""
+        for stage, shortfalls in enumerate(self._shortfalls):
+            if shortfalls:
+                baseline = self._agreements[stage]
+                self._agreements[stage] = baseline.learn(list(shortfalls.values()), num_stages=len(self._stages))
+        if self._config.replicas > 1:  # Everybody waits for an audit, so the aim is for a whole round.
+            self._target_rate = agreement.FALSE_ALARMS_PER_ROUND / max(1, num_replicas)
+        self._shortfalls = []
+        self.flagged.clear()
         self._screened.clear()
         self._results.clear()
         self._gradings.clear()
@@ -136,8 +162,9 @@ class StepChecker:
         if step.updates[0].signed.digest not in self._screened:
             self._screened.add(step.updates[0].signed.digest)
             self._screen_logs[step.replica] = screen_log
-            self._baselines = update_baselines(self._baselines, screening.observations)
+            self._baselines = update_baselines(self._baselines, screening.observations, target_rate=self._target_rate)
             if screening.flags:
+                self.flagged.add(step.replica)
                 log.info(
                     "Step %d: flagged by the EMA check, but passed its audit (%s).", step.cursor + 1, screening.flags[0]
                 )
@@ -147,10 +174,39 @@ class StepChecker:
         """Return whether a claim has passed an audit in this round, even before the round was checked again."""
         return (result := self._results.get(claim.signed.digest)) is not None and result.passed
 
-    def audit_step(self, step: SignedStep) -> StageFault | None:
-        """Audit all stages of a step that `check_step` has accepted, and return the fault if one fails."""
+    def audit_step(self, step: SignedStep, *, flag: str = "") -> StageFault | None:
+        """Audit all stages of a step that `check_step` has accepted, and return the fault if one fails.
+
+        Args:
+            flag: The result of `find_disagreeing` for it. Without one, the audit is a random one.
+        """
+        cause: Cause = "screen" if flag else "random audit"
         screen_log = self.get_screen_log(step.replica, range(step.cursor + 1))
-        return self._audit_stages(step, dict.fromkeys(range(len(self._stages)), ("random audit", "")), screen_log)
+        return self._audit_stages(step, dict.fromkeys(range(len(self._stages)), (cause, flag)), screen_log)
+
+    def sample_direction(self, update: SignedStepClaim) -> Tensor:
+        """Return the part of an update that `find_disagreeing` reads."""
+        assert update.claim.update.gradient is not None
+        return agreement.sample_direction(update.claim.update.gradient, self._screen_offset)
+
+    def find_disagreeing(self, directions: Mapping[int, Sequence[Tensor]]) -> dict[int, str]:
+        """Return the replicas of a swarm whose updates agree too little with the others', each with a description.
+
+        Args:
+            directions: For each replica that is to be merged, the result of `sample_direction` for each stage.
+        """
+        self._shortfalls = [
+            agreement.measure_shortfalls({replica: own[stage] for replica, own in directions.items()})
+            for stage in range(len(self._stages))
+        ]
+        flags = {
+            replica: f"agreement of the update of stage {stage} is {shortfall:.3g} below the median, beyond {limit:.3g}"
+            for stage, limit in enumerate(baseline.threshold for baseline in self._agreements)
+            for replica, shortfall in self._shortfalls[stage].items()
+            if shortfall > limit
+        }
+        self.flagged.update(flags)
+        return flags
 
     def audit_tensors(self, tensors: Sequence[SignedStepClaim]) -> StageFault | None:
         """Audit the tensors of an incomplete step. Return the fault of the first false one, or None."""

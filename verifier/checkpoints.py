@@ -1,8 +1,8 @@
 """Keep a job's checkpoints on this machine, and upload one only when it is needed.
 
-Each vote carries the manifest of its checkpoint, which is small. The tensors are uploaded
+Each vote carries the manifest of its checkpoint, which is small, and a swarm's merged updates. The tensors are uploaded
 
-- before the vote, for the last record, and for every record of a job with several replicas (see `votes`);
+- before the vote, for the last record (see `votes`);
 - after the job's end, for the best one, and for the last one of a closed job (see `evaluation`);
 - in the background, once in `checkpoint_steps`, so that catching up stays short and older blobs can be deleted;
 - when the coordinator lacks something that `node.catch_up` needs, and before the verifier leaves an idle job.
@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
@@ -24,6 +24,9 @@ from sentinel_market.node.session import RETRY_SECONDS, JobSession
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.inputs import training_config
+from sentinel_market.train.engine.merge import Contribution, apply_merged, merge_updates
+from sentinel_market.train.engine.payloads import encode_merged
 from sentinel_market.train.engine.stage import Stage
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import RecoverableError, StoppedError
@@ -55,13 +58,19 @@ class _Upload:
 
 
 class CheckpointManager:
-    """The checkpoints of one verifier in one job. Use it from one thread, and close it."""
+    """The checkpoints of one verifier in one job. Use it from one thread, and close it.
+
+    Attributes:
+        newest: The manifest of the state that `load` has read last.
+    """
 
     def __init__(self, session: JobSession, stages: Sequence[Stage]) -> None:
+        self.newest = b""
         self._session = session
         self._stages = stages
         self._coordinator = session.participant.coordinator
         self._directory = session.participant.directory / session.job_id / "checkpoints"
+        self._source = CheckpointSource(self._coordinator, session.job_id, session.spec, self._directory)
         self._interval = session.spec.rounds.checkpoint_steps
         self._upload: _Upload | None = None
         self._uploaded_steps = 0
@@ -90,33 +99,60 @@ class CheckpointManager:
         if self._upload is not None:
             self._upload.is_over.set()
 
-    def save(self, states: Sequence[Checkpoint]) -> bytes:
+    def save(self, states: Iterable[Checkpoint]) -> bytes:
         """Write a checkpoint to the disk, and return its manifest."""
-        manifest = CheckpointManifest(stages=tuple(self._write(state.to_bytes()) for state in states)).to_bytes()
-        self._write(manifest)
-        return manifest
+        return self._write_manifest([self._write(state.to_bytes()) for state in states])
 
-    def read_blobs(self, checkpoint: str) -> list[bytes]:
-        """Return the blobs of a checkpoint with its manifest last, as far as they are on the disk."""
-        return [blob for digest in self._list_files(checkpoint) if (blob := read_blob(self._directory, digest))]
+    def save_merged(self, snapshot: JobSnapshot, replicas: Sequence[Sequence[Contribution]]) -> bytes:
+        """Merge a swarm's updates into the newest record's state, write the result, and return its manifest.
 
-    def load(self, snapshot: JobSnapshot) -> list[Checkpoint]:
-        """Return the newest record's state by stage.
+        Only one stage is in memory at a time.
+
+        Args:
+            replicas: The contributions by replica, and then by stage.
+
+        Raises:
+            NonFiniteError: The optimizer step overflows.
+            RecoverableError, MalformedError: See `load`.
+        """
+        config, start = training_config(self._session.spec), snapshot.plan.recorded_steps
+        steps = range(start, start + len(replicas) * config.local_steps)
+
+        def advance(model: Stage) -> tuple[str, str]:
+            merged = merge_updates([contributions[model.stage] for contributions in replicas], config)
+            state = apply_merged(model, self._rebuild(snapshot, model), merged, config=config, steps=steps)
+            return self._write(state.to_bytes()), self._write(encode_merged(merged))
+
+        stages, updates = zip(*map(advance, self._stages), strict=True)
+        return self._write_manifest(stages, updates)
+
+    def read_blobs(self, checkpoint: str) -> Iterator[bytes]:
+        """Yield the blobs of a checkpoint with its manifest last, as far as they are on the disk."""
+        return self._read(self._list_files(checkpoint))
+
+    def read_updates(self, manifest: bytes) -> Iterator[bytes]:
+        """Yield the merged updates that a manifest names, as far as they are on the disk."""
+        return self._read(CheckpointManifest.from_bytes(manifest).updates)
+
+    def load(self, snapshot: JobSnapshot) -> Iterator[Checkpoint]:
+        """Yield the newest record's state, one stage at a time. Then it is on the disk, and `newest` is its manifest.
 
         Raises:
             RecoverableError: It is not on the disk, and cannot be rebuilt now.
             MalformedError: The records do not fit the job.
         """
-        session, plan = self._session, snapshot.plan
-        source = CheckpointSource(self._coordinator, session.job_id, session.spec, self._directory)
-        market = session.participant.chain.market
-        states = [
-            source.rebuild(model, market.iter_records(snapshot.job), after_step=self._require_running)
-            for model in self._stages
-        ]
-        if not self._is_saved(plan.checkpoint):
-            self.save(states)
-        return states
+        plan, stages = snapshot.plan, []
+        for model in self._stages:
+            state = self._rebuild(snapshot, model)
+            saved = self._list_files(plan.checkpoint)
+            is_saved = bool(saved) and (self._directory / saved[model.stage]).exists()
+            stages.append(saved[model.stage] if is_saved else self._write(state.to_bytes()))
+            yield state
+            del state
+        updates: Sequence[str] = ()
+        if self._session.spec.is_swarm and plan.checkpoint is not None and plan.recorded_steps:
+            updates = self._source.read_manifest(plan.checkpoint).updates
+        self.newest = self._write_manifest(stages, updates)
 
     def keep_only(self, checkpoints: Collection[str | None]) -> None:
         """Delete all other checkpoints from the disk, but those that are being uploaded."""
@@ -190,9 +226,17 @@ class CheckpointManager:
             return []
         return [*CheckpointManifest.from_bytes(manifest).stages, checkpoint]
 
-    def _is_saved(self, checkpoint: str | None) -> bool:
-        files = self._list_files(checkpoint)
-        return bool(files) and all((self._directory / digest).exists() for digest in files)
+    def _rebuild(self, snapshot: JobSnapshot, model: Stage) -> Checkpoint:
+        records = self._session.participant.chain.market.iter_records(snapshot.job)
+        return self._source.rebuild(model, records, after_step=self._require_running)
+
+    def _read(self, digests: Iterable[str]) -> Iterator[bytes]:
+        return (blob for digest in digests if (blob := read_blob(self._directory, digest)))
+
+    def _write_manifest(self, stages: Sequence[str], updates: Sequence[str] = ()) -> bytes:
+        manifest = CheckpointManifest(stages=tuple(stages), updates=tuple(updates)).to_bytes()
+        self._write(manifest)
+        return manifest
 
     def _write(self, blob: bytes) -> str:
         """Write a blob durably, because it may be the only copy once the coordinator has lost its disk."""

@@ -10,6 +10,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Literal
 
+from torch import Tensor
+
 from sentinel_market.node.session import JobSession
 from sentinel_market.protocol.market import Lease
 from sentinel_market.protocol.messages import (
@@ -22,7 +24,6 @@ from sentinel_market.protocol.messages import (
 )
 from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.train.engine.batches import Batch
-from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.train.engine.metrics import step_metrics
@@ -34,6 +35,7 @@ from sentinel_market.verification.claims import StepClaim, digest_weights
 from sentinel_market.verification.rules import require_signed_claim
 
 SECOND_COPY: Final = "its key has signed two versions of one step, so a second copy of the key is running"
+SignedPart = Signed[UpdateMessage] | Signed[TensorMessage]
 
 
 @dataclass(frozen=True)
@@ -42,7 +44,7 @@ class SignedStepClaim:
 
     stage: int
     claim: StepClaim
-    signed: Signed[UpdateMessage] | Signed[TensorMessage]
+    signed: SignedPart
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,19 +63,60 @@ class SignedStep:
 
 
 @dataclass(frozen=True)
-class _ExpectedMessage:
+class ExpectedMessage:
+    """One of the messages of a step: a stage's update, or its tensor for one microbatch in one direction."""
+
     stage: int
     kind: Literal["forward", "backward", "update"]
     microbatch: int = 0
+
+
+class StepSource:
+    """The messages and blobs of one step, as the feed and the coordinator have them.
+
+    Attributes:
+        members: The worker of each stage.
+        cursor: The number of batches that the replica has read before this step.
+    """
+
+    def __init__(self, session: JobSession, replica: ReplicaPlan, members: Sequence[Lease], cursor: int) -> None:
+        self.replica = replica
+        self.members = members
+        self.cursor = cursor
+        self._session = session
+
+    def find(self, expected: ExpectedMessage) -> SignedPart | None:
+        """Return a message, or None if it has not arrived."""
+        feed, worker, run = self._session.feed, self.members[expected.stage], self.replica.run
+        if expected.kind == "update":
+            return feed.find_step_message(UpdateMessage, worker, run, cursor=self.cursor)
+        part = expected.kind, expected.microbatch
+        return feed.find_step_message(TensorMessage, worker, run, cursor=self.cursor, part=part)
+
+    def find_failure(self, stage: int) -> Signed[DivergedMessage] | None:
+        """Return a stage's report that this step gave NaN or Inf, or that a reward failed."""
+        feed = self._session.feed
+        return feed.find_step_message(DivergedMessage, self.members[stage], self.replica.run, cursor=self.cursor)
+
+    def fetch(self, digest: str, max_bytes: int) -> bytes | None:
+        """Return a blob, as `JobSession.fetch_blob` does."""
+        return self._session.fetch_blob(digest, max_bytes=max_bytes)
+
+    def choose_awaited(self, missing: Sequence[ExpectedMessage]) -> int | None:
+        """Return the stage of the first missing message, or None.
+
+        A stage that has flooded the feed comes first, because its neighbours may have lost its tensors.
+        """
+        feed = self._session.feed
+        flooding = (stage for stage, member in enumerate(self.members) if feed.has_overflowed(member, self.cursor))
+        return next(flooding, missing[0].stage) if missing else None
 
 
 class StepCollector:
     """One step, as far as it has arrived. Each step claim is built from the verifier's own weights and batch.
 
     Args:
-        members: The worker of each stage.
-        cursor: The number of batches that the replica has read before this step.
-        states: The weights and the optimizer's state of each stage before this step.
+        weights: The trained weights of each stage before this step.
         previous: For each stage, the digest that its update must name as its predecessor.
 
     Attributes:
@@ -85,24 +128,20 @@ class StepCollector:
         self,
         session: JobSession,
         stages: Sequence[Stage],
-        replica: ReplicaPlan,
+        source: StepSource,
         *,
-        members: Sequence[Lease],
-        cursor: int,
         batch: Batch,
-        states: Sequence[Checkpoint],
+        weights: Sequence[Tensor],
         previous: Sequence[str],
     ) -> None:
-        self.cursor = cursor
         self.batch = batch
         self.tensors: list[SignedStepClaim] = []
         self._updates: dict[int, SignedStepClaim] = {}
         self.compute_ms: dict[int, int] = {}
         self._session = session
         self._stages = stages
-        self._replica = replica
-        self._members = members
-        self._states = states
+        self._source = source
+        self._weights = weights
         self._previous = previous
         self._config = training_config(session.spec)
         self._class_id = session.spec.compute_class.id
@@ -110,17 +149,12 @@ class StepCollector:
         # Both are indexed by stage and then by microbatch. They are filled in as the tensors arrive.
         self._inputs = [list(batch.microbatches) for _ in stages]
         self._outputs = [[MicrobatchOutput()] * len(batch.microbatches) for _ in stages]
-        self._expected = _messages_in_causal_order(len(stages), len(batch.microbatches))
+        self._expected = list_messages(len(stages), len(batch.microbatches))
 
     @property
     def awaited_stage(self) -> int | None:
-        """The stage whose message is due next, or None if the step is complete.
-
-        A stage that has flooded the feed comes first, because its neighbours may have lost its tensors.
-        """
-        feed = self._session.feed
-        flooding = (stage for stage, member in enumerate(self._members) if feed.has_overflowed(member, self.cursor))
-        return next(flooding, self._expected[0].stage) if self._expected else None
+        """The stage whose message is due next, or None if the step is complete."""
+        return self._source.choose_awaited(self._expected)
 
     @property
     def num_missing(self) -> int:
@@ -130,13 +164,12 @@ class StepCollector:
     def complete_step(self) -> SignedStep:
         """Return the step, once no stage is awaited."""
         updates = [self._updates[model.stage] for model in self._stages]
-        return SignedStep(replica=self._replica.replica, cursor=self.cursor, updates=updates, tensors=self.tensors)
+        source = self._source
+        return SignedStep(replica=source.replica.replica, cursor=source.cursor, updates=updates, tensors=self.tensors)
 
     def awaited_stage_has_failed(self) -> bool:
         """Return whether the awaited worker has said that this step gave NaN or Inf, or that a reward failed."""
-        worker = self._members[self._expected[0].stage]
-        feed = self._session.feed
-        return feed.find_step_message(DivergedMessage, worker, self._replica.run, cursor=self.cursor) is not None
+        return self._source.find_failure(self._expected[0].stage) is not None
 
     def collect(self) -> None:
         """Download and decode the messages that have arrived.
@@ -147,34 +180,27 @@ class StepCollector:
         """
         while self._expected:
             expected = self._expected[0]
-            if expected.kind == "update":
-                has_arrived = self._take_update(expected.stage)
-            else:
-                has_arrived = self._take_tensor(expected)
-            if not has_arrived:
+            if (signed := self._source.find(expected)) is None:
+                return
+            take = self._take_update if expected.kind == "update" else self._take_tensor
+            if not take(expected, signed):
                 return
             self._expected.pop(0)
 
-    def _take_tensor(self, expected: _ExpectedMessage) -> bool:
-        """Check a tensor that one stage sent to another, and store it. Return False if it has not arrived yet."""
+    def _take_tensor(self, expected: ExpectedMessage, signed: SignedPart) -> bool:
+        """Check a tensor that one stage sent to another, and store it. Return False if its blob is missing."""
         stage, index = expected.stage, expected.microbatch
         model, microbatch = self._stages[stage], self._inputs[stage][index]
-        signed = self._session.feed.find_step_message(
-            TensorMessage, self._members[stage], self._replica.run, cursor=self.cursor, part=(expected.kind, index)
-        )
-        if signed is None:
-            return False
-        max_bytes = max_output_bytes(model, microbatch, self._config)
-        blob = self._session.fetch_blob(signed.message.blob, max_bytes=max_bytes)
+        blob = self._source.fetch(signed.message.blob, max_output_bytes(model, self._config))
         if blob is None:
             return False
 
-        output = load_output(blob, model, microbatch, self._config)
+        output = load_output(blob, model, self._config)
         if expected.kind == "backward":
             # The signed claim also covers the activation, which was sent earlier and is not in this blob.
             output = replace(output, activation=self._outputs[stage][index].activation)
         claim = StepClaim(
-            self._states[stage].weights, replace(self.batch, microbatches=(microbatch,)), Update((output,), None)
+            self._weights[stage], replace(self.batch, microbatches=(microbatch,)), Update((output,), None)
         )
         self._require_signed(stage, claim, signed.message.claim)
 
@@ -187,18 +213,16 @@ class StepCollector:
             self._inputs[stage - 1][index] = replace(previous_input, output_gradient=output.input_gradient)
         return True
 
-    def _take_update(self, stage: int) -> bool:
-        """Check a stage's update against its signed digests, and store it. Return False if it has not arrived yet."""
-        model, feed = self._stages[stage], self._session.feed
-        signed = feed.find_step_message(UpdateMessage, self._members[stage], self._replica.run, cursor=self.cursor)
-        if signed is None:
-            return False
-        message = signed.message
-        if (message.previous, message.replica) != (self._previous[stage], self._replica.replica):
-            if feed.has_signed_twice(self._members[stage]):
+    def _take_update(self, expected: ExpectedMessage, signed: SignedPart) -> bool:
+        """Check a stage's update against its signed digests, and store it. Return False if its blob is missing."""
+        stage, message, source = expected.stage, signed.message, self._source
+        assert isinstance(message, UpdateMessage)
+        model = self._stages[stage]
+        if (message.previous, message.replica) != (self._previous[stage], source.replica.replica):
+            if self._session.feed.has_signed_twice(source.members[stage]):
                 raise MalformedError(SECOND_COPY)
             raise MalformedError("the update does not follow the previous one")
-        blob = self._session.fetch_blob(message.blob, max_bytes=max_update_bytes(model, self._config))
+        blob = source.fetch(message.blob, max_update_bytes(model, self._config))
         if blob is None:
             return False
 
@@ -207,7 +231,7 @@ class StepCollector:
         pairs = zip(self._outputs[stage], update.outputs, strict=True)
         outputs = tuple(replace(sent, losses=published.losses) for sent, published in pairs)
         batch = replace(self.batch, microbatches=tuple(self._inputs[stage]))
-        claim = StepClaim(self._states[stage].weights, batch, replace(update, outputs=outputs))
+        claim = StepClaim(self._weights[stage], batch, replace(update, outputs=outputs))
         self._require_signed(stage, claim, message.claim)
         if (message.loss, message.metrics) != encode_metrics(step_metrics(claim.update, self._config)):
             raise MalformedError("the stated loss or metrics do not follow from the update")
@@ -229,12 +253,12 @@ class StepCollector:
         )
 
 
-def _messages_in_causal_order(num_stages: int, num_microbatches: int) -> list[_ExpectedMessage]:
+def list_messages(num_stages: int, num_microbatches: int) -> list[ExpectedMessage]:
     """Return all messages of a step: the activations forward, their gradients backward, and then the updates."""
     messages = []
     for stage in range(num_stages - 1):
-        messages += [_ExpectedMessage(stage, "forward", index) for index in range(num_microbatches)]
+        messages += [ExpectedMessage(stage, "forward", index) for index in range(num_microbatches)]
     for stage in reversed(range(1, num_stages)):
-        messages += [_ExpectedMessage(stage, "backward", index) for index in range(num_microbatches)]
-    messages += [_ExpectedMessage(stage, "update") for stage in reversed(range(num_stages))]
+        messages += [ExpectedMessage(stage, "backward", index) for index in range(num_microbatches)]
+    messages += [ExpectedMessage(stage, "update") for stage in reversed(range(num_stages))]
     return messages

@@ -12,7 +12,13 @@ from dataclasses import dataclass, field
 
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, LeaseId
-from sentinel_market.protocol.rounds import ReplicaResult, RoundPlan, build_roster, count_staffed_replicas
+from sentinel_market.protocol.rounds import (
+    ReplicaResult,
+    RoundPlan,
+    advance_cursors,
+    build_roster,
+    count_staffed_replicas,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -23,21 +29,27 @@ class RoundState:
         results: The accepted steps of each replica that works in this round.
         faulty: The workers of which this verifier has found a false or malformed step, each with the reason.
         dismissed: The workers whose step was refused for a Python reward, each with the reason.
+        admitted: The holders of slots that may be on the next roster. See `verifier.newcomers`.
         expected: The workers from which steps can still come. One that has left may be finishing the round.
         timed_out: The workers that have kept it waiting for too long, each with the reason.
         compute_ms: The milliseconds that each worker states for its newest step. The roster groups similar speeds.
         failure: The job's own failure: training diverges, or its steps fail or are too slow here. Or None.
         seconds: The time that the round has lasted.
+        is_cut: Whether a swarm's round has its cut. See `verifier.cuts`.
+        late: The workers that were awaited at that cut.
     """
 
     results: Sequence[ReplicaResult]
     faulty: Mapping[LeaseId, str]
     dismissed: Mapping[LeaseId, str] = field(default_factory=dict)
+    admitted: Collection[LeaseId]
     expected: Collection[LeaseId]
     timed_out: Mapping[LeaseId, str]
     compute_ms: Mapping[LeaseId, int]
     failure: str | None
     seconds: float
+    is_cut: bool = False
+    late: Collection[LeaseId] = ()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -81,7 +93,7 @@ def _end_if_due(
     spec: JobSpec, plan: RoundPlan, job: Job, *, state: RoundState, dropped: Mapping[LeaseId, str]
 ) -> RoundEnd | None:
     """Return the end of the round with these drops, or None if the round should continue."""
-    workers = job.holders.keys() - dropped.keys()
+    workers = set(state.admitted) - dropped.keys()
     expected = set(state.expected) - dropped.keys()
     intact = [result for result in state.results if expected.issuperset(result.plan.members)]
     all_finished = all(result.steps == result.plan.steps for result in intact)
@@ -90,16 +102,24 @@ def _end_if_due(
 
     # A job's only replica does not wait for records. So if it has filled the round, it may have done further steps.
     # Its workers then stay on the roster until those are paid, even if they have left their slots.
-    runs_ahead = spec.parallelism.replicas == 1 and steps > 0 and steps == state.results[0].plan.steps and not dropped
-    roster = state.results[0].plan.members if runs_ahead else build_roster(spec, workers, state.compute_ms)
+    runs_ahead = not spec.is_swarm and steps > 0 and steps == state.results[0].plan.steps and not dropped
+    cursors = advance_cursors(plan, state.results)
+    roster = build_roster(spec, workers, cursors=cursors, compute_ms=state.compute_ms, late=state.late)
+    if runs_ahead:
+        roster = state.results[0].plan.members
 
-    # A record is due if the job ends, a worker is dropped, a further replica can start, or the steps are done.
     # A closed job waits only for half of its grace period, because its submitter may hold a slot and withhold a step.
-    has_waited = all_finished or job.time - job.closes_at >= job.ends_at - job.time
+    has_waited = all_finished or state.is_cut or job.time - job.closes_at >= job.ends_at - job.time
     last = steps == remaining or state.failure is not None or (job.is_closed and has_waited and not runs_ahead)
-    lets_replica_work = not job.is_closed and min(count_staffed_replicas(spec, roster), remaining) > len(intact)
-    is_complete = steps > 0 and (all_finished or state.seconds >= spec.rounds.seconds)
-    if not (last or dropped or lets_replica_work or is_complete):
+    num_staffed = 0 if job.is_closed else min(count_staffed_replicas(spec, roster), remaining)
+    if spec.is_swarm:
+        # Drops and newcomers wait for the updates that can still come, because ending the round would waste them.
+        can_start = num_staffed > 0 and (plan.checkpoint is not None or _has_gathered(spec, num_staffed, state.seconds))
+        is_due = state.is_cut or (all_finished and (steps > 0 or bool(dropped) or can_start))
+    else:
+        is_complete = steps > 0 and (all_finished or state.seconds >= spec.rounds.seconds)
+        is_due = is_complete or bool(dropped) or num_staffed > len(intact)
+    if not (last or is_due):
         return None
     return RoundEnd(
         results=tuple(state.results),
@@ -110,3 +130,8 @@ def _end_if_due(
         failure=state.failure,
         has_timeouts=any(worker in dropped for worker in state.timed_out),
     )
+
+
+def _has_gathered(spec: JobSpec, num_staffed: int, seconds: float) -> bool:
+    """Return whether a swarm's first round starts: with all replicas, or when the others have had time to join."""
+    return num_staffed == spec.parallelism.replicas or seconds >= max(spec.rounds.seconds, spec.rounds.timeout_seconds)

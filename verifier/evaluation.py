@@ -21,7 +21,6 @@ from sentinel_market.protocol.costs.workload import evaluation_part_size
 from sentinel_market.protocol.messages import HeldOutLossMessage, encode_metric, to_micronats, to_printable
 from sentinel_market.train.config.metrics import find_best
 from sentinel_market.train.config.spec import PPM
-from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.inputs import held_out_batch, training_config
 from sentinel_market.train.engine.step import measure_batch, summarize_measurements
 from sentinel_market.train.engine.tensors import NonFiniteError
@@ -94,8 +93,8 @@ class HeldOutEvaluator:
         """Return the checkpoints that may end as the best one."""
         return [self.best, *(pending.checkpoint for pending in self._pending)]
 
-    def schedule(self, snapshot: JobSnapshot, states: Sequence[Checkpoint]) -> None:
-        """Queue the newest record's checkpoint, which has these stages, if its evaluation is paid.
+    def schedule(self, snapshot: JobSnapshot, weights: Sequence[Tensor]) -> None:
+        """Queue the newest record's checkpoint, whose stages have these weights, if its evaluation is paid.
 
         The start fee pays for the one before the first step. The steps pay for one after each multiple of
         `eval_steps`, and for one after all steps.
@@ -107,7 +106,6 @@ class HeldOutEvaluator:
         is_possible = training.eval_sequences > 0 and self._failures < _MAX_FAILURES and self.failure is None
         if is_paid and is_possible and plan.checkpoint not in self._scheduled:
             self._scheduled.add(plan.checkpoint)
-            weights = [state.weights for state in states]
             self._pending.append(_PendingEvaluation(checkpoint=plan.checkpoint, steps=steps, weights=weights))
 
     def evaluate_part(self, snapshot: JobSnapshot) -> None:

@@ -6,23 +6,30 @@ round record itself and publishes its signature as a vote. When enough votes agr
 A `RoundEnd` is a record that still lacks its checkpoint. `plan.parent` is the digest of the previous record, and so
 identifies the round. The verifier signs a record once `verifier.decision` finds it due, its own audits have passed, and
 `verifier.peers` awaits no other verifier.
+
+A swarm adds `verifier.newcomers` before the roster, `verifier.cuts` for stragglers, and the merge before the vote.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from typing import Final
+
+from torch import Tensor
 
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.node.job_process import require_working_devices
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.rounds import ReplicaResult
+from sentinel_market.protocol.messages import DIVERGED_REASON
+from sentinel_market.protocol.rounds import ReplicaPlan, ReplicaResult
 from sentinel_market.protocol.status import Awaited
 from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.tensors import NonFiniteError
+from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import (
     JobUnavailableError,
     ProcessFailedError,
@@ -32,13 +39,16 @@ from sentinel_market.utils.errors import (
 )
 from verifier.capacity import has_complete_replica, has_threshold
 from verifier.checkpoints import CheckpointManager
+from verifier.cuts import find_cut, make_cut
 from verifier.decision import RoundEnd, RoundState, decide_round_ends
 from verifier.evaluation import HeldOutEvaluator
+from verifier.newcomers import QUALIFICATION, Newcomers
 from verifier.obstacles import StorageCheck
 from verifier.peers import Peers
-from verifier.replica import JobContext, ReplicaTracker, StepStatus
+from verifier.replica import JobContext, ReplicaTracker, SoloTracker, StepStatus
 from verifier.reporter import Reporter
-from verifier.timeouts import LOST_CONTACT, STAYED, Deadline, WorkerClocks, find_liable
+from verifier.swarm import SwarmTracker, clear_spool
+from verifier.timeouts import LATE_TWICE, LOST_CONTACT, STAYED, Deadline, WorkerClocks, find_liable
 from verifier.votes import RecordSender, publish_vote
 
 log = logging.getLogger(__name__)
@@ -57,24 +67,46 @@ class _Round:
         snapshot: The job when the round began.
         feed_id: The id of the feed from which the steps were read. It changes if the coordinator loses the feed.
         is_first_of_feed: Whether this verifier has followed no earlier round in that feed.
-        start: The checkpoint with which the round began, by stage.
+        weights: The trained weights with which the round began, by stage.
+        start: The whole state at that time. A swarm leaves it on the disk.
         trackers: The accepted steps of each replica of the plan.
         suspects: Every step of these workers is audited.
         voted_for: The records for which this verifier has published a vote.
         held_back: The records that are due, while its vote waits for the passes of other verifiers.
         process_failures: The errors with which the job's process has failed in this round.
+        late_before: The workers that were awaited at the previous round's cut.
+        has_posted_cut: Whether this verifier has posted its cut.
+        is_cut: Whether the threshold's cut was known before the trackers last read the feed.
+        manifests: The manifest of the saved checkpoint after each of the results that were due.
+        has_diverged: Whether the optimizer step on the merged update has given NaN or Inf.
     """
 
     snapshot: JobSnapshot
     feed_id: str | None
     is_first_of_feed: bool
+    weights: Sequence[Tensor]
     start: Sequence[Checkpoint]
-    trackers: list[ReplicaTracker]
+    trackers: list[ReplicaTracker] = field(default_factory=list)
     began_at: float
     suspects: set[LeaseId]
     voted_for: list[RoundEnd] = field(default_factory=list)
     held_back: list[RoundEnd] = field(default_factory=list)
     process_failures: list[ProcessFailedError] = field(default_factory=list)
+    late_before: set[LeaseId] = field(default_factory=set)
+    has_posted_cut: bool = False
+    is_cut: bool = False
+    manifests: dict[tuple[ReplicaResult, ...], bytes] = field(default_factory=dict)
+    has_diverged: bool = False
+
+    @property
+    def late(self) -> set[LeaseId]:
+        """The workers that are awaited at the cut, or none before it."""
+        return {worker for tracker in self.trackers if self.is_cut and (worker := tracker.awaited_worker) is not None}
+
+    @property
+    def accepted(self) -> list[SwarmTracker]:
+        """A swarm's replicas whose update is accepted."""
+        return [tracker for tracker in self.trackers if isinstance(tracker, SwarmTracker) and tracker.result().steps]
 
     @property
     def can_compute(self) -> bool:
@@ -89,18 +121,20 @@ class _Round:
                 return tracker.failure
         if not self.can_compute:
             return f"a verifier cannot replay its steps: {self.process_failures[-1]}"
-        return None
+        return DIVERGED_REASON if self.has_diverged else None
 
 
 @dataclass(frozen=True, kw_only=True)
 class _Wait:
-    """The wait for the worker that holds up a replica.
+    """The wait for the worker that holds up a replica, or for a swarm's newcomer.
 
     Attributes:
+        message: A value that changes with each message of the worker that arrives.
         is_liable: Whether the worker is dropped at the deadline. Otherwise the replica is given up without blame.
     """
 
     worker: LeaseId
+    message: Hashable
     deadline: Deadline
     is_liable: bool
 
@@ -122,11 +156,13 @@ class JobVerifier:
         self._storage = StorageCheck(context, self._checkpoints)
         self._evaluator = HeldOutEvaluator(context, self._checkpoints)
         self._peers = Peers(context)
+        self._newcomers = Newcomers(context)
         self._round: _Round | None = None
         self._sender = RecordSender(context.session.participant, context.session.feed)
         self._contact_seconds = context.session.participant.chain.network.contact_seconds
         self._clock = context.session.participant.clock
-        self._clocks = WorkerClocks(self._spec.rounds, self._contact_seconds, self._clock)
+        timeouts = replace(self._spec.rounds, step_seconds=self._spec.update_seconds)
+        self._clocks = WorkerClocks(timeouts, self._contact_seconds, self._clock)
         self._warnings = WarningLog(log)
         self._idle_record: str | None = None
         self._busy_at = self._clock.now()
@@ -163,16 +199,18 @@ class JobVerifier:
             if self._evaluator.is_behind:  # Otherwise evaluations wait until there is no step to check.
                 self._evaluator.evaluate_part(snapshot)
 
-            # Screen and audit all steps that have arrived, and replay the optimizer on those that pass.
+            # Screen and audit all steps that have arrived.
             is_running = not snapshot.job.has_ended
             if is_running and self._check_next_steps(current, snapshot):
                 return True
 
-            # Vote for each record that is due.
+            # Vote for each record that is due. A swarm whose stragglers have had their time gets a cut.
             may_vote = is_running and not self._checkpoints.is_awaited
             due_records = self._find_due_round_ends(current, snapshot) if may_vote else []
             if not self._vote(current, snapshot, due_records):
                 return True
+            if may_vote and not due_records:
+                self._cut_if_due(current, snapshot)
 
             # Send a record that has enough votes. The contract pays its steps, and applies its drops.
             if is_running:
@@ -227,7 +265,8 @@ class JobVerifier:
             return current
 
         feed_id = session.feed.id
-        start = self._checkpoints.load(snapshot)
+        start = [] if self._spec.is_swarm else list(self._checkpoints.load(snapshot))
+        weights = [state.weights for state in start or self._checkpoints.load(snapshot)]
         is_new_feed = current is None or current.feed_id != feed_id
         # A vote from before a loss can still become a record, so the round after the first one is checked too.
         if is_new_feed or (current is not None and current.is_first_of_feed):
@@ -236,43 +275,55 @@ class JobVerifier:
         obsolete_labels = []
         if current is not None and current.snapshot.plan.parent != plan.parent:
             obsolete_labels.append(current.snapshot.plan.parent)
-            self._checkpoints.keep_only([plan.checkpoint, *self._evaluator.list_candidates()])
+            self._checkpoints.keep_only([digest_blob(self._checkpoints.newest), *self._evaluator.list_candidates()])
+            clear_spool(session)
         session.outbox.release(obsolete_labels)  # This also deletes the files that an earlier process has left.
-        self._context.checker.begin_round()
+        self._context.checker.begin_round(len(plan.replicas))
         self._clocks.witnessed.clear()
         self._busy_at = self._clock.now()
-        self._context.qualifications.keep_only(snapshot.leases)  # No other worker can have a step audited.
-        trackers = [ReplicaTracker(self._context, snapshot, replica, start=start) for replica in plan.replicas]
-        self._round = _Round(
+        # No other worker can have a step audited.
+        self._context.qualifications.keep_only(snapshot.leases, self._newcomers.evidence)
+        begun = _Round(
             snapshot=snapshot,
             feed_id=feed_id,
             is_first_of_feed=is_new_feed,
+            weights=weights,
             start=start,
-            trackers=trackers,
             began_at=self._clock.now(),
             suspects=set(self._reporter.accused),
+            late_before=set() if current is None or is_new_feed else current.late,
         )
+        begun.trackers = [self._make_tracker(begun, replica) for replica in plan.replicas]
+        self._round = begun
         if plan.checkpoint is not None:
             job = snapshot.job
             log.info("Job %d: %d/%d steps verified.", job.number, plan.recorded_steps, job.terms.steps)
-            self._evaluator.schedule(snapshot, start)
-        return self._round
+            self._evaluator.schedule(snapshot, weights)
+        return begun
+
+    def _make_tracker(self, current: _Round, replica: ReplicaPlan) -> ReplicaTracker:
+        if self._spec.is_swarm:
+            return SwarmTracker(self._context, current.snapshot, replica, weights=current.weights)
+        return SoloTracker(self._context, current.snapshot, replica, start=current.start)
 
     def _check_next_steps(self, current: _Round, snapshot: JobSnapshot) -> bool:
         """Check the next step of each replica, where it has arrived. Return whether anything has changed."""
         if not current.can_compute or self._may_defer_steps(current, snapshot):
             return False
         self._check_storage(current, snapshot)
-        has_progressed = False
+        newcomers = self._newcomers.check(snapshot)
+        self._clocks.excuse(newcomers)
+        is_cut = self._spec.is_swarm and find_cut(self._session, snapshot) is not None
+        has_progressed = bool(newcomers) or is_cut != current.is_cut
+        current.is_cut = False  # Until all that precedes the cut is read, nobody is late.
         for index, tracker in enumerate(current.trackers):
             if self._lacks_audits(current, tracker, snapshot):
                 # The accepted steps are not kept, so check this replica's round again from its start.
-                current.trackers[index] = ReplicaTracker(
-                    self._context, current.snapshot, tracker.replica_plan, start=current.start
-                )
+                current.trackers[index] = self._make_tracker(current, tracker.replica_plan)
                 has_progressed = True
             elif tracker.is_open:
-                has_progressed |= self._check_next_step(current, tracker, snapshot)
+                has_progressed |= self._check_next_step(current, tracker, snapshot, is_cut=is_cut)
+        current.is_cut = is_cut
         return has_progressed
 
     def _may_defer_steps(self, current: _Round, snapshot: JobSnapshot) -> bool:
@@ -297,32 +348,36 @@ class JobVerifier:
 
     def _check_storage(self, current: _Round, snapshot: JobSnapshot) -> None:
         """Forgive the workers' delays if the coordinator lacks a blob that they need, or refuses their uploads."""
-        waits = [
-            wait for tracker in current.trackers if (wait := self._find_wait(tracker, snapshot)) and wait.is_liable
-        ]
+        waits = [wait for wait in self._list_waits(current, snapshot) if wait.is_liable]
         keys = {snapshot.leases[wait.worker].key for wait in waits}
         is_reported = any(seen.key in keys and seen.status.reason for seen in self._context.presence.statuses)
-        is_overdue = any(wait.is_overdue for wait in waits)
+        is_overdue = any(wait.is_overdue for wait in waits) or bool(current.late & current.late_before)
         if self._storage.find_obstacle(snapshot, is_overdue=is_overdue, is_reported=is_reported):
             self._clocks.excuse(snapshot.leases)
+            current.late_before.clear()
 
-    def _check_next_step(self, current: _Round, tracker: ReplicaTracker, snapshot: JobSnapshot) -> bool:
+    def _check_next_step(
+        self, current: _Round, tracker: ReplicaTracker, snapshot: JobSnapshot, *, is_cut: bool
+    ) -> bool:
         """Check one replica's next step, and act on the result. Return whether the step was complete."""
         members = tracker.replica_plan.members
         accused = {
             worker for worker, cursor in self._peers.find_disputed(snapshot, tracker) if cursor == tracker.cursor
         }
         status = tracker.check_next_step(current.suspects | accused)
-        if accused and status is StepStatus.INCOMPLETE:
+        is_late_twice = is_cut and tracker.awaited_worker in current.late_before
+        if (accused or is_late_twice) and status is StepStatus.INCOMPLETE:
             status = tracker.audit_awaited_inputs()
+        elif is_cut and status is StepStatus.INCOMPLETE and isinstance(tracker, SwarmTracker):
+            status = tracker.check_incomplete_step()
         wait = self._find_wait(tracker, snapshot) if status is StepStatus.INCOMPLETE else None
         if wait is not None and wait.is_overdue and wait.is_liable and not tracker.has_tried_awaited_step:
             # The job, or a false input from another stage, may explain the worker's silence.
-            is_gone = self._is_gone(wait, snapshot)
-            status = tracker.audit_awaited_inputs() if is_gone else tracker.try_awaited_step()
+            is_job_suspect = self._is_job_suspect(current, wait, snapshot)
+            status = tracker.try_awaited_step() if is_job_suspect else tracker.audit_awaited_inputs()
 
         if status is StepStatus.ACCEPTED:
-            self._clocks.excuse(members, self._spec.rounds.step_seconds)
+            self._clocks.excuse(members, self._spec.update_seconds)
         elif status is StepStatus.REFUSED:
             self._publish_fault(tracker)
         elif status is StepStatus.FAILED:
@@ -333,7 +388,8 @@ class JobVerifier:
         """Sign the due records that have no vote yet, or hold them back while another verifier is still auditing.
 
         Returns:
-            False if these records are out of date: one more poll has brought a step, or a last audit has failed.
+            False if these records are out of date: one more poll has brought a step, an audit has failed, or the
+            merge has diverged.
         """
         new_records = [record for record in due_records if record not in current.voted_for]
         if new_records:
@@ -344,26 +400,62 @@ class JobVerifier:
         self._peers.exchange_passes(snapshot, new_records[0].results if new_records else (), watched=watched)
         current.held_back = due_records if self._peers.awaited else []
         for record in [] if current.held_back else new_records:
+            pairs = zip(current.trackers, record.results, strict=True)
+            paid = [tracker for tracker, result in pairs if result.steps]
+            try:
+                if record.results not in current.manifests:
+                    current.manifests[record.results] = self._save_checkpoint(snapshot, paid)
+            except NonFiniteError:
+                current.has_diverged = True
+                return False
             publish_vote(
                 self._session,
                 snapshot.plan,
                 record,
-                start=current.start,
-                trackers=current.trackers,
+                manifest=current.manifests[record.results],
+                paid=paid,
+                flagged=self._context.checker.flagged,
                 checkpoints=self._checkpoints,
             )
             current.voted_for.append(record)
         return True
 
+    def _save_checkpoint(self, snapshot: JobSnapshot, paid: Sequence[ReplicaTracker]) -> bytes:
+        """Save the state after the steps of these replicas, and return its manifest. Raises NonFiniteError."""
+        if not paid:
+            return self._checkpoints.newest
+        if isinstance(paid[0], SoloTracker):
+            return self._checkpoints.save(paid[0].states)
+        replicas = [tracker.contributions for tracker in paid if isinstance(tracker, SwarmTracker)]
+        return self._checkpoints.save_merged(snapshot, replicas)
+
     def _audit_before_record(self, current: _Round, snapshot: JobSnapshot) -> bool:
-        """Run each replica's last audit. Return whether they have passed, and no finding has come meanwhile."""
+        """Run a single replica's last audit, or audit a swarm's updates that disagree with the others.
+
+        Returns:
+            Whether they have passed, and no finding has come meanwhile.
+        """
+        directions = {tracker.replica_plan.replica: tracker.directions for tracker in current.accepted}
+        flags = self._context.checker.find_disagreeing(directions)
         for tracker in current.trackers if current.can_compute else ():
-            if tracker.audit_before_record() is StepStatus.REFUSED:
+            status = StepStatus.ACCEPTED
+            if isinstance(tracker, SoloTracker):
+                status = tracker.audit_before_record()
+            elif isinstance(tracker, SwarmTracker) and (flag := flags.get(tracker.replica_plan.replica)):
+                status = tracker.audit_flagged(flag)
+            if status is StepStatus.REFUSED:
                 self._publish_fault(tracker)
                 return False
             if self._lacks_audits(current, tracker, snapshot):
                 return False
         return True
+
+    def _cut_if_due(self, current: _Round, snapshot: JobSnapshot) -> None:
+        """Post a cut once a swarm's round has an update, and this verifier has watched it for `rounds.seconds`."""
+        watched = self._clock.now() - max(current.began_at, self._clocks.outage_at)
+        if current.accepted and not current.has_posted_cut and watched >= self._spec.rounds.seconds:
+            self._session.publish(make_cut(self._session, snapshot), label=snapshot.plan.parent)
+            current.has_posted_cut = True
 
     def _publish_fault(self, tracker: ReplicaTracker) -> None:
         assert tracker.fault is not None
@@ -378,13 +470,16 @@ class JobVerifier:
     def _find_due_round_ends(self, current: _Round, snapshot: JobSnapshot) -> list[RoundEnd]:
         """Gather the state of all replicas, and return the records that this verifier should sign now."""
         trackers = current.trackers
-        faulty: dict[LeaseId, str] = {}
+        faulty = self._newcomers.list_refused(snapshot)
         dismissed: dict[LeaseId, str] = {}
-        timed_out = {}
+        timed_out = {
+            wait.worker: wait.deadline.reason for wait in self._list_newcomer_waits(snapshot) if wait.is_overdue
+        }
         compute_ms: dict[LeaseId, int] = {}
         expected = set(snapshot.job.holders)
         for tracker in trackers:
-            compute_ms |= tracker.compute_ms
+            if tracker.fault is None:  # Verifiers may have found a fault before or after they accepted the step.
+                compute_ms |= tracker.compute_ms
             members = tracker.replica_plan.members
             if (fault := tracker.fault) is not None:
                 (faulty if tracker.dismissed_worker is None else dismissed)[members[fault.stage]] = fault.reason
@@ -395,17 +490,24 @@ class JobVerifier:
             expected.update(members)
             if wait.is_overdue and wait.worker in dismissed:
                 timed_out[wait.worker] = STAYED
-            elif wait.is_overdue and (tracker.has_tried_awaited_step or self._is_gone(wait, snapshot)):
+            elif wait.is_overdue and (
+                tracker.has_tried_awaited_step or not self._is_job_suspect(current, wait, snapshot)
+            ):
                 timed_out[wait.worker] = wait.deadline.reason
+            elif wait.is_liable and wait.worker in current.late & current.late_before:
+                timed_out[wait.worker] = LATE_TWICE
         state = RoundState(
             results=[self._payable_result(current, tracker, snapshot) for tracker in trackers],
             faulty=faulty,
             dismissed=dismissed,
+            admitted=self._newcomers.list_admitted(snapshot),
             expected=expected,
             timed_out=timed_out,
             compute_ms=compute_ms,
-            failure=current.failure or self._evaluator.failure,
+            failure=current.failure or self._newcomers.failure or self._evaluator.failure,
             seconds=self._clock.now() - current.began_at,
+            is_cut=current.is_cut,
+            late=current.late,
         )
         return decide_round_ends(self._spec, snapshot.plan, snapshot.job, state=state)
 
@@ -419,7 +521,24 @@ class JobVerifier:
         slashable_period = self._session.participant.chain.deployment.slashable_period
         is_in_time = snapshot.job.time < first_departure + slashable_period // 2
         is_trusted = current.can_compute or not self._lacks_audits(current, tracker, snapshot)
-        return tracker.result() if is_in_time and is_trusted else replace(tracker.result(), steps=0)
+        is_payable = is_in_time and is_trusted and not current.has_diverged
+        return tracker.result() if is_payable else replace(tracker.result(), steps=0)
+
+    def _list_waits(self, current: _Round, snapshot: JobSnapshot) -> list[_Wait]:
+        waits = (self._find_wait(tracker, snapshot) for tracker in current.trackers)
+        return [*filter(None, waits), *self._list_newcomer_waits(snapshot)]
+
+    def _list_newcomer_waits(self, snapshot: JobSnapshot) -> list[_Wait]:
+        statuses = self._context.presence.statuses
+        return [
+            _Wait(
+                worker=worker,
+                message=QUALIFICATION,
+                deadline=self._clocks.deadline(snapshot.leases[worker], QUALIFICATION, statuses, has_left=False),
+                is_liable=True,
+            )
+            for worker in self._newcomers.list_awaited(snapshot)
+        ]
 
     def _find_wait(self, tracker: ReplicaTracker, snapshot: JobSnapshot) -> _Wait | None:
         """Return the wait for a replica's next message or for a dismissed worker's departure, or None."""
@@ -435,7 +554,7 @@ class JobVerifier:
             self._context.presence.statuses,
             has_left=snapshot.job.is_closed or not is_staffed,
         )
-        wait = _Wait(worker=worker, deadline=deadline, is_liable=worker in liable)
+        wait = _Wait(worker=worker, message=tracker.awaited_message, deadline=deadline, is_liable=worker in liable)
         if wait.is_overdue and not wait.is_liable:
             return None
         if not is_staffed and (not liable or self._clocks.is_disputed(deadline)):
@@ -450,11 +569,14 @@ class JobVerifier:
         min_hold_period = self._session.participant.chain.deployment.min_hold_period
         return worker if job.time >= job.holders[worker].claimed_at + min_hold_period else None
 
-    def _is_gone(self, wait: _Wait, snapshot: JobSnapshot) -> bool:
-        """Return whether an overdue worker has lost contact without having said that the job has failed there."""
+    def _is_job_suspect(self, current: _Round, wait: _Wait, snapshot: JobSnapshot) -> bool:
+        """Return whether the job itself may be why a worker is overdue.
+
+        It is not if another replica has delivered, or if the worker has lost contact without having given up the job.
+        """
         key = snapshot.leases[wait.worker].key
         states = [seen.status.state for seen in self._context.presence.statuses if seen.key == key]
-        return wait.deadline.reason == LOST_CONTACT and "skipping" not in states
+        return not current.accepted and (wait.deadline.reason != LOST_CONTACT or "skipping" in states)
 
     def _is_watching(self, snapshot: JobSnapshot) -> bool:
         """Return whether this verifier is connected and can vote, and enough verifiers work to sign a record."""
@@ -471,9 +593,9 @@ class JobVerifier:
             self._obstacle = None
             return
         awaited = []
-        for tracker in current.trackers:
-            if (wait := self._find_wait(tracker, snapshot)) is not None and wait.is_liable:
-                seconds = int(self._clocks.waited(wait.worker, tracker.awaited_message))
+        for wait in self._list_waits(current, snapshot):
+            if wait.is_liable:
+                seconds = int(self._clocks.waited(wait.worker, wait.message))
                 seconds_left = max(0, int(wait.deadline.seconds_left))
                 awaited.append(Awaited(worker=wait.worker, seconds=seconds, seconds_left=seconds_left))
         awaited.sort(key=lambda entry: entry.seconds_left)
@@ -490,9 +612,8 @@ class JobVerifier:
         self._peers.add_wait(seconds)
         if current.held_back or any(not record.has_timeouts for record in due_records):
             return
-        for tracker in current.trackers:
-            if (wait := self._find_wait(tracker, snapshot)) is not None:
-                self._clocks.add_wait(wait.worker, tracker.awaited_message, seconds)
+        for wait in self._list_waits(current, snapshot):
+            self._clocks.add_wait(wait.worker, wait.message, seconds)
 
     def _is_idle(self, current: _Round, snapshot: JobSnapshot) -> bool:
         """Return whether a job for which no record is due has had nothing to verify for a while."""

@@ -15,7 +15,7 @@ from typing import TypeVar
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import FindingMessage, PassMessage
-from sentinel_market.protocol.rounds import ReplicaResult, max_pass_wait_seconds
+from sentinel_market.protocol.rounds import ReplicaResult, advance_cursors, max_pass_wait_seconds
 from sentinel_market.protocol.waits import verifier_statuses
 from sentinel_market.utils.text import short_address
 from verifier.replica import JobContext, ReplicaTracker
@@ -65,11 +65,10 @@ class Peers:
         counts only for the `watched` seconds since this one's last outage.
         """
         session, job, plan = self._session, snapshot.job, snapshot.plan
-        steps = {result.plan.replica: result.steps for result in results}
         self.awaited = set()
-        if not any(steps.values()) or job.terms.threshold == len(job.terms.verifiers):
+        if not any(result.steps for result in results) or job.terms.threshold == len(job.terms.verifiers):
             return
-        cursors = tuple(cursor + steps.get(replica, 0) for replica, cursor in enumerate(plan.cursors))
+        cursors = advance_cursors(plan, results)
         if self._own is None or self._own.parent != plan.parent:
             self._waited.clear()
         if (own := PassMessage(job=job.id, parent=plan.parent, cursors=cursors)) != self._own:

@@ -1,15 +1,20 @@
-"""Follow one replica through a round: collect each step, check it, and replay the optimizer.
+"""Follow one replica through a round: collect each step, and check it.
 
-`verifier.loop` makes a `ReplicaTracker` for each replica at the start of a round, and calls `check_next_step` on it.
-The tracker applies each accepted gradient itself, so it has the workers' weights bit for bit without downloading them.
+`verifier.loop` makes a tracker for each replica at the start of a round, and calls `check_next_step` on it. A job's
+only replica has a `SoloTracker`, which applies each accepted gradient itself. So it has the workers' weights bit for
+bit without downloading them. Each replica of a swarm has a `verifier.swarm.SwarmTracker`.
 """
 
 from __future__ import annotations
 
 import enum
 import secrets
+from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from typing import Protocol
+
+from torch import Tensor
 
 from sentinel_market.node.job_process import JobProcess, RemoteStage
 from sentinel_market.node.presence import Presence
@@ -26,7 +31,7 @@ from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.errors import MalformedError, RewardError
 from sentinel_market.verification.screen_log import ScreenLog
 from verifier.checker import StageFault, StepChecker
-from verifier.collector import SignedStep, StepCollector
+from verifier.collector import SignedStep, StepCollector, StepSource
 from verifier.qualification import Qualifications
 
 
@@ -61,13 +66,23 @@ class StepStatus(enum.Enum):
     FAILED = enum.auto()
 
 
-class ReplicaTracker:
+class _Arrivals(Protocol):
+    @property
+    def awaited_stage(self) -> int | None: ...
+
+    @property
+    def num_missing(self) -> int: ...
+
+
+class ReplicaTracker(ABC):
     """The steps of a replica that this verifier has accepted in a round.
+
+    Args:
+        weights: The trained weights of each stage at the start of the round.
 
     Attributes:
         replica_plan: The replica's workers, its first cursor, and the most steps that this round pays.
         members: The lease of each pipeline stage, as the round began.
-        states: The weights and the optimizer's state of each pipeline stage after the accepted steps.
         steps: The number of accepted steps.
         audited: The cursors of the steps of which all stages were audited.
         unaudited: The worker and the cursor of each update that was accepted without an audit.
@@ -77,10 +92,9 @@ class ReplicaTracker:
     """
 
     def __init__(
-        self, context: JobContext, snapshot: JobSnapshot, plan: ReplicaPlan, *, start: Sequence[Checkpoint]
+        self, context: JobContext, snapshot: JobSnapshot, plan: ReplicaPlan, *, weights: Sequence[Tensor]
     ) -> None:
         self.replica_plan = plan
-        self.states = list(start)
         self.steps = 0
         self.audited: list[int] = []
         self.unaudited: set[tuple[LeaseId, int]] = set()
@@ -89,15 +103,11 @@ class ReplicaTracker:
         self.failure: str | None = None
         self._tried: tuple[int, int] | None = None
         self._context = context
-        self._round_plan = snapshot.plan
         self.members = [snapshot.leases[member] for member in plan.members]
         self._config = training_config(context.session.spec)
         self._newest_updates = plan.previous
-        self._step = self._begin_step()
-        # Since the last `audit_before_record`: the number of steps that were not audited in all stages, and one of
-        # them, chosen uniformly by reservoir sampling. Nothing that a worker can observe depends on that choice.
-        self._num_candidates = 0
-        self._candidate: SignedStep | None = None
+        self._weights = weights
+        self._collector: StepCollector | None = None
 
     @property
     def cursor(self) -> int:
@@ -118,8 +128,8 @@ class ReplicaTracker:
     @property
     def awaited_worker(self) -> LeaseId | None:
         """The worker that holds up the next step: it has all its inputs, and its output has not arrived. Or None."""
-        stage = self._step.awaited_stage
-        return self.replica_plan.members[stage] if self.is_open and stage is not None else None
+        stage = self._arrivals.awaited_stage if self.is_open else None
+        return None if stage is None else self.replica_plan.members[stage]
 
     @property
     def dismissed_worker(self) -> LeaseId | None:
@@ -129,7 +139,7 @@ class ReplicaTracker:
     @property
     def awaited_message(self) -> tuple[int, int]:
         """A value that changes with each message that arrives."""
-        return self.cursor, self._step.num_missing
+        return self.cursor, self._arrivals.num_missing
 
     @property
     def has_tried_awaited_step(self) -> bool:
@@ -145,7 +155,7 @@ class ReplicaTracker:
         return ReplicaResult(plan=self.replica_plan, steps=steps, newest_updates=self._newest_updates)
 
     def check_next_step(self, suspects: Collection[LeaseId]) -> StepStatus:
-        """Accept or refuse the next step, if it has arrived. An accepted step advances `states`.
+        """Accept or refuse the next step, if it has arrived.
 
         Args:
             suspects: Every step of these workers is audited.
@@ -156,11 +166,8 @@ class ReplicaTracker:
         """
         # Collect the messages, and match their signed digests with this verifier's weights and batch.
         step = self._step
-        try:
-            step.collect()
-        except MalformedError as error:
-            assert step.awaited_stage is not None
-            return self._refuse(StageFault(stage=step.awaited_stage, cursor=self.cursor, reason=str(error)))
+        if self._collect() is StepStatus.REFUSED:
+            return StepStatus.REFUSED
         if step.awaited_stage is not None:
             if step.awaited_stage_has_failed():
                 return self._check_reported_failure(step.awaited_stage)
@@ -176,44 +183,19 @@ class ReplicaTracker:
             self.failure = str(error)
             return StepStatus.FAILED
 
-        # Replay the optimizer with the published gradients.
-        states = []
-        position = self._round_plan.position(self.replica_plan, self.cursor)
-        for model, state, update in zip(self._context.stages, self.states, updates, strict=True):
-            gradient = update.claim.update.gradient
-            assert gradient is not None
-            try:
-                states.append(apply_gradient(model, state, gradient, config=self._config, position=position))
-            except NonFiniteError as error:
-                return self._refuse(StageFault(stage=model.stage, cursor=self.cursor, reason=str(error)))
-
         # Accept the step.
         has_passed = [self._context.checker.has_passed(update) for update in updates]
+        if fault := self._take_step(signed_step):
+            return self._refuse(fault)
         if all(has_passed):
             self.audited.append(self.cursor)
-        else:
-            self._num_candidates += 1
-            if secrets.randbelow(self._num_candidates) == 0:
-                self._candidate = signed_step
         for stage, member in enumerate(self.replica_plan.members):
             self.compute_ms[member] = step.compute_ms[stage]
             if not has_passed[stage]:
                 self.unaudited.add((member, self.cursor))
-        self.states = states
-        self.steps += 1
+        self.steps += self.replica_plan.local_steps
         self._newest_updates = tuple(update.signed.digest for update in updates)
-        self._step = self._begin_step()
-        return StepStatus.ACCEPTED
-
-    def audit_before_record(self) -> StepStatus:
-        """Audit one unaudited step at random, however many were drawn, since a worker can tell those by their time."""
-        if (candidate := self._candidate) is not None and self.result().steps > 0:
-            if fault := self._context.checker.audit_step(candidate):
-                return self._refuse(fault)
-            self.audited.append(candidate.cursor)
-        # A pass or a vote tells the workers that this audit is over. So later steps get an audit of their own.
-        self._num_candidates = 0
-        self._candidate = None
+        self._collector = None
         return StepStatus.ACCEPTED
 
     def audit_awaited_inputs(self) -> StepStatus:
@@ -231,7 +213,7 @@ class ReplicaTracker:
         assert stage is not None
         model = self._context.stages[stage]
         # A worker takes a job only if it has twice its estimated time. A slower verifier gives itself as much.
-        allowed = max(self._context.session.spec.rounds.step_seconds, round(2 * self._context.audit_seconds))
+        allowed = max(self._context.session.spec.update_seconds, round(2 * self._context.audit_seconds))
         seconds_before = model.compute_seconds
         if not self._compute_step():
             return StepStatus.FAILED
@@ -240,6 +222,40 @@ class ReplicaTracker:
             return StepStatus.FAILED
         self._tried = self.awaited_message
         return self.audit_awaited_inputs()
+
+    @abstractmethod
+    def _take_step(self, step: SignedStep) -> StageFault | None:
+        """Take in a step that has passed its checks, or return the fault if it cannot be applied."""
+
+    @abstractmethod
+    def _run_step(self) -> None:
+        """Compute the next step in all stages, as its workers do. Raises NonFiniteError or RewardError."""
+
+    @abstractmethod
+    def _open_source(self) -> StepSource:
+        """Return the source of the next step's messages."""
+
+    @property
+    def _step(self) -> StepCollector:
+        """The next step, as far as it is decoded."""
+        if self._collector is None:
+            self._collector = self._make_collector(self._open_source(), self._newest_updates)
+        return self._collector
+
+    @property
+    def _arrivals(self) -> _Arrivals:
+        """The next step, as far as it has arrived."""
+        return self._step
+
+    def _collect(self) -> StepStatus:
+        """Decode the messages that have arrived. Return REFUSED if one is malformed, and otherwise INCOMPLETE."""
+        step = self._step
+        try:
+            step.collect()
+        except MalformedError as error:
+            assert step.awaited_stage is not None
+            return self._refuse(StageFault(stage=step.awaited_stage, cursor=self.cursor, reason=str(error)))
+        return StepStatus.INCOMPLETE
 
     def _refuse(self, fault: StageFault) -> StepStatus:
         self.fault = fault
@@ -262,25 +278,74 @@ class ReplicaTracker:
 
     def _compute_step(self) -> bool:
         """Compute the next step in all stages, and return whether that works. Otherwise the job has failed."""
-        stages = self._context.stages
-        position = self._round_plan.position(self.replica_plan, self.cursor)
         try:
-            train_pipeline_step(stages, self.states, self._step.batch, config=self._config, position=position)
+            self._run_step()
         except NonFiniteError:
             self.failure = DIVERGED_REASON
         except RewardError as error:
             self.failure = str(error)
         return self.failure is None
 
-    def _begin_step(self) -> StepCollector:
+    def _make_collector(self, source: StepSource, previous: Sequence[str]) -> StepCollector:
         context = self._context
         return StepCollector(
             context.session,
             context.stages,
-            self.replica_plan,
-            members=self.members,
-            cursor=self.cursor,
-            batch=train_batch(context.session.spec, context.corpus, self.replica_plan.replica, self.cursor),
-            states=self.states,
-            previous=self._newest_updates,
+            source,
+            batch=train_batch(context.session.spec, context.corpus, self.replica_plan.replica, source.cursor),
+            weights=self._weights,
+            previous=previous,
         )
+
+
+class SoloTracker(ReplicaTracker):
+    """A job's only replica.
+
+    Attributes:
+        states: The weights and the optimizer's state of each pipeline stage after the accepted steps.
+    """
+
+    def __init__(
+        self, context: JobContext, snapshot: JobSnapshot, plan: ReplicaPlan, *, start: Sequence[Checkpoint]
+    ) -> None:
+        super().__init__(context, snapshot, plan, weights=[state.weights for state in start])
+        self.states = list(start)
+        # Since the last `audit_before_record`: the number of steps that were not audited in all stages, and one of
+        # them, chosen uniformly by reservoir sampling. Nothing that a worker can observe depends on that choice.
+        self._num_candidates = 0
+        self._candidate: SignedStep | None = None
+
+    def audit_before_record(self) -> StepStatus:
+        """Audit one unaudited step at random, however many were drawn, since a worker can tell those by their time."""
+        if (candidate := self._candidate) is not None and self.result().steps > 0:
+            if fault := self._context.checker.audit_step(candidate):
+                return self._refuse(fault)
+            self.audited.append(candidate.cursor)
+        # A pass or a vote tells the workers that this audit is over. So later steps get an audit of their own.
+        self._num_candidates = 0
+        self._candidate = None
+        return StepStatus.ACCEPTED
+
+    def _take_step(self, step: SignedStep) -> StageFault | None:
+        """Replay the optimizer with the published gradients."""
+        states = []
+        for model, state, update in zip(self._context.stages, self.states, step.updates, strict=True):
+            gradient = update.claim.update.gradient
+            assert gradient is not None
+            try:
+                states.append(apply_gradient(model, state, gradient, config=self._config, position=self.cursor))
+            except NonFiniteError as error:
+                return StageFault(stage=model.stage, cursor=self.cursor, reason=str(error))
+        self.states, self._weights = states, [state.weights for state in states]
+        if not all(map(self._context.checker.has_passed, step.updates)):
+            self._num_candidates += 1
+            if secrets.randbelow(self._num_candidates) == 0:
+                self._candidate = step
+        return None
+
+    def _run_step(self) -> None:
+        batch = self._step.batch
+        train_pipeline_step(self._context.stages, self.states, batch, config=self._config, position=self.cursor)
+
+    def _open_source(self) -> StepSource:
+        return StepSource(self._context.session, self.replica_plan, self.members, self.cursor)

@@ -22,6 +22,7 @@ from sentinel_market.protocol.status import RENEWALS_PER_CONTACT_PERIOD, SeenSta
 LOST_CONTACT: Final = "it has lost contact"
 TOO_SLOW: Final = "it was in contact, but far below the job's minimum speed"
 LEFT: Final = "it has left its slot without finishing the round"
+LATE_TWICE: Final = "two rounds in a row have ended without its update"
 STAYED: Final = "it has not left its slot after its step was refused"
 _PERIODS_TO_AGREE: Final = 2
 """The verifiers have this many contact periods to agree on blaming a worker that has left."""

@@ -5,8 +5,9 @@ The Market contract accepts a record once the job's threshold of verifiers has s
 
 from __future__ import annotations
 
+import itertools
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
 from sentinel_market.node.feed import Feed
@@ -18,7 +19,6 @@ from sentinel_market.protocol.market import GAP, NO_CHECKPOINT, Domain, Job, Rou
 from sentinel_market.protocol.messages import ScreenHistory, Signed, VoteMessage, sign_message, to_printable
 from sentinel_market.protocol.rounds import RoundPlan, build_record
 from sentinel_market.protocol.signing import collect_signatures
-from sentinel_market.train.engine.checkpoint import Checkpoint, merge_replicas
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ChainUnavailableError, TransactionRejectedError
 from sentinel_market.verification.screen_log import summarize_round
@@ -35,21 +35,20 @@ def publish_vote(
     plan: RoundPlan,
     end: RoundEnd,
     *,
-    start: Sequence[Checkpoint],
-    trackers: Sequence[ReplicaTracker],
+    manifest: bytes,
+    paid: Sequence[ReplicaTracker],
+    flagged: Collection[int],
     checkpoints: CheckpointManager,
 ) -> None:
-    """Merge the replicas into a checkpoint, save it, and publish this verifier's signature of the round record.
+    """Publish this verifier's signature of a round record, with the blobs that its readers need.
 
     Args:
         plan: The plan of the round that ends.
         end: The steps to pay, the workers to drop, and the workers of the next round.
-        start: The checkpoint with which the round began, by stage.
-        trackers: The replicas with their current weights, in the order of `end.results`.
+        manifest: The manifest of the saved checkpoint after those steps.
+        paid: The replicas that have steps among them.
+        flagged: The replicas that the screen has flagged.
     """
-    paid = [tracker for tracker, result in zip(trackers, end.results, strict=True) if result.steps > 0]
-    merged = [merge_replicas(state, [tracker.states[stage] for tracker in paid]) for stage, state in enumerate(start)]
-    manifest = checkpoints.save(merged)
     # A job that ends before its first roster has no checkpoint, as in the vote of an `IdleJobVoter`.
     checkpoint = NO_CHECKPOINT if end.last and plan.checkpoint is None else digest_blob(manifest)
     record = build_record(
@@ -69,14 +68,21 @@ def publish_vote(
     if end.failure is not None:
         reasons.append(end.failure)
     screen = summarize_round(tracker.screen_log for tracker in paid)
-    vote = _sign_vote(session.participant, record, audited=audited, reasons=reasons, screen=screen)
-    # The submitter needs the last checkpoint, and replicas need each other's work. Any other one can be rebuilt.
+    passed = [tracker.replica_plan.replica for tracker in paid if tracker.replica_plan.replica in flagged]
+    vote = _sign_vote(
+        session.participant,
+        record,
+        audited=audited,
+        flagged=passed if session.spec.is_swarm else (),
+        reasons=reasons,
+        screen=screen,
+    )
+    # The submitter needs the last checkpoint, and any other one can be rebuilt from the updates.
     # The pay of a closed job cannot wait for an upload, so its last checkpoint follows the record.
     is_result = end.last and not session.snapshot.job.is_closed
-    is_needed = is_result or (session.spec.parallelism.replicas > 1 and bool(paid))
-    session.publish(
-        vote, label=plan.parent, blobs=checkpoints.read_blobs(digest_blob(manifest)) if is_needed else [manifest]
-    )
+    merged = checkpoints.read_updates(manifest) if paid else ()
+    state = checkpoints.read_blobs(digest_blob(manifest)) if is_result else [manifest]
+    session.publish(vote, label=plan.parent, blobs=itertools.chain(merged, state))
 
 
 def _sign_vote(
@@ -84,6 +90,7 @@ def _sign_vote(
     record: RoundRecord,
     *,
     audited: Iterable[tuple[int, int]] = (),
+    flagged: Iterable[int] = (),
     reasons: Iterable[str] = (),
     screen: tuple[ScreenHistory, ...] = (),
 ) -> VoteMessage:
@@ -92,6 +99,7 @@ def _sign_vote(
         record=record,
         signature=participant.key.sign(bytes.fromhex(participant.chain.domain.record_digest(record))).hex(),
         audited=tuple(audited),
+        flagged=tuple(flagged),
         reasons=tuple(to_printable(reason) for reason in reasons),
         screen=screen,
     )
@@ -193,10 +201,8 @@ def find_quorum(
 
     threshold = snapshot.job.terms.threshold
     for record in sorted(supporters, key=lambda record: (sum(record.cursors), len(record.dropped)), reverse=True):
-        # A verifier can sign with its account's key or with its hot key, and counts only once.
-        signers = {signer for signer, _ in supporters[record]}
-        num_voters = sum(not signers.isdisjoint(keys) for keys in snapshot.verifier_keys)
-        if num_voters < threshold:  # Counting is cheaper than checking the signatures.
+        # Counting is cheaper than checking the signatures.
+        if snapshot.count_verifiers({signer for signer, _ in supporters[record]}) < threshold:
             continue
         signatures = collect_signatures(snapshot.verifier_keys, domain.record_digest(record), supporters[record])
         if len(set(signatures) - {b""}) >= threshold:  # A key counts once, even if several verifiers name it.

@@ -123,8 +123,12 @@ class LeaseManager:
         self.num_steps = pay.num_steps
         replica = snapshot.plan.find_replica(self.lease.id)
         is_held = self._is_held
-        if job.is_closed or self._abandoning.is_set() or (not is_held and self.reason is None):
+        if self._abandoning.is_set() or (not is_held and self.reason is None):
             return False
+        # By then the verifiers would have dropped any neighbour that holds this worker up.
+        drop_seconds = spec.update_seconds + max(spec.rounds.timeout_seconds, self._contact_seconds)
+        if job.is_closed:  # A swarm's last record pays the round that has begun.
+            return spec.is_swarm and not job.has_ended and self._finishes_round(replica, pay, drop_seconds)
 
         statuses = self._presence.statuses if self._presence.is_current else None
         is_verified = statuses is not None and verifier_silence(job, statuses) <= self._contact_seconds
@@ -149,14 +153,16 @@ class LeaseManager:
             if self.reason is None:
                 return True
 
-        # By then the verifiers would have dropped any neighbour that holds this worker up.
-        drop_seconds = spec.rounds.step_seconds + max(spec.rounds.timeout_seconds, self._contact_seconds)
         if is_held:  # The worker trains on until the chain shows that it has left.
             # Verifiers give a worker that has left no time to catch up, so it stays until its first step has arrived.
-            is_catching_up = replica is not None and standstill is None and not has_delivered
+            is_catching_up = replica is not None and standstill is None and not (has_delivered or spec.is_swarm)
             if not (isinstance(self.reason, StoppedError) and is_catching_up and pay.seconds_since_step < drop_seconds):
                 self.try_to_leave()
             return not self._is_excused
+        return self._finishes_round(replica, pay, drop_seconds)
+
+    def _finishes_round(self, replica: ReplicaPlan | None, pay: PayTracker, drop_seconds: int) -> bool:
+        """Return whether the worker still owes steps of the round in which it has left, or the job was closed."""
         if self._last_round is None:
             self._last_round = replica
             pay.excuse_wait()
@@ -222,7 +228,7 @@ class LeaseManager:
             for signed in self._verdicts.messages(FindingMessage)
             if (signed.message.accused, signed.message.cause) == (self.lease.id, "reward")
         }
-        if sum(not signers.isdisjoint(keys) for keys in snapshot.verifier_keys) >= self.job.terms.threshold:
+        if snapshot.count_verifiers(signers) >= self.job.terms.threshold:
             self.leave(JobUnavailableError(OTHER_REWARDS))
 
     def _log_wait(self, spec: JobSpec, statuses: Sequence[SeenStatus] | None) -> None:

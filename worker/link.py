@@ -170,7 +170,7 @@ class StepLink(PipelineLink):
                 if signed is None:
                     continue
                 with suppress(CoordinatorUnavailableError):
-                    max_bytes = max_output_bytes(self._model, microbatch, self._config)
+                    max_bytes = max_output_bytes(self._model, self._config)
                     if (blob := self._session.fetch_blob(signed.message.blob, max_bytes=max_bytes)) is not None:
                         return self._decode(blob, direction, microbatch)
                 self._closed.wait(RETRY_SECONDS)
@@ -181,7 +181,7 @@ class StepLink(PipelineLink):
         return None
 
     def _decode(self, blob: bytes, direction: Direction, microbatch: Microbatch) -> _Received:
-        output = load_output(blob, self._model, microbatch, self._config)
+        output = load_output(blob, self._model, self._config)
         shape = boundary_shape(self._model, microbatch)
         codes = output.activation if direction == "forward" else output.input_gradient
         codes = get_codec(self._config, direction).require_valid(codes, "the tensor", shape)

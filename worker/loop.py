@@ -1,8 +1,10 @@
 """The worker's training loop. It publishes each step, and continues without waiting for the verifiers.
 
 `worker.service` calls `TrainingRun.train`. The worker trains one pipeline stage of one replica (a copy of the model).
-It computes each step with `train.engine.step.train_step`, and publishes signed messages in the job's feed. Verifiers
-check the steps later, and put a round record on the chain, which pays them and fixes the plan of the next round.
+It computes each step with `train.engine.step.compute_update`, and publishes signed messages in the job's feed.
+Verifiers check the steps later, and put a round record on the chain, which pays them and plans the next round.
+
+In a swarm the run is one round. The worker publishes one update, and `worker.member` applies the merged one.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ from sentinel_market.train.engine.payloads import (
     encode_update,
     max_update_bytes,
 )
-from sentinel_market.train.engine.step import Update, train_step
+from sentinel_market.train.engine.step import Update, compute_update
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import CoordinatorUnavailableError, RecoverableError, RewardError
@@ -92,8 +94,11 @@ class TrainingRun:
         self._waited_seconds = 0.0
         self._download_error: str | None = None
 
-    def train(self) -> None:
+    def train(self, state: Checkpoint | None = None) -> None:
         """Train from the round's checkpoint until the run is over.
+
+        Args:
+            state: This stage's part of that checkpoint, if the caller has it.
 
         Raises:
             MalformedError: The recorded checkpoint cannot be used.
@@ -105,18 +110,17 @@ class TrainingRun:
         # Each update names the digest of the one before it, so the updates form a hash chain.
         previous_digest = self._replica.previous[model.stage]
         with suppress(RunEndedError):
-            state = self._load_checkpoint()
+            state = state or self._load_checkpoint()
             while True:
                 # The batch follows from the job and the cursor alone, so the verifiers build the same one.
                 self._wait_until_step_is_due()
                 batch = train_batch(spec, self._corpus, self._replica.replica, self._cursor)
-                position = self._round.position(self._replica, self._cursor)
 
                 # After a restart, the steps that are in the feed are replayed, and not computed again.
                 if published := self._read_own_update(batch):
                     previous_digest, gradient = published
-                    state = apply_gradient(model, state, gradient, config=config, position=position)
-                    self._cursor += 1
+                    state = self._apply(state, gradient)
+                    self._cursor += config.local_steps
                     continue
 
                 # Run the forward and backward passes. Like the verifiers, step with the quantized gradient.
@@ -124,9 +128,15 @@ class TrainingRun:
                 link = self._begin_step(state.weights, batch)
                 try:
                     with link:
-                        next_state, update = train_step(
-                            model, state, batch, config=config, position=position, link=link
+                        update = compute_update(
+                            model,
+                            state.weights,
+                            batch,
+                            config=config,
+                            link=link,
+                            after_local_step=self._require_running,
                         )
+                    state = self._apply(state, update.gradient)
                 except (NonFiniteError, RewardError) as error:
                     log.warning("Job %d: step %d has failed: %s.", self._job.number, self._cursor + 1, error)
                     self._session.publish(DivergedMessage(**self._step_fields()), label=self._step_id())
@@ -138,8 +148,14 @@ class TrainingRun:
                     update, link.digest_step(update), previous_digest, seconds=seconds
                 )
                 self._pay_tracker.add_step(self._step_id(), seconds)
-                state = next_state
-                self._cursor += 1
+                self._cursor += config.local_steps
+
+    def _apply(self, state: Checkpoint, gradient: QuantizedGradient | None) -> Checkpoint:
+        """Return the state after this worker's own update. In a swarm, only the merged update changes it."""
+        if self._session.spec.is_swarm:
+            return state
+        assert gradient is not None
+        return apply_gradient(self._model, state, gradient, config=self._config, position=self._cursor)
 
     def _begin_step(self, weights: torch.Tensor, batch: Batch) -> StepLink:
         model = self._model
@@ -222,12 +238,12 @@ class TrainingRun:
         """Wait while the plan has no further step, or while too many steps still wait for a round record."""
         spec, outbox = self._session.spec, self._session.outbox
         # A single replica needs no merge, so it may run ahead of the round records.
-        runs_ahead = spec.parallelism.replicas == 1
-        end = spec.training.steps if runs_ahead else self._replica.cursor + self._replica.steps
+        end = self._replica.cursor + self._replica.steps if spec.is_swarm else spec.training.steps
         while True:
             self._require_running()
             # The outbox labels each upload with its step. Delete the uploads that no record can pay any more.
-            finished = {step for step in outbox.labels() if not self._pay_tracker.is_unrecorded(step)}
+            steps = (label for label in outbox.labels() if isinstance(label, StepId))
+            finished = {step for step in steps if not self._pay_tracker.is_unrecorded(step)}
             if finished:
                 outbox.release(finished)
             if (last_cursor := self._lease_manager.last_cursor) is not None:

@@ -56,7 +56,7 @@ class PayTracker:
     """The unpaid and the paid steps of one worker, from its claim of a slot until it leaves.
 
     A step is unrecorded until the cursor of a round record passes it, or its run ends. Then it is settled. A settled
-    step is paid only if the record also lists it under `work`.
+    step is paid only if the record also lists it under `work`. An update's local steps share the `StepId` of the first.
 
     Args:
         promised_seconds: The time of a step that follows from the job file, or None for an unmeasured machine.
@@ -90,14 +90,18 @@ class PayTracker:
     @property
     def num_steps(self) -> int:
         """The steps that have been published, paid or not."""
-        return self._settled_steps + len(self._unrecorded)
+        return self._settled_steps + self._num_unrecorded
+
+    @property
+    def _num_unrecorded(self) -> int:
+        return len(self._unrecorded) * self._spec.training.local_steps
 
     def add_step(self, step: StepId, seconds: float) -> None:
-        """Count a step that has been published, and the time that it took."""
+        """Count an update that has been published, and the time that it took."""
         self._unrecorded[step] = seconds
         if self._newest_step_seconds is None:
             self._next_log_time = 0.0
-        self._newest_step_seconds = seconds
+        self._newest_step_seconds = seconds / self._spec.training.local_steps
         self._progress_time = self._step_time = self._clock.now()
 
     def excuse_wait(self) -> None:
@@ -128,7 +132,7 @@ class PayTracker:
             raise JobNotWorthwhileError(f"it has stood still for {limit // 60} minutes")
         if self._promised_seconds is not None and is_underpaid(
             price=self._price,
-            steps=self.num_steps,
+            steps=self.num_steps + self._spec.training.local_steps - 1,  # These may be in progress.
             seconds=self._training_seconds,
             promised_seconds=self._promised_seconds,
             min_hourly_pay=self._min_hourly_pay,
@@ -148,7 +152,7 @@ class PayTracker:
         replica = snapshot.plan.find_replica(self._worker)
         for step in list(self._unrecorded):
             if replica is None or step.run != replica.run or step.cursor < replica.cursor:
-                self._settled_steps += 1
+                self._settled_steps += self._spec.training.local_steps
                 self._settled_seconds += self._unrecorded.pop(step)
         if (paid_steps := snapshot.paid_steps.get(self._worker, 0)) > self._paid_steps:
             self._paid_steps = paid_steps
@@ -171,13 +175,13 @@ class PayTracker:
             return
         self._next_log_time = self._clock.now() + _LOG_SECONDS
         steps = snapshot.job.terms.steps
-        step = min(steps, snapshot.plan.recorded_steps + len(self._unrecorded))
+        step = min(steps, snapshot.plan.recorded_steps + self._num_unrecorded)
         earned = show_amount(self._price * self._paid_steps)
         log.info("Job %d: step %d/%d, %.1f s/step, %s earned.", snapshot.job.number, step, steps, seconds, earned)
 
     def may_start_step(self) -> bool:
         """Return whether the unrecorded work is below its limit."""
-        steps, seconds = len(self._unrecorded), sum(self._unrecorded.values())
+        steps, seconds = self._num_unrecorded, sum(self._unrecorded.values())
         return steps < max_unrecorded_steps(self._spec) and seconds < max_unrecorded_seconds(self._spec)
 
     def is_unrecorded(self, step: object) -> bool:

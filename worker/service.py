@@ -34,6 +34,7 @@ from sentinel_market.protocol.limits import STOP_SECONDS
 from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.protocol.messages import (
     EMPTY_TOPIC,
+    MISQUALIFIED_REASON,
     VERDICTS_TOPIC,
     FindingMessage,
     VoteMessage,
@@ -73,6 +74,7 @@ from worker.job_selection import (
 )
 from worker.lease import OTHER_REWARDS, JobIdleError, LeaseManager
 from worker.loop import TrainingRun
+from worker.member import SwarmMember
 from worker.pay_tracker import JobNotWorthwhileError, PayTracker
 from worker.trainer import StageTrainer, require_trial_pass
 
@@ -507,6 +509,7 @@ class Worker:
             spec, lease, self._participant.clock, promised_seconds=promised, min_hourly_pay=policy.hourly_price
         )
         corpus: Corpus | None = None
+        member: SwarmMember | None = None
         paid_at_failure = None
         warnings = WarningLog(log)
         while lease_manager.update(snapshot := session.snapshot, spec, pay):
@@ -518,12 +521,19 @@ class Worker:
                     require_true_lengths(spec, corpus)
                     del data
                     presence.set("working")
+                    if spec.is_swarm:
+                        member = SwarmMember(
+                            session, lease_manager=lease_manager, trainer=trainer, corpus=corpus, pay_tracker=pay
+                        )
+                state = None
+                if member is not None and (state := member.catch_up(snapshot)) is None:
+                    continue
                 if (replica := snapshot.plan.find_replica(lease.id)) is not None:
                     session.follow(stage_topic(replica.run, trainer.stage))
                     run = TrainingRun(
                         session, snapshot, lease_manager=lease_manager, trainer=trainer, corpus=corpus, pay_tracker=pay
                     )
-                    run.train()
+                    run.train(state)
                     continue
             except CoordinatorUnavailableError as error:
                 warnings.warn(error)
@@ -549,6 +559,9 @@ class Worker:
             reason, finding = _read_drop(self._participant, job, lease)
             loss = f"The deposit of {show_amount(job.terms.deposit)} is burnt" if lease.burnt else "It is slashed"
             log.warning("Job %d: this worker was dropped: %s. %s.", job.number, reason, loss)
+            if reason == MISQUALIFIED_REASON:
+                log.warning("%s", mismatch)
+                raise ConfigError("this worker's qualifying step was refused")
             if finding is not None:
                 if finding.cause == "first step":
                     log.warning("%s", mismatch)

@@ -1,12 +1,14 @@
 """Rebuild a recorded checkpoint from an earlier one and the updates since, because most are never uploaded.
 
-A record names its checkpoint's manifest and each worker's newest update, and each update names the one before it. So
-everything here is found by a digest that leads back to the chain, and no signature has to be trusted.
+A record names its checkpoint's manifest and each worker's newest update, and each update names the one before it. In a
+swarm, the manifest names the merged update. So everything here is found by a digest that leads back to the chain, and
+no signature has to be trusted.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import takewhile, tee
 from pathlib import Path
@@ -16,10 +18,12 @@ from sentinel_market.node.outbox import read_blob
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.protocol.messages import MAX_INDEX_BYTES, UpdateMessage
+from sentinel_market.protocol.rounds import count_paid_steps
 from sentinel_market.train.config.manifest import CheckpointManifest
-from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient, max_checkpoint_bytes
+from sentinel_market.train.engine.checkpoint import Checkpoint, max_checkpoint_bytes
 from sentinel_market.train.engine.inputs import training_config
-from sentinel_market.train.engine.payloads import decode_gradient, max_update_bytes
+from sentinel_market.train.engine.merge import apply_merged
+from sentinel_market.train.engine.payloads import decode_gradient, max_update_bytes, merged_config
 from sentinel_market.train.engine.stage import StageLayout
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.blobs import digest_blob
@@ -37,14 +41,23 @@ class Route:
     Attributes:
         base: The digest of the stage's blob to start from, or None for the initial state, which follows from the seed.
         base_steps: The steps of the job that are in that state.
-        updates: The digests of the updates' blobs to apply, oldest first.
+        updates: The updates to apply, oldest first. Each has its blob's digest, and the job's steps that it covers.
         target: The digest that the result must have, or None if there is nothing to apply.
     """
 
     base: str | None
     base_steps: int = 0
-    updates: Sequence[str] = ()
+    updates: Sequence[tuple[str, range]] = ()
     target: str | None = None
+
+
+@dataclass(frozen=True)
+class HeldState:
+    """A stage of a recorded checkpoint that is in memory, with the checkpoint's steps and digest."""
+
+    state: Checkpoint
+    steps: int
+    checkpoint: str | None
 
 
 @dataclass(frozen=True)
@@ -68,10 +81,26 @@ class CheckpointSource:
     wait: Callable[[CoordinatorUnavailableError], None] | None = None
 
     def rebuild(
-        self, model: StageLayout, records: Iterable[RoundRecord], *, after_step: Callable[[], None] = lambda: None
+        self,
+        model: StageLayout,
+        records: Iterable[RoundRecord],
+        *,
+        held: HeldState | None = None,
+        after_step: Callable[[], None] = lambda: None,
     ) -> Checkpoint:
-        """Rebuild the state of a stage. `after_step` is called after each update, and may raise to cancel."""
-        records, same_records = tee(records)
+        """Rebuild the state of a stage.
+
+        Args:
+            held: An earlier state, from which the rebuild starts if the updates since lead to the record's.
+            after_step: It is called after each update, and may raise to cancel.
+        """
+        records, same_records, recent_records = tee(records, 3)
+        if held is not None:
+            with suppress(
+                BlobMissingError, MalformedError
+            ):  # The updates are deleted, or the chain has undone a record.
+                if (route := self._find_route_from(held, model.stage, recent_records)) is not None:
+                    return self._apply_updates(model, held.state, route, after_step)
         try:
             return self._follow_route(model, self.find_route(model.stage, records), after_step)
         except BlobMissingError:
@@ -86,14 +115,19 @@ class CheckpointSource:
             state = Checkpoint.initial(model, self.spec.seed)
         else:
             state = Checkpoint.from_bytes(self._read(route.base, max_checkpoint_bytes(model.size)), size=model.size)
+        return self._apply_updates(model, state, route, after_step)
+
+    def _apply_updates(
+        self, model: StageLayout, state: Checkpoint, route: Route, after_step: Callable[[], None]
+    ) -> Checkpoint:
         config = training_config(self.spec)
-        # With one replica, a step's position in the learning rate schedule is the number of steps before it.
-        for position, digest in enumerate(route.updates, route.base_steps):
-            gradient = decode_gradient(self._read(digest, max_update_bytes(model, config)), model, config)
+        coding = merged_config(config) if self.spec.is_swarm else config
+        for digest, steps in route.updates:
+            update = decode_gradient(self._read(digest, max_update_bytes(model, coding)), model, coding)
             try:
-                state = apply_gradient(model, state, gradient, config=config, position=position)
+                state = apply_merged(model, state, update, config=config, steps=steps)
             except NonFiniteError as error:
-                raise MalformedError(f"the recorded step {position + 1} cannot be applied: {error}") from None
+                raise MalformedError(f"the recorded step {steps.stop} cannot be applied: {error}") from None
             after_step()
         if route.target is not None and digest_blob(state.to_bytes()) != route.target:
             raise MalformedError("the recorded checkpoint does not follow from the recorded updates")
@@ -107,26 +141,50 @@ class CheckpointSource:
             base, base_steps = self._read_stage_digest(record.checkpoint, stage), sum(record.cursors)
             if self._has(base):
                 break
-            if self.spec.parallelism.replicas > 1:  # Merged checkpoints are all uploaded, so this one is gone.
-                raise self._missing(base)
             passed.append(record)
         else:
             start = self.spec.start.checkpoint
             base, base_steps = self._read_stage_digest(start, stage) if start else None, 0
-        if not passed:
-            return Route(base=base, base_steps=base_steps)
-        updates = [digest for record in reversed(passed) for digest in self._list_updates(record, stage)]
-        target = self._read_stage_digest(passed[0].checkpoint, stage)
+        return self._make_route(stage, passed, base=base, base_steps=base_steps)
+
+    def _find_route_from(self, held: HeldState, stage: int, records: Iterable[RoundRecord]) -> Route | None:
+        """Plan the rebuild from a held state, or return None if no record has its steps."""
+        passed = []
+        for record in records:
+            passed.append(record)
+            if (start := self._find_steps(record).start) <= held.steps:
+                return self._make_route(stage, passed, base=None, base_steps=start) if start == held.steps else None
+        return None
+
+    def _make_route(self, stage: int, passed: Sequence[RoundRecord], *, base: str | None, base_steps: int) -> Route:
+        """Return the route through the updates of these records, which come newest first."""
+        updates = [update for record in reversed(passed) for update in self._list_updates(record, stage)]
+        target = self._read_stage_digest(passed[0].checkpoint, stage) if passed else None
         return Route(base=base, base_steps=base_steps, updates=updates, target=target)
 
     def is_complete(self, route: Route) -> bool:
         """Return whether all blobs of a route are stored."""
-        return all(self._has(digest) for digest in (route.base, *route.updates) if digest is not None)
+        digests = [route.base, *(digest for digest, _ in route.updates)]
+        return all(self._has(digest) for digest in digests if digest is not None)
 
-    def _list_updates(self, record: RoundRecord, stage: int) -> list[str]:
-        """Return the blob digests of a stage's paid updates in one record, oldest first."""
+    def read_manifest(self, checkpoint: str) -> CheckpointManifest:
+        """Return the manifest with this digest."""
+        return CheckpointManifest.for_stages(self._read(checkpoint, MAX_INDEX_BYTES), self.spec.parallelism.stages)
+
+    def _find_steps(self, record: RoundRecord) -> range:
+        """Return the job's steps that a record adds."""
+        stop = sum(record.cursors)
+        return range(stop - count_paid_steps(record, self.spec.parallelism.stages), stop)
+
+    def _list_updates(self, record: RoundRecord, stage: int) -> list[tuple[str, range]]:
+        """Return a stage's `Route.updates` in one record."""
+        steps = self._find_steps(record)
+        if self.spec.is_swarm and steps:
+            if not (merged := self.read_manifest(record.checkpoint).updates):
+                raise MalformedError("a recorded checkpoint of the swarm names no merged update")
+            return [(merged[stage], steps)]
         work = next((work for work in record.work if work.slot == stage), None)
-        if work is None:
+        if work is None or self.spec.is_swarm:
             return []
         blobs = []
         digest = work.newest_update
@@ -137,11 +195,10 @@ class CheckpointSource:
                 raise MalformedError("a record pays for a message that is not an update")
             blobs.append(signed.message.blob)
             digest = signed.message.previous
-        return blobs[::-1]
+        return [(blob, range(step, step + 1)) for step, blob in enumerate(reversed(blobs), steps.start)]
 
     def _read_stage_digest(self, checkpoint: str, stage: int) -> str:
-        manifest = self._read(checkpoint, MAX_INDEX_BYTES)
-        return CheckpointManifest.for_stages(manifest, self.spec.parallelism.stages).stages[stage]
+        return self.read_manifest(checkpoint).stages[stage]
 
     def _has(self, digest: str) -> bool:
         is_local = self.directory is not None and (self.directory / digest).exists()

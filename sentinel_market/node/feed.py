@@ -7,6 +7,8 @@ step, the first one counts, and none counts after its report of divergence in th
 
 from __future__ import annotations
 
+import itertools
+import math
 import threading
 from collections import Counter
 from collections.abc import Hashable, Sequence
@@ -16,6 +18,7 @@ from sentinel_market.network.transport.api import UNKNOWN_BLOCK
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.market import MAX_SLOTS, Lease, LeaseId
 from sentinel_market.protocol.messages import (
+    CutMessage,
     DivergedMessage,
     Message,
     PassMessage,
@@ -24,6 +27,7 @@ from sentinel_market.protocol.messages import (
     TensorMessage,
     UpdateMessage,
     VoteMessage,
+    WorkerMessage,
 )
 from sentinel_market.utils.errors import CoordinatorUnavailableError
 
@@ -60,6 +64,7 @@ class Feed:
         self._cursors: Sequence[int] = ()  # These are the cursors of the newest round record, by replica.
         self._steps: _Index[tuple[object, ...]] = _Index()
         self._others: _Index[str] = _Index()
+        self._ranks = itertools.count()
         self._signed_twice: set[tuple[str, LeaseId]] = set()
 
     def poll(self, wait: float = 0.0) -> None:
@@ -114,6 +119,17 @@ class Feed:
             signed = self._lock.wait_for(lambda: self._steps.messages.get(key), wait)
         return cast("Signed[M] | None", signed)
 
+    def find_worker_message(self, kind: type[M], worker: Lease) -> Signed[M] | None:
+        """Return a worker's first message of a kind that is about no step."""
+        with self._lock:
+            return cast("Signed[M] | None", self._steps.messages.get((kind, worker.key, worker.id)))
+
+    def find_rank(self, signed: Signed[Message]) -> float:
+        """Return a number that orders the messages as the feed does, or infinity for one that is no longer cached."""
+        key = signed.signer, signed.digest
+        with self._lock:
+            return self._steps.ranks.get(key, self._others.ranks.get(key, math.inf))
+
     def has_signed_twice(self, worker: Lease) -> bool:
         """Return whether a worker has signed conflicting updates for one step, as two copies of it do."""
         with self._lock:
@@ -125,7 +141,7 @@ class Feed:
             return self._steps.evicted_cursors.get(worker.key, -1) >= cursor
 
     def messages(self, kind: type[M]) -> list[Signed[M]]:
-        """Return the passes, votes, findings, held-out losses or rulings, in the order of the feed."""
+        """Return the cuts, passes, votes, findings, held-out losses or rulings, in the order of the feed."""
         with self._lock:
             matches = [signed for signed in self._others.messages.values() if isinstance(signed.message, kind)]
         return cast("list[Signed[M]]", matches)
@@ -155,6 +171,7 @@ class Feed:
         message = signed.message
         if message.job != self._job_id or self._is_recorded(message):
             return
+        rank = next(self._ranks)
         if isinstance(message, StepMessage):
             part = (message.direction, message.microbatch) if isinstance(message, TensorMessage) else None
             step = (signed.signer, message.worker, message.run, message.cursor)
@@ -164,13 +181,17 @@ class Feed:
             is_conflicting = self._steps.messages.get(key, signed).digest != signed.digest
             if is_conflicting and isinstance(message, UpdateMessage) and len(self._signed_twice) < MAX_SLOTS:
                 self._signed_twice.add((signed.signer, message.worker))
-            self._steps.add(key, signed)
+            self._steps.add(key, signed, rank)
+        elif isinstance(message, WorkerMessage):
+            self._steps.add((type(message), signed.signer, message.worker), signed, rank)
         else:
-            self._others.add(signed.signer + signed.digest, signed)
+            self._others.add(signed.signer + signed.digest, signed, rank)
 
     def _is_recorded(self, message: Message) -> bool:
         if isinstance(message, VoteMessage):
             return sum(message.record.cursors) < sum(self._cursors)
+        if isinstance(message, CutMessage):
+            return message.steps < sum(self._cursors)
         if isinstance(message, PassMessage):
             return sum(message.cursors) < sum(self._cursors)
         if isinstance(message, StepMessage) and message.replica < len(self._cursors):
@@ -183,13 +204,16 @@ class _Index(Generic[K]):
 
     def __init__(self) -> None:
         self.messages: dict[K, Signed[Message]] = {}
+        self.ranks: dict[tuple[str, str], int] = {}  # The key is the signer and the digest.
         self.evicted_cursors: dict[str, int] = {}  # For each signer, the highest one of an evicted message.
         self._sizes: Counter[str] = Counter()
 
-    def add(self, key: K, signed: Signed[Message]) -> None:
+    def add(self, key: K, signed: Signed[Message], rank: int) -> None:
         if key not in self.messages:
             self.messages[key] = signed
             self._sizes[signed.signer] += len(signed.envelope.text)
+        if self.messages[key].digest == signed.digest:  # A feed that is read again gives all messages new ranks.
+            self.ranks[signed.signer, signed.digest] = rank
         while self._sizes.total() > _MAX_CACHED_BYTES:
             ((signer, _),) = self._sizes.most_common(1)
             key, oldest = next(item for item in self.messages.items() if item[1].signer == signer)
@@ -199,4 +223,5 @@ class _Index(Generic[K]):
 
     def remove(self, key: K) -> None:
         signed = self.messages.pop(key)
+        del self.ranks[signed.signer, signed.digest]
         self._sizes[signed.signer] -= len(signed.envelope.text)

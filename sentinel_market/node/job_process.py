@@ -34,6 +34,7 @@ from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.memory import RESIDENT
 from sentinel_market.train.engine.self_test import COMPILE_SECONDS, require_implementation, run_self_test
 from sentinel_market.train.engine.stage import Stage
+from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.train.models.layout import ParameterSpec
 from sentinel_market.utils.errors import ConfigError, DeviceError, JobUnavailableError, ProcessFailedError
 from sentinel_market.utils.files import require_working_disks
@@ -89,6 +90,16 @@ class RemoteStage(Stage):
         )
         self.compute_seconds += time.monotonic() - start
         return [output for share in shares for output in share]
+
+    def step_locally(self, lr: float, config: TrainingConfig) -> float:
+        [norm] = self.process.call(rank.step_locally, self.stage, lr, config)
+        if norm is None:
+            raise NonFiniteError("the norm of the gradient is NaN or Inf")
+        return norm
+
+    def read_weights(self) -> Tensor:
+        [weights] = self.process.call(rank.read_weights, self.stage)
+        return weights
 
     def sample(
         self, prompts: Sequence[Sequence[int]], config: TrainingConfig, index: int | None
@@ -250,7 +261,7 @@ def choose_rank_devices(spec: JobSpec, devices: Devices) -> list[str]:
     """Return the device of each rank. The class fixes the degree of tensor parallelism, and the owner that of FSDP2."""
     count = spec.compute_class.tensor_parallel
     can_shard = spec.compute_class.kind != "portable" and spec.model.method == "lora" and spec.training.sampling is None
-    if count == 1 and can_shard:
+    if count == 1 and can_shard and spec.training.local_steps == 1:
         count = devices.count
     return devices.rank_names(count)
 

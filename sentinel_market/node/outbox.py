@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -41,6 +41,19 @@ def read_blob(directory: Path, digest: str) -> bytes | None:
         (directory / digest).unlink(missing_ok=True)
         return None
     return data
+
+
+def store_blob(directory: Path, blob: bytes) -> str:
+    """Write a blob without fsync, and return its digest. `read_blob` detects a file that a power cut has damaged."""
+    digest = digest_blob(blob)
+    if read_blob(directory, digest) is None:
+        partial = directory / f"{digest}.{threading.get_ident()}.part"
+        try:
+            partial.write_bytes(blob)
+            partial.replace(directory / digest)
+        finally:
+            partial.unlink(missing_ok=True)  # It would keep a full disk full.
+    return digest
 
 
 @dataclass(kw_only=True)
@@ -78,7 +91,7 @@ class Outbox:
         self,
         label: object,
         *,
-        blobs: Sequence[bytes] = (),
+        blobs: Iterable[bytes] = (),
         envelope: Envelope | None = None,
         job_file: bytes | None = None,
         sent_to: str | None = None,
@@ -94,9 +107,9 @@ class Outbox:
             sent_to: The id of a feed that already has this upload. It is then sent only if that feed is lost.
             is_urgent: Whether it has priority over the other uploads.
         """
-        digests = tuple(self._store(blob) for blob in blobs)
+        digests = tuple(store_blob(self._directory, blob) for blob in blobs)
         if job_file is not None:
-            self._store(job_file)
+            store_blob(self._directory, job_file)
         with self._lock:
             self._uploads.append(
                 _Upload(
@@ -199,15 +212,3 @@ class Outbox:
                 f"the blob {digest[:16]} in {self._directory} cannot be uploaded: it is damaged"
             )
         self._coordinator.put_blob(self._job_id, data, pause=None if upload.is_urgent else self._yield_uplink)
-
-    def _store(self, blob: bytes) -> str:
-        """Write a blob without fsync. `read_blob` detects a file that a power cut has damaged."""
-        digest = digest_blob(blob)
-        if read_blob(self._directory, digest) is None:
-            partial = self._directory / f"{digest}.part"
-            try:
-                partial.write_bytes(blob)
-                partial.replace(self._directory / digest)
-            finally:
-                partial.unlink(missing_ok=True)  # It would keep a full disk full.
-        return digest

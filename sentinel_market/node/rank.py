@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Literal
 
 import torch.distributed as dist
@@ -34,6 +35,7 @@ from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.placement import MemoryPlan, list_memory_plans, make_stage, require_free_memory
 from sentinel_market.train.engine.self_test import enter_implementation
+from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.train.models.architecture import require_valid_architecture
 from sentinel_market.train.models.base_model import require_base_model
 from sentinel_market.train.models.layout import ParameterSpec
@@ -200,6 +202,17 @@ def run_microbatches(
     stage: int, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
 ) -> list[MicrobatchOutput]:
     return _stages[stage].run_microbatches(microbatches, config, num_targets)
+
+
+def step_locally(stage: int, lr: float, config: TrainingConfig) -> float | None:
+    """Return None in place of raising NonFiniteError, which is no failure of this process."""
+    with suppress(NonFiniteError):
+        return _stages[stage].step_locally(lr, config)
+    return None
+
+
+def read_weights(stage: int) -> Tensor:
+    return _stages[stage].read_weights()
 
 
 def accumulated_gradient(stage: int) -> Tensor | None:

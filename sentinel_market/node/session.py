@@ -9,7 +9,7 @@ import logging
 import shutil
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
 from typing import Final, Self
@@ -129,7 +129,7 @@ class JobSession:
         """Interrupt the current or the next `wait`. Any thread may call this."""
         self._has_changed.set()
 
-    def publish(self, message: Message, *, label: object, blobs: Sequence[bytes] = ()) -> Signed[Message]:
+    def publish(self, message: Message, *, label: object, blobs: Iterable[bytes] = ()) -> Signed[Message]:
         """Sign a message, and queue it for upload with its blobs. This does not wait for the upload.
 
         Args:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from typing import Final
 
@@ -42,6 +43,11 @@ class JobSnapshot:
     def is_verifier(self, key: str) -> bool:
         """Return whether a key may sign for one of the job's verifiers."""
         return any(key in keys for keys in self.verifier_keys)
+
+    def count_verifiers(self, signers: AbstractSet[str]) -> int:
+        """Return how many verifiers these keys sign for. Each counts once, and so does a key that several name."""
+        num_accounts = sum(not signers.isdisjoint(keys) for keys in self.verifier_keys)
+        return min(num_accounts, sum(map(self.is_verifier, signers)))
 
 
 def poll_job(chain: ChainClient, job_id: str, spec: JobSpec, *, previous: JobSnapshot | None) -> JobSnapshot:

@@ -45,7 +45,7 @@ class VerificationSection:
     Attributes:
         audit: With `all`, every verifier audits every step. With `sample`, it draws steps at random.
         num_audits: With `sample`, the random audits of each slot by each verifier, on average. At most a quarter of
-            a slot's steps are drawn, and one more in each round. See `verification.draw`.
+            a slot's steps are drawn, and one more in each round. A swarm has neither rule. See `verification.draw`.
     """
 
     audit: AuditMode = "sample"
@@ -60,8 +60,8 @@ class RoundsSection:
     A round is the steps between two records. It ends with a transaction that pays for them.
 
     Attributes:
-        steps: The steps of one replica in a whole round.
-        seconds: After this time a round ends early, with the steps that have arrived.
+        steps: The steps in a whole round of a single replica. A swarm's round has one update of each replica instead.
+        seconds: After this time a round ends early, with the steps that have arrived. In a swarm, that is the cut.
         step_seconds: A worker may keep its verifiers waiting this long for each step.
         timeout_seconds: A worker is dropped when its delays beyond `step_seconds` add up to this time.
         audit_seconds: The planned time of one audit. Workers price their waits by it, and time limits grow with it.
@@ -147,6 +147,11 @@ class JobSpec(TrainSpec):
     def has_code(self) -> bool:
         """Whether a reward is a Python function."""
         return self.training.sampling is not None and self.training.sampling.has_code
+
+    @property
+    def update_seconds(self) -> int:
+        """The time for which a worker may keep its verifiers waiting for an update, with all its local steps."""
+        return self.rounds.step_seconds * self.training.local_steps
 
     @property
     def audits_every_step(self) -> bool:

@@ -2,8 +2,8 @@
 
 Messages hold no tensors, only the digests of their blobs.
 
-    workers send:      UpdateMessage, TensorMessage, DivergedMessage
-    verifiers send:    PassMessage, VoteMessage, FindingMessage, ReportMessage, HeldOutLossMessage
+    workers send:      UpdateMessage, TensorMessage, DivergedMessage, QualificationMessage
+    verifiers send:    CutMessage, PassMessage, VoteMessage, FindingMessage, ReportMessage, HeldOutLossMessage
     any other admitted verifier answers a report with a RulingMessage
 
 `sign_message` prepares a message for sending, and `open_envelope` parses a received one. Losses and rewards are
@@ -43,6 +43,8 @@ MAX_MESSAGE_BYTES: Final = 1 << 20
 """The size limit of a message. It leaves room for a `VoteMessage` of the largest possible job."""
 DIVERGED_REASON: Final = "training has diverged: the next step gives NaN or Inf"
 """A vote gives this reason for ending a job whose training has diverged."""
+MISQUALIFIED_REASON: Final = "its qualifying step differs from the replay"
+"""A vote gives this reason for dropping a swarm's newcomer whose machine does not reproduce the compute class."""
 
 Signature = Annotated[str, Field(pattern=r"^[0-9a-f]{130}$")]
 _LOCAL_PATH: Final = re.compile(r"""(?<![\w:/)\]])~?/(?=[^ ])([^/'"(),;:]*[^/ '"(),;:]/)*[^ '"(),;:]*""")
@@ -133,16 +135,27 @@ class _JobMessage(JsonModel):
         return ()
 
 
-class StepMessage(_JobMessage):
+class WorkerMessage(_JobMessage):
+    """The fields of all messages that a worker sends. `worker` is its lease."""
+
+    worker: LeaseId
+
+
+class QualificationMessage(WorkerMessage):
+    """A swarm's newcomer has caught up. `claim` has the digests of the step of `verification.qualifying`."""
+
+    kind: Literal["qualification"] = "qualification"
+    claim: ClaimDigests
+
+
+class StepMessage(WorkerMessage):
     """The fields of all messages that a worker sends about one step.
 
     Attributes:
-        worker: The sender's lease.
         run: The id of the training run. See `rounds.ReplicaPlan`.
         cursor: The number of batches that the replica has read before this step.
     """
 
-    worker: LeaseId
     run: Digest
     replica: Uint16
     cursor: Uint32
@@ -150,6 +163,8 @@ class StepMessage(_JobMessage):
 
 class UpdateMessage(StepMessage):
     """A worker publishes the gradient that its pipeline stage has computed in one step.
+
+    With local steps, it is the change of the weights in all of them, and `cursor` is that of the first.
 
     Attributes:
         previous: The digest of the worker's previous update in this run, or of the record with which the run began.
@@ -223,6 +238,20 @@ class ScreenHistory(JsonModel):
     ]
 
 
+class CutMessage(_JobMessage):
+    """A verifier waits no longer for a swarm's replicas in the round after the record `parent`. See `verifier.cuts`.
+
+    Attributes:
+        steps: The steps in that record.
+        feed: The id of the feed in which it has waited.
+    """
+
+    kind: Literal["cut"] = "cut"
+    parent: Digest
+    steps: Uint32
+    feed: Annotated[str, Field(pattern=r"^[0-9a-z]{0,32}$")]
+
+
 class PassMessage(_JobMessage):
     """A verifier's audits have passed in the round after the record `parent`, up to these cursors of the replicas."""
 
@@ -237,6 +266,7 @@ class VoteMessage(_JobMessage):
     Attributes:
         signature: The verifier's signature of the record's EIP-712 digest. The contract checks it.
         audited: The replica and the cursor of each step of the round that it has audited.
+        flagged: In a swarm, the replicas that the screen has flagged, and that have passed their audits.
         reasons: A sentence for each dropped worker, and then one more if the job ends because it cannot go on.
         screen: The EMA distances of the steps that the record pays. See `verification.screen_log.summarize_round`.
     """
@@ -245,6 +275,7 @@ class VoteMessage(_JobMessage):
     record: RoundRecord
     signature: Signature
     audited: tuple[tuple[Uint16, Uint32], ...]
+    flagged: Annotated[tuple[Uint16, ...], Field(max_length=MAX_SLOTS, fail_fast=True, exclude_if=operator.not_)] = ()
     reasons: tuple[PrintableText, ...]
     screen: Annotated[tuple[ScreenHistory, ...], Field(max_length=MAX_SCREEN_POINTS, fail_fast=True)] = ()
 
@@ -350,6 +381,8 @@ Message = (
     UpdateMessage
     | TensorMessage
     | DivergedMessage
+    | QualificationMessage
+    | CutMessage
     | PassMessage
     | VoteMessage
     | FindingMessage
@@ -363,7 +396,9 @@ M_co = TypeVar("M_co", bound=Message, covariant=True)
 
 
 VERDICTS_TOPIC: Final = "verdicts"
-"""The topic of passes, votes, findings and held-out losses."""
+"""The topic of cuts, passes, votes, findings and held-out losses."""
+NEWCOMERS_TOPIC: Final = "newcomers"
+"""The topic of qualifications."""
 CASES_TOPIC: Final = "cases"
 """The topic of reports and rulings."""
 EMPTY_TOPIC: Final = "none"
@@ -387,6 +422,8 @@ def find_topic(message: Message, num_stages: int) -> str:
         if isinstance(message, TensorMessage):
             stage += 1 if message.direction == "forward" else -1
         return stage_topic(message.run, stage)
+    if isinstance(message, QualificationMessage):
+        return NEWCOMERS_TOPIC
     return CASES_TOPIC if isinstance(message, ReportMessage | RulingMessage) else VERDICTS_TOPIC
 
 
@@ -471,5 +508,5 @@ class EvidenceIndex(JsonModel):
     result: Digest
 
 
-MAX_INDEX_BYTES: Final = 16 * 1024
+MAX_INDEX_BYTES: Final = 32 * 1024
 """The size limit of a `CheckpointManifest` and of an `EvidenceIndex`."""

@@ -2,11 +2,15 @@
 
 Workers and verifiers each call `plan_round` on the latest record (the parent) and get the same plan, so no scheduler is
 needed. Verifiers end the round with `build_roster` and `build_record`. A roster is ordered by replica, then by stage.
+
+A single replica trains on while its steps are checked, and a round pays several. In a swarm, a round has one update of
+each replica, all from the same weights.
 """
 
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -32,13 +36,17 @@ _UNKNOWN_COMPUTE_MS: Final = 2**32
 
 def max_unrecorded_steps(spec: JobSpec) -> int:
     """Return how many unpaid steps a worker does before it waits: a few rounds, and at most a fifth of the job."""
-    few_rounds = max(_MIN_UNRECORDED_STEPS, _UNRECORDED_ROUNDS * spec.rounds.steps)
-    return max(1, min(few_rounds, spec.training.steps // 5))
+    few_rounds = max(_MIN_UNRECORDED_STEPS, _UNRECORDED_ROUNDS * _round_steps(spec))
+    return max(spec.training.local_steps, min(few_rounds, spec.training.steps // 5))
 
 
 def max_round_steps(spec: JobSpec) -> int:
     """Return the most steps that one record pays to a replica."""
-    return min(spec.rounds.steps, max_unrecorded_steps(spec))
+    return min(_round_steps(spec), max_unrecorded_steps(spec))
+
+
+def _round_steps(spec: JobSpec) -> int:
+    return spec.training.local_steps if spec.is_swarm else spec.rounds.steps
 
 
 def max_unrecorded_seconds(spec: JobSpec) -> int:
@@ -54,8 +62,12 @@ def max_stall_seconds(spec: JobSpec) -> int:
 def max_record_seconds(spec: JobSpec, contact_seconds: int) -> int:
     """Return the longest normal time between two records: a round, a step up to its worker's drop, and the audits."""
     rounds, shape = spec.rounds, spec.parallelism
-    training = min(rounds.seconds, rounds.steps * rounds.step_seconds) + rounds.step_seconds
-    num_audits = _AWAITED_AUDITS + shape.stages * shape.replicas * (1 + int(audit_rate(spec) * rounds.steps))
+    if spec.is_swarm:
+        training = rounds.seconds + rounds.step_seconds
+        num_audits = _AWAITED_AUDITS + shape.stages * math.ceil(1 + audit_rate(spec) * shape.replicas)
+    else:
+        training = min(rounds.seconds, rounds.steps * rounds.step_seconds) + rounds.step_seconds
+        num_audits = _AWAITED_AUDITS + shape.stages * (1 + int(audit_rate(spec) * rounds.steps))
     return training + max(rounds.timeout_seconds, contact_seconds) + num_audits * rounds.audit_seconds
 
 
@@ -65,29 +77,19 @@ def max_pass_wait_seconds(spec: JobSpec) -> int:
     return min(spec.rounds.seconds + spec.rounds.timeout_seconds + audits, max_stall_seconds(spec) // 2)
 
 
-def schedule_position(recorded_steps: int, local_step: int, num_replicas: int) -> int:
-    """Return the place of a step in the learning rate schedule, which counts the steps of all replicas together.
-
-    Args:
-        recorded_steps: The steps of all replicas before this round.
-        local_step: The replica's step. It counts from 0 in each round.
-        num_replicas: How many replicas work in this round.
-    """
-    return recorded_steps + local_step * num_replicas
-
-
 @dataclass(frozen=True, kw_only=True)
 class ReplicaPlan:
     """The assignment of one replica in a round.
 
     Attributes:
-        run: The id of an unbroken series of steps by the same workers. With several replicas, each round is a new run,
+        run: The id of an unbroken series of steps by the same workers. In a swarm each round is a new run,
             because it starts from the merged checkpoint. A single replica continues until one of its workers changes.
         members: The worker of each stage.
         previous: For each stage, the digest that its first update of this round must name as its predecessor. That is
             the last paid update if the run continues, and else the parent record.
         cursor: The number of batches that this replica has read before the round.
         steps: The most steps that the round's record pays.
+        local_steps: The steps in each of its updates.
     """
 
     replica: int
@@ -96,6 +98,7 @@ class ReplicaPlan:
     previous: tuple[str, ...]
     cursor: int
     steps: int
+    local_steps: int = 1
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -123,8 +126,8 @@ class RoundPlan:
         return sum(self.cursors)
 
     def position(self, replica: ReplicaPlan, cursor: int) -> int:
-        """Return the `schedule_position` of a replica's step."""
-        return schedule_position(self.recorded_steps, cursor - replica.cursor, len(self.replicas))
+        """Return the steps of all replicas that are in the weights from which a replica computes an update."""
+        return self.recorded_steps + cursor - replica.cursor
 
     def find_replica(self, worker: LeaseId) -> ReplicaPlan | None:
         """Return the replica in which a lease works, or None if it has to wait."""
@@ -145,20 +148,18 @@ def plan_round(job_id: str, spec: JobSpec, record: RoundRecord | None, record_di
     pipelines = [record.roster[start : start + num_stages] for start in range(0, len(record.roster), num_stages)]
     working = [] if record.last else [replica for replica, pipeline in enumerate(pipelines) if GAP not in pipeline]
     remaining = spec.training.steps - sum(record.cursors)
+    local_steps = spec.training.local_steps
+    # The last updates go to the replicas that have read the fewest batches.
+    working = sorted(sorted(working, key=record.cursors.__getitem__)[: remaining // local_steps])
     replicas = []
-    for rank, replica in enumerate(working):
-        # The remaining steps are divided evenly. If some are left over, the first replicas each take one more.
-        share = remaining // len(working) + (1 if rank < remaining % len(working) else 0)
-        if share == 0:
-            continue
+    for replica in working:
         members = pipelines[replica]
-        continues_run = num_replicas == 1 and tuple(work.worker for work in record.work) == members
+        continues_run = not spec.is_swarm and tuple(work.worker for work in record.work) == members
         if continues_run:
             previous = tuple(work.newest_update for work in record.work)
         else:
             previous = (record_digest,) * num_stages
-        # With several replicas, each round is a new run, so the run's id includes the parent record.
-        run = _make_run_id(job_id, record_digest if num_replicas > 1 else "", members)
+        run = _make_run_id(job_id, record_digest if spec.is_swarm else "", members)
         replicas.append(
             ReplicaPlan(
                 replica=replica,
@@ -166,7 +167,8 @@ def plan_round(job_id: str, spec: JobSpec, record: RoundRecord | None, record_di
                 members=members,
                 previous=previous,
                 cursor=record.cursors[replica],
-                steps=min(share, max_round_steps(spec)),
+                steps=min(remaining, max_round_steps(spec)),
+                local_steps=local_steps,
             )
         )
     return RoundPlan(
@@ -175,8 +177,13 @@ def plan_round(job_id: str, spec: JobSpec, record: RoundRecord | None, record_di
         checkpoint=None if record.checkpoint == NO_CHECKPOINT else record.checkpoint,
         cursors=record.cursors,
         replicas=tuple(replicas),
-        parent_steps=sum(work.steps for work in record.work) // num_stages,  # `work` counts a step for each stage.
+        parent_steps=count_paid_steps(record, num_stages),
     )
+
+
+def count_paid_steps(record: RoundRecord, num_stages: int) -> int:
+    """Return the steps that a record adds. Its `work` counts each of them once for each stage."""
+    return sum(work.steps for work in record.work) // num_stages
 
 
 def _make_run_id(job_id: str, record_digest: str, members: Sequence[LeaseId]) -> str:
@@ -210,22 +217,41 @@ class ReplicaResult:
     newest_updates: tuple[str, ...]
 
 
-def build_roster(spec: JobSpec, workers: Collection[LeaseId], compute_ms: Mapping[LeaseId, int]) -> tuple[LeaseId, ...]:
-    """Return a roster in which workers of similar speed share a pipeline. Workers without a known speed come last.
+def advance_cursors(plan: RoundPlan, results: Sequence[ReplicaResult]) -> tuple[int, ...]:
+    """Return the cursor of each replica after these results."""
+    steps = {result.plan.replica: result.steps for result in results}
+    return tuple(cursor + steps.get(replica, 0) for replica, cursor in enumerate(plan.cursors))
+
+
+def build_roster(
+    spec: JobSpec,
+    workers: Collection[LeaseId],
+    *,
+    cursors: Sequence[int],
+    compute_ms: Mapping[LeaseId, int],
+    late: Collection[LeaseId] = (),
+) -> tuple[LeaseId, ...]:
+    """Return a roster in which workers of similar speed share a pipeline, as in SWARM (arXiv 2301.11913).
+
+    The fastest pipeline becomes the replica that has read the fewest batches. So a batch that was not merged is read in
+    the next round, and the cursors stay level however many replicas are staffed.
 
     Args:
-        compute_ms: The milliseconds that each worker takes for a step.
+        cursors: The cursor of each replica in the record.
+        compute_ms: The milliseconds that each worker takes for an update. Those without a known speed come after them.
+        late: The workers that were awaited at the cut. They come last.
     """
     num_stages = spec.parallelism.stages
 
-    def slowness(worker: LeaseId) -> int:
+    def slowness(worker: LeaseId) -> tuple[bool, int]:
         # Round the time to a power of two, so that small differences do not change the roster.
-        return compute_ms.get(worker, _UNKNOWN_COMPUTE_MS).bit_length() if num_stages > 1 else 0
+        return worker in late, compute_ms.get(worker, _UNKNOWN_COMPUTE_MS).bit_length() if num_stages > 1 else 0
 
-    roster = [GAP] * (num_stages * spec.parallelism.replicas)
+    replicas = sorted(range(len(cursors)), key=cursors.__getitem__)
+    roster = [GAP] * (num_stages * len(replicas))
     for stage in range(num_stages):
         candidates = sorted(worker for worker in workers if worker.slot % num_stages == stage)
-        for replica, worker in enumerate(sorted(candidates, key=slowness)):
+        for replica, worker in zip(replicas, sorted(candidates, key=slowness), strict=False):
             roster[replica * num_stages + stage] = worker
     return tuple(roster)
 
@@ -247,12 +273,10 @@ def build_record(
     last: bool,
 ) -> RoundRecord:
     """Return the record that pays these results. Verifiers that have accepted the same steps build the same record."""
-    cursors = list(plan.cursors)
     work = []
     for result in results:
         if result.steps == 0:
             continue
-        cursors[result.plan.replica] += result.steps
         for member, newest in zip(result.plan.members, result.newest_updates, strict=True):
             work.append(Work(slot=member.slot, lease=member.lease, steps=result.steps, newest_update=newest))
     return RoundRecord(
@@ -261,7 +285,7 @@ def build_record(
         work=tuple(work),
         checkpoint=checkpoint,
         roster=(GAP,) * len(roster) if last else roster,
-        cursors=tuple(cursors),
+        cursors=advance_cursors(plan, results),
         dropped=tuple(sorted(dropped)),
         faulty=tuple(sorted(faulty)),
         last=last,
@@ -269,17 +293,21 @@ def build_record(
 
 
 def audit_rate(spec: JobSpec) -> float:
-    """Return the probability that a verifier draws a step."""
+    """Return the probability that a verifier draws an update."""
     if spec.audits_every_step:
         return 1.0
-    return min(MAX_AUDIT_RATE, spec.verification.num_audits * spec.parallelism.replicas / spec.training.steps)
+    round_steps = spec.parallelism.replicas * spec.training.local_steps
+    rate = spec.verification.num_audits * round_steps / spec.training.steps
+    return min(rate, 1.0 if spec.is_swarm else MAX_AUDIT_RATE)
 
 
 def audited_share(spec: JobSpec) -> float:
     """Return the expected share of steps that one verifier audits at random, with the last audit of each round.
 
-    First steps and flagged steps come on top, and so do the audits of rounds that end early.
+    First steps and flagged steps come on top, and so do the audits of rounds that end early. A swarm has no last audit.
     """
     rate = audit_rate(spec)
+    if spec.is_swarm:
+        return rate
     round_steps = max_round_steps(spec)
     return rate + (1.0 - rate**round_steps) / round_steps

@@ -12,7 +12,7 @@ from pydantic import BeforeValidator, Field
 from sentinel_market.protocol import job
 from sentinel_market.train.config.fields import option
 from sentinel_market.train.config.options import TrainOptions
-from sentinel_market.train.config.spec import Replicas, Steps
+from sentinel_market.train.config.spec import Steps
 from sentinel_market.utils.errors import ConfigError
 
 MAX_VERIFIERS: Final = 7
@@ -48,9 +48,6 @@ class Options(TrainOptions):
         ConfigError: A value has the wrong type, is out of range, or contradicts another.
     """
 
-    replicas: Replicas = option(
-        1, "Number of data-parallel replicas (local SGD), each with one worker per stage.", group=_PARTIES
-    )
     allowed_workers: _Addresses = option(
         (),
         "Restrict the job and its data to these workers. Default: any worker.",

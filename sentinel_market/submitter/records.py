@@ -10,11 +10,10 @@ import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from statistics import fmean
 
 from sentinel_market.protocol.market import LeaseId, RoundRecord
 from sentinel_market.protocol.rounds import ReplicaPlan, RoundPlan
-from sentinel_market.train.config.metrics import StepMetrics
+from sentinel_market.train.config.metrics import StepMetrics, average_metrics
 from sentinel_market.utils.text import short_address
 
 StepId = tuple[int, int]
@@ -31,8 +30,8 @@ class RecordedRound:
     record: RoundRecord
 
     def cursors(self, replica: ReplicaPlan) -> range:
-        """Return the cursors of the steps that the record pays to a replica."""
-        return range(replica.cursor, self.record.cursors[replica.replica])
+        """Return the cursors of the updates that the record pays to a replica."""
+        return range(replica.cursor, self.record.cursors[replica.replica], replica.local_steps)
 
     def steps(self) -> set[StepId]:
         """Return the steps that the record pays, of all replicas."""
@@ -103,7 +102,7 @@ def metrics_by_position(
         for cursor in cursors:
             if metrics := _join_stages(stated.get((replica.run, cursor), {}), len(replica.members)):
                 by_position[plan.position(replica, cursor)].append(metrics)
-    return {position: _average(by_position[position]) for position in sorted(by_position)}
+    return {position: average_metrics(by_position[position]) for position in sorted(by_position)}
 
 
 def _join_stages(stages: Mapping[int, StepMetrics], num_stages: int) -> StepMetrics:
@@ -112,13 +111,6 @@ def _join_stages(stages: Mapping[int, StepMetrics], num_stages: int) -> StepMetr
     metrics.pop("grad_norm", None)
     norms = [stage["grad_norm"] for stage in stages.values() if "grad_norm" in stage]
     return metrics | {"grad_norm": math.hypot(*norms)} if len(norms) == num_stages else metrics
-
-
-def _average(replicas: Sequence[StepMetrics]) -> StepMetrics:
-    if len(replicas) == 1:
-        return replicas[0]
-    names = {name for metrics in replicas for name in metrics}
-    return {name: fmean([metrics[name] for metrics in replicas if name in metrics]) for name in names}
 
 
 def paid_steps(records: Iterable[RoundRecord]) -> dict[LeaseId, int]:

@@ -11,19 +11,22 @@ import secrets
 from collections.abc import Collection, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from sentinel_market.node.job_process import JobProcess
 from sentinel_market.protocol.market import NO_CHECKPOINT
-from sentinel_market.protocol.rounds import ReplicaPlan
+from sentinel_market.protocol.messages import UpdateMessage
 from sentinel_market.submitter.receipt import Receipt, read_receipt
 from sentinel_market.submitter.records import RecordedRound, StepId, describe_steps
 from sentinel_market.submitter.updates import UPDATES_FILE, index_updates, read_update_file, recorded_updates
 from sentinel_market.train.compute.device import Devices
-from sentinel_market.train.config.manifest import CheckpointManifest
-from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient, merge_replicas
+from sentinel_market.train.config.manifest import with_manifest
+from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
+from sentinel_market.train.engine.codecs.gradients import QuantizedGradient
 from sentinel_market.train.engine.inputs import read_corpus, train_batch, training_config
-from sentinel_market.train.engine.payloads import decode_update, max_update_bytes
+from sentinel_market.train.engine.merge import Contribution, apply_merged, merge_updates
+from sentinel_market.train.engine.payloads import decode_gradient, decode_update, encode_merged, max_update_bytes
 from sentinel_market.train.engine.stage import Stage, StageLayout
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.train.models.base_model import require_base_model
@@ -95,8 +98,7 @@ def replay_result(folder: Path, *, num_audits: int = 0, device: str = "cpu") -> 
 
 def _draw_steps(rounds: Sequence[RecordedRound], count: int) -> set[StepId]:
     """Return up to `count` recorded steps, drawn so that no worker can predict them."""
-    cursors = rounds[-1].record.cursors
-    steps = [(replica, cursor) for replica, end in enumerate(cursors) for cursor in range(end)]
+    steps = [step for round_ in rounds for step in round_.steps()]
     return set(secrets.SystemRandom().sample(steps, min(count, len(steps))))
 
 
@@ -120,51 +122,56 @@ class _Replay:
             checkpoints = read_checkpoints(self.folder, self.spec, self.spec.start.checkpoint)
         else:
             checkpoints = [Checkpoint.initial(model, self.spec.seed) for model in self.models]
+        merged: Sequence[str] = ()
         for round_ in self.rounds:
             if round_.record.checkpoint == NO_CHECKPOINT and not round_.record.work:  # Training has not begun.
                 continue
-            for model, start in zip(self.models, list(checkpoints), strict=True):
-                replicas = [
-                    self._replay_replica(model, start, round_, replica=replica, drawn=drawn)
-                    for replica in round_.plan.replicas
-                ]
-                checkpoints[model.stage] = merge_replicas(start, replicas)
-            manifest = CheckpointManifest(
-                stages=tuple(digest_blob(checkpoint.to_bytes()) for checkpoint in checkpoints)
-            )
-            if digest_blob(manifest.to_bytes()) != round_.record.checkpoint:
+            if round_.record.work:
+                results = [self._replay_round(model, checkpoints[model.stage], round_, drawn) for model in self.models]
+                checkpoints = [checkpoint for checkpoint, _ in results]
+                merged = [digest for _, digest in results if digest is not None]
+            manifest = with_manifest([checkpoint.to_bytes() for checkpoint in checkpoints], merged)[-1]
+            if digest_blob(manifest) != round_.record.checkpoint:
                 raise MalformedError(f"the checkpoint of record {round_.number} does not follow from the updates")
 
-    def _replay_replica(
-        self,
-        model: StageLayout,
-        checkpoint: Checkpoint,
-        round_: RecordedRound,
-        *,
-        replica: ReplicaPlan,
-        drawn: Collection[StepId],
-    ) -> Checkpoint:
-        """Apply a replica's updates of one round to the checkpoint. Audit the steps that are in `drawn`."""
-        for signed in recorded_updates(self.updates, round_, replica, stage=model.stage):
-            message = signed.message
-            step = (replica.replica, message.cursor)
-            batch = train_batch(self.spec, self.corpus, *step)
-            blob = read_blob(self.folder, message.blob, max_bytes=max_update_bytes(model, self.config))
-            update = decode_update(blob, model, batch, config=self.config)
-            if step in drawn:
-                assert isinstance(model, Stage)
-                claim = StepClaim(checkpoint.weights, batch, update)
-                require_signed_claim(
-                    model, claim, message.claim, config=self.config, class_id=self.spec.compute_class.id
-                )
-                if reason := self._find_defect(model, claim):
-                    name = describe_steps([step], self.spec.parallelism.replicas)
-                    self.failed_audits.append(f"{name} fails its audit: {reason}")
-            assert update.gradient is not None
-            # The position is the step's place in the learning rate schedule.
-            position = round_.plan.position(replica, message.cursor)
-            checkpoint = apply_gradient(model, checkpoint, update.gradient, config=self.config, position=position)
-        return checkpoint
+    def _replay_round(
+        self, model: StageLayout, checkpoint: Checkpoint, round_: RecordedRound, drawn: Collection[StepId]
+    ) -> tuple[Checkpoint, str | None]:
+        """Return a stage's state after a round, and in a swarm the digest of its merged update. Audit the `drawn`."""
+        config, contributions = self.config, []
+        for replica in round_.plan.replicas:
+            for signed in recorded_updates(self.updates, round_, replica, stage=model.stage):
+                message = signed.message
+                if (replica.replica, message.cursor) in drawn:
+                    assert isinstance(model, Stage)
+                    self._audit(model, checkpoint, message)
+                load = partial(self._read_gradient, model, message)
+                if self.spec.is_swarm:
+                    batch = train_batch(self.spec, self.corpus, replica.replica, message.cursor)
+                    contributions.append(Contribution.for_batch(batch, load, config))
+                else:
+                    checkpoint = apply_gradient(model, checkpoint, load(), config=config, position=message.cursor)
+        if not contributions:
+            return checkpoint, None
+        merged = merge_updates(contributions, config)
+        steps = range(round_.plan.recorded_steps, sum(round_.record.cursors))
+        return apply_merged(model, checkpoint, merged, config=config, steps=steps), digest_blob(encode_merged(merged))
+
+    def _read_update(self, model: StageLayout, message: UpdateMessage) -> bytes:
+        return read_blob(self.folder, message.blob, max_bytes=max_update_bytes(model, self.config))
+
+    def _read_gradient(self, model: StageLayout, message: UpdateMessage) -> QuantizedGradient:
+        return decode_gradient(self._read_update(model, message), model, self.config)
+
+    def _audit(self, model: Stage, checkpoint: Checkpoint, message: UpdateMessage) -> None:
+        step = (message.replica, message.cursor)
+        batch = train_batch(self.spec, self.corpus, *step)
+        update = decode_update(self._read_update(model, message), model, batch, config=self.config)
+        claim = StepClaim(checkpoint.weights, batch, update)
+        require_signed_claim(model, claim, message.claim, config=self.config, class_id=self.spec.compute_class.id)
+        if reason := self._find_defect(model, claim):
+            name = describe_steps([step], self.spec.parallelism.replicas)
+            self.failed_audits.append(f"{name} fails its audit: {reason}")
 
     def _find_defect(self, model: Stage, claim: StepClaim) -> str | None:
         """Audit a step, grade it again in the sandbox, and return how it differs, or None."""

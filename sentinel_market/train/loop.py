@@ -13,23 +13,25 @@ from contextlib import ExitStack, suppress
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from pydantic import TypeAdapter, ValidationError
 
 from sentinel_market.train.compute.classes import class_settings
 from sentinel_market.train.compute.device import is_cpu
 from sentinel_market.train.config.manifest import CheckpointManifest, with_manifest
-from sentinel_market.train.config.metrics import HeldOutPoint, StepMetrics, find_best
+from sentinel_market.train.config.metrics import HeldOutPoint, StepMetrics, average_metrics, find_best
 from sentinel_market.train.config.spec import TrainSpec
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.completions import grade_completions
 from sentinel_market.train.engine.inputs import held_out_batch, read_corpus, train_batch, training_config
 from sentinel_market.train.engine.metrics import step_metrics
 from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.payloads import encode_merged
 from sentinel_market.train.engine.placement import make_stage, require_free_memory
 from sentinel_market.train.engine.self_test import enter_implementation, require_implementation
 from sentinel_market.train.engine.step import evaluate, train_pipeline_step
+from sentinel_market.train.engine.swarm import train_round
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.train.evaluation.groups import SampledGroup, choose_group, is_sample_due
 from sentinel_market.train.evaluation.progress import PaceEstimator, TrainProgress, add_metrics
@@ -57,7 +59,7 @@ class RunState:
     """The saved progress of a run.
 
     Attributes:
-        metrics: The metrics of each step.
+        metrics: The metrics of each step, or of each round of a swarm.
         checkpoint: The digest of the manifest of the checkpoint after those steps.
     """
 
@@ -119,13 +121,18 @@ class SavedRun:
 
 @dataclass(frozen=True)
 class _Trained:
-    """The state of each stage, and the metrics of the steps that led to it. Ctrl-C cannot separate the two."""
+    """The state of each stage, and the metrics of the steps that led to it. Ctrl-C cannot separate the two.
+
+    Attributes:
+        updates: See `CheckpointManifest`.
+    """
 
     checkpoints: Sequence[Checkpoint] = field(repr=False)
     metrics: tuple[StepMetrics, ...] = ()
+    updates: Sequence[str] = ()
 
     def to_blobs(self) -> list[bytes]:
-        return with_manifest([checkpoint.to_bytes() for checkpoint in self.checkpoints])
+        return with_manifest([checkpoint.to_bytes() for checkpoint in self.checkpoints], self.updates)
 
 
 class LocalRun:
@@ -158,12 +165,12 @@ class LocalRun:
     @property
     def steps(self) -> int:
         """The steps of this run that are done."""
-        return len(self.metrics)
+        return _count_steps(self.spec, len(self._trained.metrics))
 
     @property
-    def metrics(self) -> tuple[StepMetrics, ...]:
-        """The metrics of each step that is done."""
-        return self._trained.metrics
+    def metrics(self) -> dict[int, StepMetrics]:
+        """The metrics of each step that is done, by the number of steps before it. A swarm has one entry a round."""
+        return _index_metrics(self.spec, self._trained.metrics)
 
     @property
     def is_finished(self) -> bool:
@@ -206,7 +213,8 @@ class LocalRun:
             yield pace.add_time_left(self._read_progress())
 
     def _is_evaluation_due(self) -> bool:
-        is_planned = self.steps % self.spec.training.eval_steps == 0 or self.is_finished
+        interval, before = self.spec.training.eval_steps, _count_steps(self.spec, len(self._trained.metrics) - 1)
+        is_planned = self.steps // interval > before // interval or self.is_finished
         return is_planned and all(point.steps != self.steps for point in self.held_out)
 
     def write_result(self, folder: Path, *, merge: bool = False) -> RunRecord:
@@ -242,7 +250,7 @@ class LocalRun:
     def _read_progress(self) -> TrainProgress:
         before = self.spec.start.steps
         progress = TrainProgress(steps=before + self.spec.training.steps, step=before + self.steps, sample=self._sample)
-        return add_metrics(progress, self.spec, dict(enumerate(self.metrics)), self.held_out)
+        return add_metrics(progress, self.spec, self.metrics, self.held_out)
 
     def _restore(self, start_blobs: Sequence[bytes]) -> tuple[_Trained, tuple[HeldOutPoint, ...]]:
         """Return the state and the evaluations that an interrupted run has saved, or else those of the start."""
@@ -253,8 +261,10 @@ class LocalRun:
                     "The run began with another device, library or number of threads, so its last bits will differ "
                     "from an uninterrupted run's."
                 )
-            trained = _Trained([self._load_checkpoint(stage, blobs) for stage in self._stages], state.metrics)
-            return trained, state.held_out
+            checkpoints = [self._load_checkpoint(stage, blobs) for stage in self._stages]
+            return _Trained(
+                checkpoints, state.metrics, CheckpointManifest.from_bytes(blobs[-1]).updates
+            ), state.held_out
         if self._saved.folder.exists():
             log.warning(
                 "The checkpoint in %s is damaged or belongs to other base weights, so the run starts at step 0.",
@@ -268,18 +278,26 @@ class LocalRun:
         return Checkpoint.from_bytes(blobs[stage.stage], size=stage.size)
 
     def _train_step(self) -> None:
-        batch = train_batch(self.spec, self._corpus, 0, self.steps)
-        with class_settings(self.spec.compute_class.threads):
-            checkpoints, update = train_pipeline_step(
-                self._stages,
-                self._trained.checkpoints,
-                batch,
-                config=self._config,
-                position=self.steps,
-                grade=self._grade,
-            )
-        metrics = step_metrics(update, self._config) | {"grad_norm": update.grad_norm}
-        self._trained = _Trained(checkpoints, (*self.metrics, metrics))
+        """Train one step, or one round of a swarm."""
+        spec, config, trained = self.spec, self._config, self._trained
+        cursor = len(trained.metrics) * config.local_steps
+        num_replicas = min(config.replicas, (config.steps - self.steps) // config.local_steps)
+        batches = [train_batch(spec, self._corpus, replica, cursor) for replica in range(num_replicas)]
+        settings: dict[str, Any] = {"config": config, "position": self.steps, "grade": self._grade}
+        with class_settings(spec.compute_class.threads):
+            if spec.is_swarm:
+                result = train_round(self._stages, trained.checkpoints, batches, **settings)
+                checkpoints, updates = result.checkpoints, result.updates
+                merged = [digest_blob(encode_merged(update)) for update in result.merged]
+            else:
+                checkpoints, update = train_pipeline_step(self._stages, trained.checkpoints, batches[0], **settings)
+                updates, merged = [update], []
+        metrics = average_metrics(
+            [step_metrics(update, config) | {"grad_norm": update.grad_norm} for update in updates]
+        )
+        self._trained = _Trained(checkpoints, (*trained.metrics, metrics), merged)
+
+        batch, update = batches[0], updates[0]
         last_step = self._sample.step - self.spec.start.steps if self._sample else 0
         sampling = self.spec.training.sampling
         if sampling and batch.prompts and update.completions and is_sample_due(self.spec, self.steps, last_step):
@@ -310,7 +328,7 @@ class LocalRun:
 
     def _make_state(self, blobs: Sequence[bytes]) -> RunState:
         checkpoint = digest_blob(blobs[-1])
-        return RunState(spec=self.spec, metrics=self.metrics, held_out=self.held_out, checkpoint=checkpoint)
+        return RunState(spec=self.spec, metrics=self._trained.metrics, held_out=self.held_out, checkpoint=checkpoint)
 
     def _write_best(self, folder: Path, state: RunState, *, source: RunSources, base_folder: Path) -> int | None:
         """Write the best checkpoint and return its steps, unless it is the newest or worse than the first."""
@@ -336,11 +354,14 @@ def _build_stages(spec: TrainSpec, plan: LocalPlan) -> list[StageModel]:
 
 
 def _make_record(state: RunState, steps: int, checkpoint: str, *, source: RunSources) -> RunRecord:
-    first, last = state.metrics[0], state.metrics[steps - 1]
+    spec = state.spec
+    first, last = state.metrics[0], _index_metrics(spec, state.metrics)[steps - 1]
+    local_steps, num_replicas = spec.training.local_steps, spec.parallelism.replicas
+    cursors = [local_steps * len(range(replica, steps // local_steps, num_replicas)) for replica in range(num_replicas)]
     return RunRecord(
-        spec=state.spec,
+        spec=spec,
         source=source,
-        end=state.spec.checkpoint_after([steps], checkpoint),
+        end=spec.checkpoint_after(cursors, checkpoint),
         first_loss=first.get("loss"),
         last_loss=last.get("loss"),
         first_reward=first.get("reward"),
@@ -354,7 +375,18 @@ def _write_checkpoint(
 ) -> None:
     for blob in blobs:
         write_blob(folder, blob)
-    write_result(folder, record, dict(enumerate(state.metrics[: record.steps])), base_folder=base_folder)
+    metrics = {at: values for at, values in _index_metrics(state.spec, state.metrics).items() if at < record.steps}
+    write_result(folder, record, metrics, base_folder=base_folder)
+
+
+def _count_steps(spec: TrainSpec, num_rounds: int) -> int:
+    """Return the steps after this many rounds. In each, every replica computes one update."""
+    return min(num_rounds * spec.parallelism.replicas * spec.training.local_steps, spec.training.steps)
+
+
+def _index_metrics(spec: TrainSpec, metrics: Sequence[StepMetrics]) -> dict[int, StepMetrics]:
+    """Return the metrics of each round, by the number of steps before its last one."""
+    return {_count_steps(spec, number) - 1: values for number, values in enumerate(metrics, 1)}
 
 
 def plan_or_resume(run: PreparedRun, runs_folder: Path) -> LocalPlan:
@@ -367,8 +399,9 @@ def plan_or_resume(run: PreparedRun, runs_folder: Path) -> LocalPlan:
     microbatch_size = run.request.options.microbatch_size or training.microbatch_size
     # The user may have corrected a reward function since.
     training = replace(training, microbatch_size=microbatch_size, sampling=run.request.sampling)
+    steps = state.spec.start.steps + _count_steps(state.spec, len(state.metrics))
     warning = (
-        f"This run was interrupted, and resumes after step {state.spec.start.steps + len(state.metrics):,}. "
+        f"This run was interrupted, and resumes after step {steps:,}. "
         f"To start it from the beginning, delete {saved.folder}."
     )
     return plan_locally(replace(run, warnings=(*run.warnings, warning)), training)

@@ -150,7 +150,7 @@ def train(
                 for progress in run.train():
                     printer.show(progress)
                     if report_to:
-                        new_steps = dict(enumerate(run.metrics[reported:], reported))
+                        new_steps = {step: values for step, values in run.metrics.items() if step >= reported}
                         curves.report(read_curves(run.spec, new_steps, run.held_out))
                         reported = run.steps
         except (KeyboardInterrupt, DivergedError, RewardError) as cause:

@@ -100,5 +100,7 @@ def _named_tensors(model: Stage, batch: Batch, update: Update, config: TrainingC
     for microbatch, output in zip(batch.microbatches, update.outputs, strict=True):
         for field, tensor in present_tensors(output).items():
             yield names[field], decode_published(field, tensor, boundary_shape(model, microbatch), config)
+    if update.step_losses is not None:
+        yield "loss", update.step_losses
     if update.gradient is not None:
-        yield "gradient", update.gradient.dequantize()
+        yield "gradient" if batch.local_steps is None else "change of weights", update.gradient.dequantize()

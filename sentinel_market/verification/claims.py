@@ -29,7 +29,8 @@ class StepClaim:
 
     Attributes:
         weights: The trained weights of the worker's pipeline stage, as one flat fp32 vector.
-        batch: The tokens and targets, with the codes that came from the neighbouring stages, or the prompts.
+        batch: The tokens and targets, with the codes that came from the neighbouring stages, or the prompts, or the
+            rows of all local steps.
         update: The outputs of each microbatch, and the quantized gradient. A tensor that is sent to another stage has a
             claim of its own, with one microbatch and no gradient.
     """
@@ -42,13 +43,14 @@ class StepClaim:
 def claim_tensors(claim: StepClaim) -> dict[str, dict[str, Tensor]]:
     """Return all tensors of a step claim by name, grouped by the field of `ClaimDigests` that binds them."""
     microbatches, prompts = claim.batch.microbatches, claim.batch.prompts
-    reference = claim.batch.reference_adapter
+    reference, local_steps = claim.batch.reference_adapter, claim.batch.local_steps
     return {
         "weights": {"weights": claim.weights},
         "batch": _collect_tensors(microbatches, "tokens", "targets")
         | {"num_targets": torch.tensor(claim.batch.num_targets)}
         | ({} if reference is None else {"reference_adapter": reference})
-        | with_prefix("prompts", {} if prompts is None else prompts.to_tensors()),
+        | with_prefix("prompts", {} if prompts is None else prompts.to_tensors())
+        | with_prefix("local_steps", {} if local_steps is None else local_steps.to_tensors()),
         "received": _collect_tensors(microbatches, "activation", "output_gradient"),
         **_update_tensors(claim.update),
     }
@@ -56,8 +58,9 @@ def claim_tensors(claim: StepClaim) -> dict[str, dict[str, Tensor]]:
 
 def _update_tensors(update: Update) -> dict[str, dict[str, Tensor]]:
     completions = {} if update.completions is None else update.completions.to_tensors()
+    step_losses = {} if update.step_losses is None else {"step_losses": update.step_losses}
     return {
-        "losses": _collect_tensors(update.outputs, "losses") | with_prefix("completions", completions),
+        "losses": _collect_tensors(update.outputs, "losses") | with_prefix("completions", completions) | step_losses,
         "sent": _collect_tensors(update.outputs, "activation", "input_gradient"),
         "gradient": {} if update.gradient is None else update.gradient.to_tensors(),
     }

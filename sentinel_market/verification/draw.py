@@ -6,6 +6,8 @@ uniformly chosen step before the round record.
 
 A false step voids the round of its replica. So a worker that skips k of a round's n steps is caught with a probability
 of at least k / n, and can expect pay for at most the n - k steps that it has computed.
+
+A swarm's round has no last audit, because all would wait for it. There the slash makes skipping a loss.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
-from sentinel_market.train.engine.batches import Batch, Microbatch
+from sentinel_market.train.engine.batches import Batch, LocalSteps, Microbatch
 from sentinel_market.train.engine.codecs.gradients import QuantizedGradient
 from sentinel_market.train.engine.completions import Completions, Prompts
 from sentinel_market.train.engine.config import TrainingConfig
@@ -41,7 +41,7 @@ def decode_evidence(data: bytes, model: Stage, config: TrainingConfig) -> StepCl
     """
     payload_bytes = max_payload_bytes(model.section, config, model.size)
     # The other five are the weights, a reference adapter, `num_targets`, and the gradient's codes and scales. The nine
-    # tensors of prompts and completions take the place of two microbatches.
+    # tensors of prompts and completions take the place of two microbatches, and the four of local steps that of one.
     max_tensors = _TENSORS_PER_MICROBATCH * config.batch_size + 5
     tensors = load_tensors(data, max_tensors=max_tensors, max_payload_bytes=payload_bytes)
 
@@ -71,12 +71,21 @@ def decode_evidence(data: bytes, model: Stage, config: TrainingConfig) -> StepCl
         completions = Completions.from_tensors(pop_prefixed("losses.completions", tensors), model.section, config)
     if (reference := tensors.pop("batch.reference_adapter", None)) is not None:
         require_tensor(reference, "the reference adapter", (model.size,), dtype=torch.float32)
+    local_steps = None if config.local_steps == 1 else _decode_local_steps(pop_prefixed("batch.local_steps", tensors))
+    step_losses = tensors.pop("losses.step_losses", None)
     gradient = _decode_gradient(tensors, model.size, config.bits)
 
-    batch = Batch(tuple(microbatches), int(num_targets), prompts, reference_adapter=reference)
-    claim = StepClaim(weights, batch, Update(tuple(outputs), gradient, completions))
+    batch = Batch(tuple(microbatches), int(num_targets), prompts, reference_adapter=reference, local_steps=local_steps)
+    claim = StepClaim(weights, batch, Update(tuple(outputs), gradient, completions, step_losses=step_losses))
     require_valid_claim(model, claim, config)
     return claim
+
+
+def _decode_local_steps(tensors: Mapping[str, Tensor]) -> LocalSteps:
+    if tensors.keys() != {"tokens", "targets", "position"}:
+        raise MalformedError("the evidence lacks the rows of its local steps")
+    position = require_tensor(tensors["position"], "the position", (), dtype=torch.int64)
+    return LocalSteps(tensors["tokens"], tensors["targets"], int(position))
 
 
 def _decode_gradient(tensors: Mapping[str, Tensor], size: int, bits: int) -> QuantizedGradient | None:

@@ -17,7 +17,9 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Report
 from sentinel_market.protocol.messages import (
     MAX_INDEX_BYTES,
+    ClaimDigests,
     EvidenceIndex,
+    QualificationMessage,
     StepEvidence,
     TensorMessage,
     UpdateMessage,
@@ -76,9 +78,9 @@ def judge_evidence(folder: Path, open_stage: Callable[[JobSpec, int], AbstractCo
     with open_stage(spec, report.accused.slot % spec.parallelism.stages) as model:
         try:
             qualifying = _read_claim(
-                folder / QUALIFYING_STEP_FILE, index.qualifying_step, qualifying_message, model, spec
+                folder / QUALIFYING_STEP_FILE, index.qualifying_step, qualifying_message.claim, model, spec
             )
-            reported = _read_claim(folder / FALSE_STEP_FILE, index.false_step, false_message, model, spec)
+            reported = _read_claim(folder / FALSE_STEP_FILE, index.false_step, false_message.claim, model, spec)
         except MalformedError as error:
             return Ruling("refused", f"malformed evidence: {error}")
         if not can_qualify(qualifying):
@@ -95,7 +97,9 @@ def judge_evidence(folder: Path, open_stage: Callable[[JobSpec, int], AbstractCo
         return Ruling("upheld", audit.reason, audit.result)
 
 
-def _open_messages(index: EvidenceIndex, report: Report) -> tuple[UpdateMessage, UpdateMessage | TensorMessage]:
+def _open_messages(
+    index: EvidenceIndex, report: Report
+) -> tuple[UpdateMessage | QualificationMessage, UpdateMessage | TensorMessage]:
     """Return the messages of the qualifying step and of the reported one.
 
     Raises:
@@ -105,21 +109,23 @@ def _open_messages(index: EvidenceIndex, report: Report) -> tuple[UpdateMessage,
     qualifying, reported = earlier.message, later.message
     if not isinstance(reported, UpdateMessage | TensorMessage) or later.digest != report.violation:
         raise MalformedError("the evidence is not about the message that the report names")
-    if not isinstance(qualifying, UpdateMessage):
+    if not isinstance(qualifying, UpdateMessage | QualificationMessage):
         raise MalformedError("the qualifying step is not an update")
     for signer, message in ((earlier.signer, qualifying), (later.signer, reported)):
         if (signer, message.job, message.worker) != (report.key, report.job, report.accused):
             raise MalformedError("the accused worker has not signed the message in this slot of this job")
-    if qualifying.run == reported.run and qualifying.cursor >= reported.cursor:
+    if (
+        isinstance(qualifying, UpdateMessage)
+        and qualifying.run == reported.run
+        and qualifying.cursor >= reported.cursor
+    ):
         raise MalformedError("the qualifying step does not come before the reported one")
     return qualifying, reported
 
 
-def _read_claim(
-    path: Path, evidence: StepEvidence, message: UpdateMessage | TensorMessage, model: Stage, spec: JobSpec
-) -> StepClaim:
+def _read_claim(path: Path, evidence: StepEvidence, signed: ClaimDigests, model: Stage, spec: JobSpec) -> StepClaim:
     """Decode a step's evidence. Raises MalformedError unless it matches the worker's signed digests."""
     config = training_config(spec)
     claim = decode_evidence(read_file(path, max_tensors_bytes(spec), evidence.tensors), model, config)
-    require_signed_claim(model, claim, message.claim, config=config, class_id=spec.compute_class.id)
+    require_signed_claim(model, claim, signed, config=config, class_id=spec.compute_class.id)
     return claim

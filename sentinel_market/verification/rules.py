@@ -16,7 +16,7 @@ from sentinel_market.protocol.messages import ClaimDigests
 from sentinel_market.train.config.boundaries import Shape
 from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.train.data.corpus import IGNORED, token_ids
-from sentinel_market.train.engine.batches import Batch, count_targets
+from sentinel_market.train.engine.batches import Batch, LocalSteps, count_targets
 from sentinel_market.train.engine.codecs.boundaries import BoundaryCodec, get_codec
 from sentinel_market.train.engine.completions import grade_completions
 from sentinel_market.train.engine.config import TrainingConfig
@@ -69,11 +69,13 @@ def find_broken_rule(model: Stage, claim: StepClaim, config: TrainingConfig) -> 
     broken_rule = TRAINING_OBJECTIVES[config.objective].find_broken_rule(
         claim.batch, outputs=update.outputs, completions=update.completions, gradient=gradient, config=config
     )
+    if update.step_losses is not None and update.step_losses.min() < 0:
+        return "a loss is negative"
     if broken_rule or gradient is None:
         return broken_rule
-    norm = gradient_norm(gradient)
     limit = MAX_NORM_FACTOR * config.clipping_bound(model.num_stages)
-    if norm > limit:
+    # The merge bounds a change of weights itself.
+    if claim.batch.local_steps is None and (norm := gradient_norm(gradient)) > limit:
         return f"the gradient has the norm {norm:.3g}, and at most {limit:.3g} is possible"
     # In the flat vector, each parameter is padded to whole quantization blocks.
     if any(gradient[spec.offset + spec.size : spec.offset + spec.padded_size].any() for spec in model.specs):
@@ -136,6 +138,13 @@ def require_valid_claim(model: Stage, claim: StepClaim, config: TrainingConfig) 
         completions.require_valid(model.section, config)
     if config.sampling is not None and (completions is None or gradient is None):
         raise MalformedError("a step that samples needs its completions and its gradient")
+    if (steps := claim.batch.local_steps) is not None:
+        num_steps = len(steps.tokens) // config.batch_size
+        require_tensor(claim.update.step_losses, "the losses", (num_steps,), dtype=torch.float32)
+        if gradient is None:
+            raise MalformedError("local steps need their change of weights")
+    elif claim.update.step_losses is not None:
+        raise MalformedError("only local steps have a loss for each step")
 
     forward, backward = get_codec(config, "forward"), get_codec(config, "backward")
     for microbatch, output in zip(claim.batch.microbatches, claim.update.outputs, strict=True):
@@ -160,11 +169,29 @@ def require_valid_batch(model: Stage, batch: Batch, config: TrainingConfig) -> N
     Raises:
         MalformedError: A shape, a token or the number of targets is out of range.
     """
+    if config.local_steps > 1:
+        if batch.local_steps is None or batch.microbatches or batch.num_targets:
+            raise MalformedError("a batch of this job has only local steps")
+        _require_valid_local_steps(model, batch.local_steps, config)
+        return
     if config.sampling is None and batch.prompts is None:
         _require_valid_microbatches(model, batch, config)
     elif config.sampling is None or batch.prompts is None or batch.microbatches or batch.num_targets:
         raise MalformedError("a batch has only prompts if the job samples, and otherwise none")
     TRAINING_OBJECTIVES[config.objective].require_valid_batch(model.section, batch, config)
+
+
+def _require_valid_local_steps(model: Stage, steps: LocalSteps, config: TrainingConfig) -> None:
+    num_steps = steps.tokens.numel() // (config.batch_size * model.section.seq_len)
+    if not (1 <= num_steps <= config.local_steps and 0 <= steps.position <= config.steps * config.replicas):
+        raise MalformedError(f"an update has 1 to {config.local_steps} local steps, within the job's schedule")
+    shape = num_steps * config.batch_size, model.section.seq_len
+    require_tensor(steps.tokens, "the tokens", shape, dtype=torch.int32)
+    if (require_tensor(steps.targets, "the targets", shape, dtype=torch.int32) == IGNORED).all(dim=1).any():
+        raise MalformedError("a row has no target")
+    for batch in steps.batches(config):
+        _require_valid_microbatches(model, batch, config)
+        TRAINING_OBJECTIVES[config.objective].require_valid_batch(model.section, batch, config)
 
 
 def _require_valid_microbatches(model: Stage, batch: Batch, config: TrainingConfig) -> None:

@@ -32,6 +32,7 @@ from torch import Tensor
 from sentinel_market.train.engine.codecs.gradients import BLOCK_SIZE, QuantizedGradient
 from sentinel_market.train.engine.step import Update
 from sentinel_market.verification.screen_metrics import (
+    MAX_ROWS,
     METRICS,
     Baseline,
     Metric,
@@ -43,13 +44,14 @@ from sentinel_market.verification.screen_metrics import (
 WARMUP_VALUES = 8
 """A metric gets thresholds once its window has this many values. The paper's 1,000 steps are longer than most jobs."""
 
+TARGET_FALSE_POSITIVE_RATE = 0.01
+"""The share of a single replica's honest steps that the screen aims to flag, over all streams together."""
+
 MAX_FENCE = 12.0
 """The upper limit of `Baseline.fence`. Without one, a cheat could blind the screen by provoking flags."""
 
 # The thresholds are computed from the metrics of this many recent tensors of a stream.
 _WINDOW_SIZE = 32
-# The share of honest steps that the screen aims to flag, over all streams together.
-_TARGET_FALSE_POSITIVE_RATE = 0.01
 # A false positive multiplies the fence of its stream by about this factor.
 _FENCE_GROWTH = 1.5
 _MIN_FENCE = 3.0
@@ -175,12 +177,18 @@ def screen_step(
 
 
 def update_baselines(
-    baselines: Mapping[TensorStream, Baseline], observations: Sequence[Observation]
+    baselines: Mapping[TensorStream, Baseline],
+    observations: Sequence[Observation],
+    *,
+    target_rate: float = TARGET_FALSE_POSITIVE_RATE,
 ) -> dict[TensorStream, Baseline]:
     """Return new baselines that include the observations of one accepted step.
 
     This is the paper's EMA: m <- beta * m + (1 - beta) * x, where x is the mean of the new tensor. A flagged step must
     have passed its audit, because each observation outside its thresholds counts as a false positive.
+
+    Args:
+        target_rate: The share of honest steps that the thresholds aim to flag.
     """
     updated = dict(baselines)
     for observation in observations:
@@ -192,11 +200,11 @@ def update_baselines(
             quantiles=observation.quantiles.lerp(baseline.quantiles, decay),
             window=(*baseline.window, observation.metrics)[-_WINDOW_SIZE:],
         )
-    return updated | _adapt_fences(updated, observations)
+    return updated | _adapt_fences(updated, observations, target_rate)
 
 
 def _adapt_fences(
-    baselines: Mapping[TensorStream, Baseline], observations: Sequence[Observation]
+    baselines: Mapping[TensorStream, Baseline], observations: Sequence[Observation], target_rate: float
 ) -> dict[TensorStream, Baseline]:
     """Widen the fence of each stream with a false positive, and narrow the others a little.
 
@@ -206,10 +214,15 @@ def _adapt_fences(
     false_positives = {observation.stream for observation in observations if _find_flag(observation, None)}
     adapted = {}
     for stream in streams:
-        excess = (stream in false_positives) - _TARGET_FALSE_POSITIVE_RATE / len(streams)
-        fence = baselines[stream].fence * _FENCE_GROWTH**excess
-        adapted[stream] = replace(baselines[stream], fence=min(max(fence, _MIN_FENCE), MAX_FENCE))
+        baseline, share = baselines[stream], target_rate / len(streams)
+        fence = adapt_fence(baseline.fence, is_false_alarm=stream in false_positives, target_rate=share)
+        adapted[stream] = replace(baseline, fence=fence)
     return adapted
+
+
+def adapt_fence(fence: float, *, is_false_alarm: bool, target_rate: float) -> float:
+    """Return a fence after one more honest value. It stays level while false alarms come at the target rate."""
+    return min(max(fence * math.pow(_FENCE_GROWTH, is_false_alarm - target_rate), _MIN_FENCE), MAX_FENCE)
 
 
 def _tensors_in_causal_order(
@@ -223,19 +236,21 @@ def _tensors_in_causal_order(
                 if (tensor := getattr(output, kind)) is not None:
                     yield TensorStream(stage, kind), microbatch, tensor
     for stage, update in enumerate(updates):
+        if update.step_losses is not None:
+            yield TensorStream(stage, "losses"), None, update.step_losses
         if update.completions is not None:
             scores = update.completions.scores.nan_to_num().clamp(-1e6, 1e6)  # Their squares must stay finite.
             yield TensorStream(stage, "rewards"), None, scores.mean(dim=1)
             yield TensorStream(stage, "lengths"), None, update.completions.lengths()
         # Equal rewards give a gradient of zero, which `rules` checks. It would spoil the thresholds.
         if update.gradient is not None and (update.completions is None or not update.gradient.is_zero()):
-            yield TensorStream(stage, "gradient"), None, _sample_blocks(update.gradient, offset)
+            yield TensorStream(stage, "gradient"), None, sample_blocks(update.gradient, offset)
 
 
-def _sample_blocks(gradient: QuantizedGradient, offset: int) -> Tensor:
-    """Decode only the blocks that the metrics read: fp32, shape [at most 1024, 256]."""
-    scales = None if gradient.scales is None else sample_rows(gradient.scales, offset)
-    sample = QuantizedGradient(gradient.bits, sample_rows(gradient.codes, offset), scales)
+def sample_blocks(gradient: QuantizedGradient, offset: int, *, max_blocks: int = MAX_ROWS) -> Tensor:
+    """Decode only the blocks that the metrics read: fp32, shape [at most `max_blocks`, 256]."""
+    scales = None if gradient.scales is None else sample_rows(gradient.scales, offset, max_blocks)
+    sample = QuantizedGradient(gradient.bits, sample_rows(gradient.codes, offset, max_blocks), scales)
     return sample.dequantize().view(-1, BLOCK_SIZE)
 
 

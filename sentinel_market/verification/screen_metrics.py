@@ -27,7 +27,7 @@ _OUTLIER_FACTOR = 8.0
 _LOSS_OFFSET = 1.0
 # These kinds of tensor have one number for each target or completion.
 _LISTS = ("losses", "rewards", "lengths")
-_MAX_ROWS = 1024
+MAX_ROWS = 1024
 _NUM_PROJECTIONS = 8
 _NUM_QUANTILES = 9
 
@@ -172,9 +172,9 @@ def summarize_tensor(kind: str, tensor: Tensor, *, offset: int) -> TensorSummary
     return TensorSummary(rows=rows, mean=mean, quantiles=quantiles)
 
 
-def sample_rows(rows: Tensor, offset: int) -> Tensor:
-    """Return every n-th row from row `offset % n` on, with the smallest n that leaves at most 1024."""
-    stride = math.ceil(len(rows) / _MAX_ROWS)
+def sample_rows(rows: Tensor, offset: int, max_rows: int = MAX_ROWS) -> Tensor:
+    """Return every n-th row from row `offset % n` on, with the smallest n that leaves at most `max_rows`."""
+    stride = math.ceil(len(rows) / max_rows)
     return rows[offset % stride :: stride].contiguous()
 
 

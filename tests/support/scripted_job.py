@@ -12,7 +12,7 @@ Steps are real, on a tiny model in this process.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cache
@@ -33,6 +33,7 @@ from sentinel_market.protocol.messages import (
     DivergedMessage,
     FindingMessage,
     Message,
+    QualificationMessage,
     ReportMessage,
     Signed,
     TensorMessage,
@@ -48,7 +49,7 @@ from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.config.spec import ComputeClass, ModelSection
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.batches import Batch
-from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.train.engine.completions import Completions
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput
@@ -59,8 +60,8 @@ from sentinel_market.train.engine.payloads import encode_update, save_output
 from sentinel_market.train.engine.stage import Stage
 from sentinel_market.train.engine.step import (
     Update,
+    compute_update,
     run_passes,
-    train_step,
     with_activations,
     with_output_gradients,
 )
@@ -68,6 +69,7 @@ from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import CoordinatorUnavailableError, RewardError
 from sentinel_market.verification.claims import StepClaim, digest_claim
+from sentinel_market.verification.qualifying import compute_qualifying_claim
 from tests.support.in_memory import JOB, ManualClock, MemoryChain, MemoryCoordinator, Storage
 from tests.support.models import chats, make_job_spec, with_corpus
 from verifier.checker import StepChecker
@@ -142,6 +144,15 @@ class LocalStage(Stage):
 
     def accumulated_gradient(self) -> Tensor:
         return self._model.accumulated_gradient()
+
+    def step_locally(self, lr: float, config: TrainingConfig) -> float:
+        return self._model.step_locally(lr, config)
+
+    def read_weights(self) -> Tensor:
+        return self._model.read_weights()
+
+    def compute_change(self, weights: Tensor) -> Tensor:
+        return self._falsify("gradient", super().compute_change(weights))
 
     def compute_gradient(self, config: TrainingConfig) -> Tensor:
         return self._falsify("gradient", super().compute_gradient(config))
@@ -340,11 +351,22 @@ class ScriptedJob:
         self.verifiers[number] = Verifier(self, self.parties[number], **options)
         return self.verifiers[number]
 
-    def claim(self, slot: int = 0, worker: Participant | None = None) -> LeaseId:
+    def claim(self, slot: int = 0, worker: Participant | None = None, *, qualifies: bool = True) -> LeaseId:
+        """Let a worker claim a slot. In a swarm it also posts its qualifying step, if it `qualifies`."""
         worker = worker or self.add_participant()
         lease = self.chain.claim_slot(JOB, slot, worker.account)
         self.workers[lease], self.worker_states[lease] = worker, "working"
+        if self.spec.is_swarm and qualifies:
+            self.qualify(lease)
         return lease
+
+    def qualify(self, lease: LeaseId, lie: Lie | None = None) -> None:
+        """Post the qualifying step of a swarm's newcomer."""
+        spec, stage = self.spec, self._stages[lease.slot % len(self._stages)]
+        stage.lie = lie
+        claim = compute_qualifying_claim(stage, spec, self.corpus)
+        digests = digest_claim(stage, claim, training_config(spec), class_id=spec.compute_class.id)
+        self.post(self.workers[lease], QualificationMessage(job=JOB, worker=lease, claim=digests))
 
     def leave(self, lease: LeaseId = FIRST) -> None:
         """Let a worker leave its slot, however short its hold was."""
@@ -410,10 +432,24 @@ class ScriptedJob:
             stage.lie = (lies or {}).get(stage.stage)
         for _ in range(steps):
             _ScriptedStep(self, own, run, change).publish(self._stages, plan.position(own, run.cursor))
-            run.cursor += 1
+            run.cursor += own.local_steps
         if settle:
             self.settle()
         return list(run.states)
+
+    def train_round(
+        self, *, skip: Collection[LeaseId] = (), lies: Mapping[LeaseId, Lie] | None = None, settle: bool = True
+    ) -> None:
+        """Let all replicas of a swarm publish their updates. The workers in `skip` withhold all their messages."""
+        for own in self.snapshot.plan.replicas:
+            self.train(
+                replica=own.replica,
+                lies={stage: (lies or {}).get(member) for stage, member in enumerate(own.members)},
+                change=lambda message: None if message.worker in skip else message,
+                settle=False,
+            )
+        if settle:
+            self.settle()
 
     def post(self, sender: Participant, message: M) -> Signed[M]:
         signed = sign_message(sender.key, message)
@@ -502,7 +538,10 @@ class _ScriptedStep:
                 batches.append(with_activations(batches[0], [output.activation for output in outputs]))
             for model in reversed(stages):
                 batch = batches[-1] if model.is_last else with_output_gradients(batches[model.stage], outputs)
-                state, update = train_step(model, states[model.stage], batch, config=config, position=position)
+                state = states[model.stage]
+                update = compute_update(model, state.weights, batch, config=config)
+                if not spec.is_swarm:
+                    state = apply_gradient(model, state, update.gradient, config=config, position=position)
                 outputs = update.outputs
                 if not model.is_first:
                     self._send_tensors(model, "backward", batch, outputs)

@@ -28,6 +28,7 @@ from sentinel_market.protocol.messages import (
     Signed,
     StepMessage,
     VoteMessage,
+    WorkerMessage,
 )
 from sentinel_market.protocol.status import Status
 
@@ -176,7 +177,7 @@ class Authorizer:
     ) -> Party | None:
         """Return the signer as a party, or None if it does not have the role that this kind of message requires."""
         message = signed.message
-        if isinstance(message, StepMessage):
+        if isinstance(message, WorkerMessage):
             lease = await self._get_lease(job, message.worker)
             is_author = lease is not None and lease.key == signed.signer
             return Party(Role.WORKER, signed.signer) if is_author else None

@@ -68,7 +68,8 @@ def expand_indexes(coordinator: Coordinator, job_id: str, indexes: Iterable[str]
         digests.add(index)
         data = coordinator.blobs.store.read_prefix(job_id, index, MAX_INDEX_BYTES)
         with contextlib.suppress(MalformedError):
-            digests.update(CheckpointManifest.from_bytes(data).stages)
+            manifest = CheckpointManifest.from_bytes(data)
+            digests.update(manifest.stages, manifest.updates)
         with contextlib.suppress(MalformedError):
             evidence = EvidenceIndex.from_bytes(data)
             digests.update((evidence.qualifying_step.tensors, evidence.false_step.tensors))

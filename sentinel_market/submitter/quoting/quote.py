@@ -29,7 +29,7 @@ from sentinel_market.utils.text import format_duration, format_gigabytes
 
 _STARTUP_SECONDS: Final = 30
 # Two requests ask for the same job if they agree in the trainer's options and in these of the market.
-_IN_FINGERPRINT: Final = ("replicas", "audit", "num_audits", "keep_history")
+_IN_FINGERPRINT: Final = ("audit", "num_audits", "keep_history")
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -101,6 +101,8 @@ def plan_rounds(
     step_seconds = workload.step_seconds(training.batch_size, training.bits)
     usual_steps = max(_MIN_ROUND_STEPS, int(_USUAL_ROUND_SECONDS / step_seconds))
     round_steps = given_or(options.round_steps, max(1, min(usual_steps, _max_round_steps(workload, training, options))))
+    if num_replicas > 1:
+        round_steps = training.local_steps
     round_seconds = min(MAX_ROUND_SECONDS, max(_USUAL_ROUND_SECONDS, math.ceil(round_steps * step_seconds)))
 
     download_seconds = workload.catch_up_seconds(0, training.bits)

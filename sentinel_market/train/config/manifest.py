@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import operator
+from collections.abc import Sequence
 from typing import Annotated, Self
 
 from pydantic import Field
@@ -11,15 +13,22 @@ from sentinel_market.utils.blobs import JsonModel, digest_blob
 from sentinel_market.utils.errors import MalformedError
 
 
-def with_manifest(stage_blobs: list[bytes]) -> list[bytes]:
+def with_manifest(stage_blobs: list[bytes], updates: Sequence[str] = ()) -> list[bytes]:
     """Return all blobs of a checkpoint: those of its stages, and then their manifest."""
-    return [*stage_blobs, CheckpointManifest(stages=tuple(map(digest_blob, stage_blobs))).to_bytes()]
+    manifest = CheckpointManifest(stages=tuple(map(digest_blob, stage_blobs)), updates=tuple(updates))
+    return [*stage_blobs, manifest.to_bytes()]
 
 
 class CheckpointManifest(JsonModel):
-    """The index of a checkpoint: the digest of each stage's `engine.checkpoint.Checkpoint`."""
+    """The index of a checkpoint.
+
+    Attributes:
+        stages: The digest of each stage's `engine.checkpoint.Checkpoint`.
+        updates: In a swarm, the digest of each stage's merged update, which leads from the previous checkpoint to this.
+    """
 
     stages: Annotated[tuple[Digest, ...], Field(min_length=1, max_length=128)]
+    updates: Annotated[tuple[Digest, ...], Field(max_length=128, exclude_if=operator.not_)] = ()
 
     @classmethod
     def for_stages(cls, data: bytes, num_stages: int) -> Self:
@@ -27,4 +36,6 @@ class CheckpointManifest(JsonModel):
         manifest = cls.from_bytes(data)
         if len(manifest.stages) != num_stages:
             raise MalformedError(f"the checkpoint has {len(manifest.stages)} stages, and the run has {num_stages}")
+        if len(manifest.updates) not in (0, num_stages):
+            raise MalformedError(f"the checkpoint names {len(manifest.updates)} updates for {num_stages} stages")
         return manifest

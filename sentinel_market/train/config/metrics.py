@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from statistics import fmean
 
 StepMetrics = Mapping[str, float]
 """The metrics of one step under TRL's names, such as `loss`, `reward` and `grad_norm`. An undefined one is absent."""
@@ -47,3 +48,9 @@ def find_best(points: Iterable[HeldOutPoint]) -> HeldOutPoint | None:
     """Return the point with the lowest loss or the highest reward, if any has one. The later one wins a tie."""
     measured = (point for point in points if point.value is not None)
     return max(measured, key=lambda point: (point.merit, point.steps), default=None)
+
+
+def average_metrics(replicas: Sequence[StepMetrics]) -> StepMetrics:
+    """Return the mean of each metric over the replicas of a round that have it."""
+    names = dict.fromkeys(name for metrics in replicas for name in metrics)
+    return {name: fmean([metrics[name] for metrics in replicas if name in metrics]) for name in names}

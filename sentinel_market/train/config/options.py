@@ -57,7 +57,7 @@ class TrainOptions(spec.Hyperparameters):
         3, "Number of training epochs.", group=COMMON, inherit="never"
     )
     steps: spec.Steps | None = option(
-        None, "Number of optimizer steps, which overrides the epochs.", group=COMMON, inherit="never"
+        None, "Number of steps of all replicas together, which overrides the epochs.", group=COMMON, inherit="never"
     )
     batch_size: Annotated[int, Field(ge=1, le=1_000_000)] | None = option(
         None, "Examples per step, or completions per step in GRPO. Default: about 8, and more on a GPU.", group=COMMON
@@ -160,7 +160,7 @@ class TrainOptions(spec.Hyperparameters):
         None, "Learning rate at the end of the cosine schedule. Default: a tenth of the peak.", group=OPTIMIZER
     )
     warmup_steps: spec.WarmupSteps | None = option(
-        None, "Number of warmup steps. Default: 10 % of the steps, up to 100.", group=OPTIMIZER
+        None, "Number of warmup steps. Default: 10 % of the steps, up to 100 for each replica.", group=OPTIMIZER
     )
 
     rewards: _Rewards = option(
@@ -220,6 +220,18 @@ class TrainOptions(spec.Hyperparameters):
     stages: spec.Stages | None = option(
         None,
         "Number of pipeline stages. Default: 1, unless a pipeline is clearly cheaper.",
+        group=COMPUTE,
+        inherit="fixed",
+    )
+    replicas: spec.Replicas = option(
+        1,
+        "Number of data-parallel replicas, each with its own batch. On a network each has one worker per stage, and a "
+        "local run computes them in turn.",
+        group=COMPUTE,
+    )
+    local_steps: spec.NumLocalSteps | None = option(
+        None,
+        "Steps that each replica takes between two merges (DiLoCo). Default: 1, or more on slow links.",
         group=COMPUTE,
         inherit="fixed",
     )

@@ -49,6 +49,8 @@ ModuleName = Annotated[str, Field(pattern=r"^[a-z0-9_]{1,64}$")]
 MAX_TRAINABLE_TOKENS: Final = 64
 MAX_SAMPLED_TOKENS: Final = 1 << 20
 """The most tokens that one step may sample. It bounds the time to grade a step."""
+MAX_UPDATE_TOKENS: Final = 1 << 27
+"""The most tokens in the local steps of one update. They are all part of its evidence."""
 GradientBits = Literal[2, 4, 8, 32]
 Method = Literal["lora", "full"]
 
@@ -74,6 +76,7 @@ Temperature = Annotated[float, Field(ge=0.05, le=5)]
 MaxTokens = Annotated[int, Field(ge=1, le=8192)]
 Stages = Annotated[int, Field(ge=1, le=128)]
 Replicas = Annotated[int, Field(ge=1, le=256)]
+NumLocalSteps = Annotated[int, Field(ge=1, le=10_000)]
 
 # This pydantic configuration is for untrusted input: no unknown fields, no type conversion, and no NaN or Inf.
 STRICT: Final = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False)
@@ -260,7 +263,9 @@ class TrainingSection(Hyperparameters):
     """The hyperparameters, with the values that the planner has chosen.
 
     Attributes:
-        steps: The optimizer steps of all replicas together.
+        steps: The steps of all replicas together. A step is one batch of one replica.
+        local_steps: The steps in one update of a replica. With 1 an update is a gradient, and otherwise a change of
+            the weights. See `engine.merge`.
         batch_size: Sequences in one step of one replica. With `sampling` they are completions, in whole groups.
         microbatch_size: The most sequences in one forward pass.
         bits: Bits for each element of the quantized gradient. With 32 it is not quantized.
@@ -273,6 +278,7 @@ class TrainingSection(Hyperparameters):
     """
 
     steps: Steps
+    local_steps: Annotated[NumLocalSteps, Field(exclude_if=lambda steps: steps == 1)] = 1
     batch_size: BatchSize = 8
     microbatch_size: BatchSize = 8
     bits: GradientBits = 8
@@ -292,6 +298,16 @@ class TrainingSection(Hyperparameters):
     def rows_per_step(self) -> int:
         """The rows of the data that one step of one replica reads: sequences, or prompts."""
         return self.batch_size // (1 if self.sampling is None else self.sampling.group_size)
+
+    @property
+    def num_microbatches(self) -> int:
+        """The microbatches in a step that does not sample."""
+        return -(-self.batch_size // self.microbatch_size)
+
+    @property
+    def merged_bits(self) -> GradientBits:
+        """The bit width of a swarm's merged update. A mean has finer steps than its terms, so 2 bits are too few."""
+        return 4 if self.bits == 2 else self.bits
 
     @property
     def main_metric(self) -> Literal["loss", "reward"]:
@@ -314,7 +330,7 @@ class ParallelismSection:
 
     Attributes:
         stages: The number of pipeline stages, which are ranges of consecutive layers.
-        replicas: The number of copies of the model. Each trains on its own batches.
+        replicas: The number of copies of the model. Each computes updates on its own batches, and all apply their mean.
     """
 
     stages: Stages = 1
@@ -386,6 +402,11 @@ class TrainSpec:
     parallelism: ParallelismSection = field(default_factory=ParallelismSection)
     start: StartSection = field(default_factory=StartSection)
 
+    @property
+    def is_swarm(self) -> bool:
+        """Whether several replicas share the model."""
+        return self.parallelism.replicas > 1
+
     def to_bytes(self) -> bytes:
         """Return the spec as JSON. Equal specs give equal bytes."""
         return _json_adapter(type(self)).dump_json(self, indent=1, warnings=False)
@@ -428,7 +449,7 @@ class TrainSpec:
             problems.append(f"warmup_steps is {training.warmup_steps}; the run has only {training.steps} steps")
         if training.min_learning_rate > training.learning_rate:
             problems.append(f"min_learning_rate is {training.min_learning_rate}; it must not be above learning_rate")
-        problems += self._sampling_contradictions()
+        problems += self._sampling_contradictions() + self._local_steps_contradictions()
         if OBJECTIVES[training.objective].needs_whole_model:
             objective = f"the objective {training.objective}"
             if self.model.method != "lora":
@@ -444,6 +465,21 @@ class TrainSpec:
         if not (self.model.name + self.model.revision).isprintable():
             problems.append("the name of the model has characters that cannot be printed")
         return problems
+
+    def _local_steps_contradictions(self) -> list[str]:
+        training = self.training
+        if (local_steps := training.local_steps) == 1:
+            return []
+        most = MAX_UPDATE_TOKENS // (training.batch_size * max(1, self.model.seq_len))
+        needs = {
+            "--replicas 2 or more": self.is_swarm,
+            "--stages 1": self.parallelism.stages == 1,
+            "an objective other than grpo": training.sampling is None,
+            "a compute class without tensor parallelism": self.compute_class.tensor_parallel == 1,
+            f"--steps that are a multiple of it, and not {training.steps}": training.steps % local_steps == 0,
+            f"a smaller --batch-size, since this one allows {most}": local_steps <= most,
+        }
+        return [f"local_steps is {local_steps}; that needs {need}" for need, is_met in needs.items() if not is_met]
 
     def _sampling_contradictions(self) -> list[str]:
         model, training, sampling = self.model, self.training, self.training.sampling

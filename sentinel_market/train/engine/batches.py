@@ -6,11 +6,14 @@ step. In shapes, B is the microbatch size, T the sequence length, and D the hidd
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import lru_cache
+from typing import Final
 
 import blake3
 import numpy as np
+import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
@@ -18,6 +21,9 @@ from sentinel_market.train.config.objectives import DEFAULT_OBJECTIVE, OBJECTIVE
 from sentinel_market.train.data.corpus import IGNORED, Sequences
 from sentinel_market.train.engine.completions import Prompts
 from sentinel_market.train.engine.config import TrainingConfig
+
+_RAMP_STEPS: Final = 4
+"""A fresh AdamW moves every weight by the whole learning rate, so the rate of local steps rises over this many."""
 
 
 @dataclass(frozen=True)
@@ -43,10 +49,44 @@ class Microbatch:
 
 
 @dataclass(frozen=True)
+class LocalSteps:
+    """The rows of the H consecutive steps in one update.
+
+    Attributes:
+        tokens, targets: int32, shape [H * batch_size, T], as in `data.corpus.Sequences`.
+        position: The place of the first step in the learning rate schedule.
+    """
+
+    tokens: Tensor
+    targets: Tensor
+    position: int
+
+    def batches(self, config: TrainingConfig) -> Iterator[Batch]:
+        """Yield the batch of each step."""
+        sequences = Sequences(self.tokens, self.targets)
+        for start in range(0, len(sequences), config.batch_size):
+            rows = list(range(start, start + config.batch_size))
+            yield make_batch(sequences, rows, config.microbatch_size, objective=config.objective)
+
+    def learning_rates(self, config: TrainingConfig) -> list[float]:
+        """Return the inner learning rate of each step."""
+        ramp = min(_RAMP_STEPS, config.local_steps)
+        return [
+            config.learning_rate_at(self.position + step * config.replicas) * min(1.0, (step + 1) / ramp)
+            for step in range(len(self.tokens) // config.batch_size)
+        ]
+
+    def to_tensors(self) -> dict[str, Tensor]:
+        """Return the fields as tensors, by name."""
+        return {"tokens": self.tokens, "targets": self.targets, "position": torch.tensor(self.position)}
+
+
+@dataclass(frozen=True)
 class Batch:
     """The microbatches of a step, or some of them. The loss is a mean over the `num_targets` of the whole step.
 
     A step that samples has only `prompts`. Its microbatches follow from the completions, and are never published.
+    An update of several steps has only `local_steps`.
 
     Attributes:
         reference_adapter: `Corpus.reference_adapter`. It is in the batch, so that a step replays without the corpus.
@@ -56,10 +96,11 @@ class Batch:
     num_targets: int
     prompts: Prompts | None = None
     reference_adapter: Tensor | None = None
+    local_steps: LocalSteps | None = None
 
 
-def batch_index(cursor: int, replica: int = 0, num_replicas: int = 1) -> int:
-    """Return the index of the batch that a replica reads after it has read `cursor` batches.
+def batch_index(cursor: int, replica: int = 0, num_replicas: int = 1, local_steps: int = 1) -> int:
+    """Return the index of the first batch of a replica's update, after it has read `cursor` batches.
 
     `num_replicas` is the spec's number, also while a replica is idle. If it changed, batches would repeat.
 
@@ -68,7 +109,7 @@ def batch_index(cursor: int, replica: int = 0, num_replicas: int = 1) -> int:
     """
     if not 0 <= replica < num_replicas:
         raise ValueError(f"there is no replica {replica} among {num_replicas}")
-    return cursor * num_replicas + replica
+    return cursor * num_replicas + replica * local_steps
 
 
 def batch_rows(num_rows: int, index: int, config: TrainingConfig) -> list[int]:

@@ -1,12 +1,11 @@
-"""The training state of a pipeline stage, and its two transitions: an optimizer step, and a merge of the replicas.
+"""The training state of a pipeline stage, and its AdamW step.
 
-Both give the same bits on every machine, so the weights of any step follow from a checkpoint and the gradients
+The step gives the same bits on every machine, so the weights of any step follow from a checkpoint and the gradients
 since. N is the length of a stage's flat vector of trainable weights (see `models.layout`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -40,7 +39,8 @@ class Checkpoint:
     """The trained weights of a stage and AdamW's two moments: fp32, shape [N] each.
 
     `step` counts the gradients that the moments have seen, and decides their bias correction. With several replicas it
-    is smaller than the position in the learning rate schedule, which counts the steps of all replicas.
+    is smaller than the position in the learning rate schedule, which counts the steps of all replicas. With local
+    steps, `first_moment` is the velocity of the outer optimizer, and `second_moment` is not used.
     """
 
     weights: Tensor
@@ -127,35 +127,3 @@ def apply_gradient(
         if not np.isfinite(weights[chunk].numpy()).all() or not np.isfinite(second_moment[chunk].numpy()).all():
             raise NonFiniteError("the optimizer step gives NaN or Inf")
     return Checkpoint(weights=weights, first_moment=first_moment, second_moment=second_moment, step=checkpoint.step + 1)
-
-
-def merge_replicas(start: Checkpoint, replicas: Sequence[Checkpoint]) -> Checkpoint:
-    """Return the mean of the replicas' weights and moments, each weighted by the steps that it did since `start`.
-
-    This is local SGD, or DiLoCo (https://arxiv.org/abs/2311.08105) without an outer optimizer. The order of the
-    replicas decides the last bit, so every machine must pass them in the same order.
-    """
-    active = [replica for replica in replicas if replica.step > start.step]
-    if not active:
-        return start
-    if len(active) == 1:
-        return active[0]
-    step_counts = [replica.step - start.step for replica in active]
-    weighted_steps = sum(replica.step * count for replica, count in zip(active, step_counts, strict=True))
-    return Checkpoint(
-        weights=_weighted_mean([replica.weights for replica in active], step_counts),
-        first_moment=_weighted_mean([replica.first_moment for replica in active], step_counts),
-        second_moment=_weighted_mean([replica.second_moment for replica in active], step_counts),
-        step=weighted_steps // sum(step_counts),
-    )
-
-
-def _weighted_mean(vectors: Sequence[Tensor], counts: Sequence[int]) -> Tensor:
-    """Return the mean of fp32 vectors [N]. It is summed in fp64 and rounded once."""
-    mean = torch.empty_like(vectors[0])
-    for chunk in split(len(mean), _CHUNK):
-        total = torch.zeros_like(mean[chunk], dtype=torch.float64)
-        for vector, count in zip(vectors, counts, strict=True):
-            total += vector[chunk].double() * count
-        mean[chunk] = total / sum(counts)
-    return mean

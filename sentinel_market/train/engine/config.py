@@ -10,16 +10,18 @@ from sentinel_market.train.config.spec import TrainingSection
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class TrainingConfig(TrainingSection):
-    """A run's hyperparameters, with the two values from other parts of the spec that a step needs.
+    """A run's hyperparameters, with the values from other parts of the spec that a step needs.
 
     `TrainingSection` declares each hyperparameter with its default and its range, which reading a spec enforces.
 
     Attributes:
         seed: The random seed for the order of the batches and for the initial weights.
+        replicas: The schedule advances once in this many steps.
         steps_before: The steps of the runs that this one continues. They count in the schedule and in `warmup_steps`.
     """
 
     seed: int = 0
+    replicas: int = 1
     steps_before: int = 0
 
     def clipping_bound(self, num_stages: int) -> float:
@@ -28,11 +30,12 @@ class TrainingConfig(TrainingSection):
 
     def learning_rate_at(self, position: int) -> float:
         """Return the learning rate after `position` steps of this run: linear warm-up, then cosine decay."""
-        step = self.steps_before + position
-        if step < self.warmup_steps:
-            return round(self.learning_rate * (step + 1) / self.warmup_steps, 12)
-        span = self.steps_before + self.steps - 1 - self.warmup_steps
-        progress = min(1.0, (step - self.warmup_steps) / span) if span > 0 else 1.0
+        step = (self.steps_before + position) // self.replicas
+        warmup = math.ceil(self.warmup_steps / self.replicas)
+        if step < warmup:
+            return round(self.learning_rate * (step + 1) / warmup, 12)
+        span = math.ceil((self.steps_before + self.steps) / self.replicas) - 1 - warmup
+        progress = min(1.0, (step - warmup) / span) if span > 0 else 1.0
         share = 0.5 * (1.0 + _cosine(math.pi * progress))
         return round(self.min_learning_rate + (self.learning_rate - self.min_learning_rate) * share, 12)
 

@@ -49,7 +49,12 @@ def clip_gradient(gradient: Tensor, bound: float) -> tuple[Tensor, float]:
         NonFiniteError: The norm is NaN or overflows.
     """
     norm = gradient_norm(gradient)
+    factor = clipping_factor(norm, bound)
+    return (gradient if factor == 1 else gradient * factor), norm
+
+
+def clipping_factor(norm: float, bound: float) -> float:
+    """Return the factor that clips a gradient of this norm. Raises NonFiniteError if the norm is NaN or Inf."""
     if not math.isfinite(norm):
         raise NonFiniteError("the norm of the gradient is NaN or Inf")
-    factor = bound / (norm + 1e-6)
-    return (gradient if factor >= 1 else gradient * factor), norm
+    return min(1.0, bound / (norm + 1e-6))

@@ -13,7 +13,7 @@ from blake3 import blake3
 from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.train.config.spec import TrainSpec
 from sentinel_market.train.data.corpus import Corpus
-from sentinel_market.train.engine.batches import Batch, batch_index, batch_rows
+from sentinel_market.train.engine.batches import Batch, LocalSteps, batch_index, batch_rows
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.objectives import TRAINING_OBJECTIVES
 from sentinel_market.train.models.layout import flat_size
@@ -23,7 +23,7 @@ from sentinel_market.utils.errors import ConfigError
 def training_config(spec: TrainSpec) -> TrainingConfig:
     """Return the settings of a run's steps. Positions in its schedule count from the start of this run."""
     settings = {field.name: getattr(spec.training, field.name) for field in fields(spec.training)}
-    return TrainingConfig(**settings, seed=spec.seed, steps_before=spec.start.steps)
+    return TrainingConfig(**settings, seed=spec.seed, replicas=spec.parallelism.replicas, steps_before=spec.start.steps)
 
 
 def read_corpus(spec: TrainSpec, data: bytes) -> Corpus:
@@ -53,12 +53,23 @@ def require_valid_reference(spec: TrainSpec, corpus: Corpus) -> None:
         raise ConfigError(f"its reference adapter is not {size} finite numbers in fp32")
 
 
-def train_batch(spec: TrainSpec, corpus: Corpus, replica: int, cursor: int) -> Batch:
-    """Return the batch that a replica reads after it has read `cursor` batches of this run."""
+def train_batch(spec: TrainSpec, corpus: Corpus, replica: int, cursor: int, *, max_steps: int | None = None) -> Batch:
+    """Return the batch of a replica's update, after it has read `cursor` batches of this run.
+
+    Args:
+        max_steps: Take only this many of an update's local steps.
+    """
     # A run that continues earlier ones skips the batches that they have read.
     first_index = spec.start.sequences // spec.training.batch_size
-    index = first_index + batch_index(cursor, replica, spec.parallelism.replicas)
     config = training_config(spec)
+    index = first_index + batch_index(cursor, replica, config.replicas, config.local_steps)
+    if config.local_steps > 1:
+        indices = range(index, index + config.local_steps)[:max_steps]
+        tokens, targets = corpus.train.take(
+            [row for at in indices for row in batch_rows(len(corpus.train), at, config)]
+        )
+        steps = LocalSteps(tokens.int(), targets.int(), position=cursor * config.replicas)
+        return Batch((), 0, reference_adapter=corpus.reference_adapter, local_steps=steps)
     rows = batch_rows(len(corpus.train), index, config)
     return TRAINING_OBJECTIVES[config.objective].make_batch(corpus, corpus.train, rows, index=index, config=config)
 

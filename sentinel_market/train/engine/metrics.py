@@ -24,6 +24,8 @@ def step_metrics(update: Update, config: TrainingSection) -> dict[str, float]:
     """
     if update.completions is not None and config.sampling is not None:
         return _measure_completions(update.completions, config.sampling)
+    if update.step_losses is not None:
+        return {"loss": fmean(update.step_losses.tolist())}
     has_losses = any(output.losses is not None for output in update.outputs)
     return {"loss": mean_loss(update.outputs)} if has_losses else {}
 

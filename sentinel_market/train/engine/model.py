@@ -27,6 +27,7 @@ from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.experts import run_experts_in_order
 from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.objectives import TRAINING_OBJECTIVES
+from sentinel_market.train.engine.optimizer import InnerAdamW
 from sentinel_market.train.engine.precision import autocast
 from sentinel_market.train.engine.sampling import sample_tokens
 from sentinel_market.train.engine.stage import Stage
@@ -81,6 +82,7 @@ class StageModel(nn.Module, Stage):
         # For each forward pass that awaits its backward pass, this has the inputs and the result, if they are kept.
         self._pending: deque[tuple[Microbatch, Tensor] | None] = deque()
         self._reference: list[Tensor] | None = None
+        self._inner_optimizer: InnerAdamW | None = None
         self.is_reference = False
         self._own_layers = stage_layers(section, stage, num_stages)
         self.transformer = self._build_transformer(precision)
@@ -170,10 +172,23 @@ class StageModel(nn.Module, Stage):
     @torch.no_grad()
     def load_weights(self, weights: Tensor) -> None:
         self._pending.clear()
-        self._reference = None
+        self._reference = self._inner_optimizer = None
         for spec, parameter in zip(self.specs, self.trained_parameters, strict=True):
             parameter.copy_(spec.view(weights))
             parameter.grad = None
+
+    def step_locally(self, lr: float, config: TrainingConfig) -> float:
+        if self._inner_optimizer is None:
+            self._inner_optimizer = InnerAdamW(self.trained_parameters, [spec.decay for spec in self.specs])
+        with portable_arithmetic() if self.portable else nullcontext():
+            return self._inner_optimizer.step(lr, config)
+
+    @torch.no_grad()
+    def read_weights(self) -> Tensor:
+        weights = torch.zeros(self.size)
+        for spec, parameter in zip(self.specs, self.trained_parameters, strict=True):
+            spec.view(weights).copy_(parameter)
+        return weights
 
     def sample(
         self, prompts: Sequence[Sequence[int]], config: TrainingConfig, index: int | None

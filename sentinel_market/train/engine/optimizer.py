@@ -12,14 +12,21 @@ With t = checkpoint.step + 1 and lr = learning_rate_at(position), a step is:
 5. weights <- weights - (m / d) * (lr / (1 - beta1^t))
 
 Powers are taken by repeated squaring, and the learning rate is rounded to 12 decimals, so that libm cannot differ.
+
+`InnerAdamW` takes the same steps on the device, for a swarm's local steps. Its bits are those of a compute class.
 """
 
 from __future__ import annotations
 
+import math
+from collections.abc import Sequence
+
 import numpy as np
+import torch
 from torch import Tensor
 
 from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.gradient import clipping_factor
 
 
 def _power(base: float, exponent: int) -> float:
@@ -80,3 +87,41 @@ def adamw_step_(
         np.divide(first, term, out=term)
         term *= fp32(lr / correction1)
         values -= term
+
+
+class InnerAdamW:
+    """A fresh AdamW with gradient clipping, whose moments lie beside the parameters.
+
+    `torch.optim.AdamW` would use operations that the portable class lacks, and the system's `pow`.
+
+    Args:
+        decays: Whether weight decay applies, for each parameter.
+    """
+
+    def __init__(self, parameters: Sequence[Tensor], decays: Sequence[bool]) -> None:
+        self._parameters = parameters
+        self._decays = decays
+        self._moments = [(torch.zeros_like(parameter), torch.zeros_like(parameter)) for parameter in parameters]
+        self._num_steps = 0
+
+    @torch.no_grad()
+    def step(self, lr: float, config: TrainingConfig) -> float:
+        """Apply the gradients and clear them. Return their norm before clipping, or raise NonFiniteError."""
+        squares = [(grad * grad).sum() for parameter in self._parameters if (grad := parameter.grad) is not None]
+        norm = math.sqrt(math.fsum(map(float, squares)))
+        factor = clipping_factor(norm, config.max_grad_norm)
+        self._num_steps += 1
+        correction1 = 1.0 - _power(config.beta1, self._num_steps)
+        correction2 = 1.0 - _power(config.beta2, self._num_steps)
+        for parameter, decays, (m, v) in zip(self._parameters, self._decays, self._moments, strict=True):
+            if (grad := parameter.grad) is None:  # No token has reached this expert.
+                continue
+            parameter.grad = None
+            grad = grad * factor
+            m.mul_(config.beta1).add_(grad * (1.0 - config.beta1))
+            v.mul_(config.beta2).add_(grad.mul_(grad).mul_(1.0 - config.beta2))
+            if decays:
+                parameter.mul_(1.0 - lr * config.weight_decay)
+            denominator = (v * (1.0 / correction2)).sqrt().add_(config.eps)
+            parameter.sub_((m / denominator).mul_(lr / correction1))
+        return norm

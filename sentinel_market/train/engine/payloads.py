@@ -8,24 +8,24 @@ The readers here bound the size and check the gradient. The caller must check th
 
 from __future__ import annotations
 
-from dataclasses import fields
+from dataclasses import fields, replace
 
 from torch import Tensor
 
 from sentinel_market.train.config.boundaries import boundary_bytes
-from sentinel_market.train.engine.batches import Batch, Microbatch
+from sentinel_market.train.engine.batches import Batch
 from sentinel_market.train.engine.codecs.gradients import BLOCK_SIZE, QuantizedGradient
 from sentinel_market.train.engine.completions import Completions
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput, present_tensors
-from sentinel_market.train.engine.pipeline import boundary_shape
-from sentinel_market.train.engine.stage import Stage, StageLayout
+from sentinel_market.train.engine.stage import StageLayout
 from sentinel_market.train.engine.step import Update
 from sentinel_market.train.engine.tensors import file_limit, load_tensors, pop_prefixed, save_tensors, with_prefix
 from sentinel_market.utils.errors import MalformedError
 
 # These are an activation or an input gradient, and the losses.
 _MAX_OUTPUT_TENSORS = 2
+_STEP_LOSSES = "losses.steps"
 
 
 def encode_update(update: Update) -> bytes:
@@ -35,6 +35,8 @@ def encode_update(update: Update) -> bytes:
     for index, output in enumerate(update.outputs):
         if output.losses is not None:
             tensors[f"losses.{index}"] = output.losses
+    if update.step_losses is not None:
+        tensors[_STEP_LOSSES] = update.step_losses
     if update.completions is not None:
         tensors |= with_prefix("completions", update.completions.to_tensors())
     return save_tensors(tensors)
@@ -55,7 +57,9 @@ def decode_update(data: bytes, model: StageLayout, batch: Batch, *, config: Trai
     completions = _pop_completions(tensors, model, config)
     indices = range(len(batch.microbatches))
     outputs = tuple(MicrobatchOutput(losses=tensors.pop(f"losses.{index}", None)) for index in indices)
-    return Update(outputs, QuantizedGradient.from_tensors(tensors, size=model.size, bits=config.bits), completions)
+    step_losses = tensors.pop(_STEP_LOSSES, None)
+    gradient = QuantizedGradient.from_tensors(tensors, size=model.size, bits=config.bits)
+    return Update(outputs, gradient, completions, step_losses=step_losses)
 
 
 def decode_gradient(data: bytes, model: StageLayout, config: TrainingConfig) -> QuantizedGradient:
@@ -63,6 +67,16 @@ def decode_gradient(data: bytes, model: StageLayout, config: TrainingConfig) -> 
     tensors = _load_update(data, model, config)
     gradient = {name: tensor for name, tensor in tensors.items() if not name.startswith(("losses.", "completions."))}
     return QuantizedGradient.from_tensors(gradient, size=model.size, bits=config.bits)
+
+
+def encode_merged(merged: QuantizedGradient) -> bytes:
+    """Return the blob of a swarm's merged update."""
+    return save_tensors(merged.to_tensors())
+
+
+def merged_config(config: TrainingConfig) -> TrainingConfig:
+    """Return the settings with which `max_update_bytes` and `decode_gradient` read a swarm's merged update."""
+    return replace(config, bits=config.merged_bits)
 
 
 def decode_completions(data: bytes, model: StageLayout, config: TrainingConfig) -> Completions | None:
@@ -82,19 +96,20 @@ def save_output(output: MicrobatchOutput) -> bytes:
     return save_tensors(present_tensors(output))
 
 
-def max_output_bytes(model: Stage, microbatch: Microbatch, config: TrainingConfig) -> int:
+def max_output_bytes(model: StageLayout, config: TrainingConfig) -> int:
     """Return the size limit of a tensor message's blob."""
-    return file_limit(_MAX_OUTPUT_TENSORS, _output_payload_bytes(model, microbatch, config))
+    return file_limit(_MAX_OUTPUT_TENSORS, _output_payload_bytes(model, config))
 
 
-def load_output(data: bytes, model: Stage, microbatch: Microbatch, config: TrainingConfig) -> MicrobatchOutput:
+def load_output(data: bytes, model: StageLayout, config: TrainingConfig) -> MicrobatchOutput:
     """Read the blob of an untrusted tensor message. The caller must check its codes.
 
     Raises:
-        MalformedError: The data does not hold the outputs of this microbatch.
+        MalformedError: The data does not hold the outputs of a microbatch.
     """
-    payload_bytes = _output_payload_bytes(model, microbatch, config)
-    tensors = load_tensors(data, max_tensors=_MAX_OUTPUT_TENSORS, max_payload_bytes=payload_bytes)
+    tensors = load_tensors(
+        data, max_tensors=_MAX_OUTPUT_TENSORS, max_payload_bytes=_output_payload_bytes(model, config)
+    )
     if not tensors.keys() <= {field.name for field in fields(MicrobatchOutput)}:
         raise MalformedError("the tensors are not the outputs of a microbatch")
     return MicrobatchOutput(**tensors)
@@ -114,9 +129,12 @@ def _max_update_tensors(config: TrainingConfig) -> int:
 def _update_payload_bytes(model: StageLayout, config: TrainingConfig) -> int:
     """Return the most bytes of an update's tensors: the codes, an fp32 scale per block, and those of the tokens."""
     gradient_bytes = model.size * config.bits // 8 + 4 * model.size // BLOCK_SIZE
-    return gradient_bytes + config.batch_size * config.published_bytes(model.section.seq_len)
+    return gradient_bytes + max(
+        config.batch_size * config.published_bytes(model.section.seq_len), 4 * config.local_steps
+    )
 
 
-def _output_payload_bytes(model: Stage, microbatch: Microbatch, config: TrainingConfig) -> int:
+def _output_payload_bytes(model: StageLayout, config: TrainingConfig) -> int:
     """Return the most bytes of an output's tensors: an activation, which is no smaller than a gradient, and losses."""
-    return boundary_bytes(config, boundary_shape(model, microbatch), "forward") + 4 * microbatch.tokens.numel()
+    rows, length = min(config.microbatch_size, config.batch_size), model.section.seq_len
+    return boundary_bytes(config, (rows, length, model.section.dim), "forward") + 4 * rows * length

@@ -107,6 +107,10 @@ class Stage(StageLayout, ABC):
         gradient, self.grad_norm = clip_gradient(self.accumulated_gradient(), config.clipping_bound(self.num_stages))
         return gradient
 
+    def compute_change(self, weights: Tensor) -> Tensor:
+        """Return the loaded `weights` minus those after the local steps since: fp32, shape [N]."""
+        return weights - self.read_weights()
+
     @abstractmethod
     def load_weights(self, weights: Tensor) -> None:
         """Load the trained weights (fp32, shape [N]), and zero the gradient. Every computation starts with this."""
@@ -120,6 +124,17 @@ class Stage(StageLayout, ABC):
         self, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
     ) -> list[MicrobatchOutput]:
         """Do the work of `compute_outputs`, without checking the outputs."""
+
+    @abstractmethod
+    def step_locally(self, lr: float, config: TrainingConfig) -> float:
+        """Take a step of `optimizer.InnerAdamW`, which `load_weights` resets, and return the gradient's norm.
+
+        The stage must be the whole model, on one device. Raises NonFiniteError.
+        """
+
+    @abstractmethod
+    def read_weights(self) -> Tensor:
+        """Return the trained weights after the local steps so far: fp32, shape [N]."""
 
     @abstractmethod
     def sample(

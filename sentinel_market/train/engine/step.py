@@ -8,13 +8,14 @@ as codes; see `codecs.boundaries`.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from statistics import fmean
 
 import torch
 from torch import Tensor
 
-from sentinel_market.train.engine.batches import Batch
+from sentinel_market.train.engine.batches import Batch, LocalSteps
 from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.train.engine.codecs.gradients import QuantizedGradient, quantize_gradient
 from sentinel_market.train.engine.completions import Completions, Grade, grade_completions
@@ -39,12 +40,16 @@ class Update:
     The gradient is None where a pipeline stage hands on the outputs of a microbatch before its step is complete.
     A step that samples has `completions` in place of outputs. `grad_norm` is the gradient's norm before clipping.
     It is only for logging, so a blob or a claim does not hold it.
+
+    After H local steps, `gradient` is the change of the weights. In place of outputs there are `step_losses`, the mean
+    loss of each step: fp32, shape [H].
     """
 
     outputs: tuple[MicrobatchOutput, ...]
     gradient: QuantizedGradient | None
     completions: Completions | None = None
     grad_norm: float = 0.0
+    step_losses: Tensor | None = None
 
 
 @dataclass(frozen=True)
@@ -67,6 +72,7 @@ def compute_update(
     config: TrainingConfig,
     link: PipelineLink | None = None,
     grade: Grade = grade_completions,
+    after_local_step: Callable[[], None] = lambda: None,
 ) -> Update:
     """Run a step forward and backward, and return its outputs with the clipped and quantized gradient.
 
@@ -74,17 +80,32 @@ def compute_update(
         weights: fp32, shape [N].
         link: The source of a pipeline stage's incoming tensors. Without one, the batch must hold their codes.
         grade: The source of the scores in a step that samples. By default Python rewards run in the sandbox.
+        after_local_step: If the batch has local steps, it is called after each, and may raise to cancel.
 
     Raises:
         NonFiniteError: An output or the gradient contains NaN or Inf.
         RewardError: A reward has failed.
     """
     _load(model, weights, batch)
+    if batch.local_steps is not None:
+        return _run_local_steps(model, weights, batch.local_steps, config, after_local_step)
     batch, completions = TRAINING_OBJECTIVES[config.objective].roll_out(model, batch, config, grade)
     outputs = _run_loaded(model, batch, config, link)
     gradient = quantize_gradient(model.compute_gradient(config), config.bits)
     # The losses of sampled tokens follow from the rewards, so they are not published.
     return Update(outputs if completions is None else (), gradient, completions, model.grad_norm)
+
+
+def _run_local_steps(
+    model: Stage, weights: Tensor, steps: LocalSteps, config: TrainingConfig, after_step: Callable[[], None]
+) -> Update:
+    losses, norms = [], []
+    for batch, lr in zip(steps.batches(config), steps.learning_rates(config), strict=True):
+        losses.append(mean_loss(_run_loaded(model, batch, config, link=None)))
+        norms.append(model.step_locally(lr, config))
+        after_step()
+    change = quantize_gradient(model.compute_change(weights), config.bits)
+    return Update((), change, grad_norm=fmean(norms), step_losses=torch.tensor(losses))
 
 
 def compute_gradient(
@@ -160,32 +181,48 @@ def train_pipeline_step(
     position: int,
     grade: Grade = grade_completions,
 ) -> tuple[list[Checkpoint], Update]:
-    """Run one step through all stages in this process. Return the state of each after it, and the last one's update.
-
-    The update has the `grad_norm` of the whole model.
+    """Run one step through all stages in this process. Return the state of each after it, and their joined update.
 
     Raises:
         NonFiniteError: Training has diverged.
     """
+    weights = [checkpoint.weights for checkpoint in checkpoints]
+    updates = compute_pipeline_updates(stages, weights, batch, config=config, grade=grade)
+    next_checkpoints = []
+    for model, checkpoint, update in zip(stages, checkpoints, updates, strict=True):
+        assert update.gradient is not None
+        next_checkpoints.append(apply_gradient(model, checkpoint, update.gradient, config=config, position=position))
+    return next_checkpoints, join_stage_updates(updates)
+
+
+def compute_pipeline_updates(
+    stages: Sequence[Stage],
+    weights: Sequence[Tensor],
+    batch: Batch,
+    *,
+    config: TrainingConfig,
+    grade: Grade = grade_completions,
+) -> list[Update]:
+    """Run a batch through all stages in this process, and return the update of each. Raises NonFiniteError."""
     # First run forward to get the input of each stage.
     stage_batches = [batch]
     for model in stages[:-1]:
-        activations = forward_stage(model, checkpoints[model.stage].weights, stage_batches[-1], config=config)
+        activations = forward_stage(model, weights[model.stage], stage_batches[-1], config=config)
         stage_batches.append(with_activations(batch, activations))
 
-    # Then train the stages from the last to the first. Each needs the gradient that the stage after it sends back.
-    next_checkpoints: list[Checkpoint] = []
+    # Then go from the last stage to the first. Each needs the gradient that the stage after it sends back.
     updates: list[Update] = []
     for model in reversed(stages):
         stage_batch = stage_batches[model.stage]
         if not model.is_last:
             stage_batch = with_output_gradients(stage_batch, updates[0].outputs)
-        checkpoint, update = train_step(
-            model, checkpoints[model.stage], stage_batch, config=config, position=position, grade=grade
-        )
-        next_checkpoints.insert(0, checkpoint)
-        updates.insert(0, update)
-    return next_checkpoints, replace(updates[-1], grad_norm=math.hypot(*(update.grad_norm for update in updates)))
+        updates.insert(0, compute_update(model, weights[model.stage], stage_batch, config=config, grade=grade))
+    return updates
+
+
+def join_stage_updates(updates: Sequence[Update]) -> Update:
+    """Return the last stage's update, with the `grad_norm` of the whole model."""
+    return replace(updates[-1], grad_norm=math.hypot(*(update.grad_norm for update in updates)))
 
 
 def forward_stage(model: Stage, weights: Tensor, batch: Batch, *, config: TrainingConfig) -> list[Tensor]:

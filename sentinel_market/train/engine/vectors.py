@@ -32,11 +32,11 @@ from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.config.spec import ModelSection, Precision, SamplingSection
 from sentinel_market.train.data.corpus import IGNORED
 from sentinel_market.train.engine.batches import Batch, Microbatch, count_targets
-from sentinel_market.train.engine.checkpoint import Checkpoint, merge_replicas
 from sentinel_market.train.engine.codecs.boundaries import get_codec
 from sentinel_market.train.engine.codecs.gradients import BLOCK_SIZE, quantize_gradient
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import clip_gradient, gradient_norm, present_tensors
+from sentinel_market.train.engine.merge import Contribution, merge_updates
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.optimizer import adamw_step_
 from sentinel_market.train.engine.step import compute_gradient, forward_stage, with_activations, with_output_gradients
@@ -268,13 +268,12 @@ def _optimizer() -> list[Tensor]:
 
 
 def _merge() -> list[Tensor]:
-    vectors = {step: _gradient(f"replica {step}") for step in (0, 3, 7, 11)}
-    start, *replicas = (
-        Checkpoint(weights=vector, first_moment=-vector, second_moment=vector.abs(), step=step)
-        for step, vector in vectors.items()
-    )
-    merged = merge_replicas(start, replicas)
-    return [merged.weights, merged.first_moment, merged.second_moment]
+    config = replace(_CONFIG, local_steps=3)
+    contributions = [
+        Contribution(partial(quantize_gradient, _gradient(f"replica {weight}") * weight, 8), weight, limit=3.3)
+        for weight in (3, 7, 11)
+    ]
+    return list(merge_updates(contributions, config).to_tensors().values())
 
 
 def _small_llama(**settings: Any) -> ModelSection:

@@ -60,7 +60,8 @@ def choose_batch_size(workload: Workload, data: DataShape, options: TrainOptions
         return given
     if workload.sampling is not None:
         return _GROUPS_PER_STEP * workload.sampling.group_size
-    sequences_read = math.ceil(data.sequences * options.epochs)
+    sequences_read = math.ceil(data.sequences * options.epochs / options.replicas)  # This is for each replica.
+    given_steps = (options.steps or 0) // options.replicas
     batch_size = min(data.sequences_for(_EXAMPLES_PER_STEP), sequences_read // _MIN_STEPS)
 
     sequence_seconds = workload.compute_seconds(workload.microbatch_size) / workload.microbatch_size
@@ -68,7 +69,7 @@ def choose_batch_size(workload: Workload, data: DataShape, options: TrainOptions
         # A GPU idles while the CPU runs the optimizer, and in a microbatch that is not full.
         busy_seconds = workload.optimizer_seconds() / OVERHEAD_SHARE
         busy_size = workload.microbatch_size * math.ceil(busy_seconds / sequence_seconds / workload.microbatch_size)
-        affordable_size = sequences_read // max(_MIN_STEPS_WHEN_BUSY, options.steps or 0)
+        affordable_size = sequences_read // max(_MIN_STEPS_WHEN_BUSY, given_steps)
         batch_size = max(batch_size, min(busy_size, affordable_size, MAX_BATCH_SIZE))
 
     # Enlarge the step until it takes as long as the upload of its gradient.
@@ -76,7 +77,7 @@ def choose_batch_size(workload: Workload, data: DataShape, options: TrainOptions
     # The bubble of a pipeline lasts one group of microbatches for each boundary.
     group = workload.streaming.group if workload.streaming else 1
     size_that_fills = math.ceil((workload.parallelism.stages - 1) * group * workload.microbatch_size / OVERHEAD_SHARE)
-    largest_size = min(MAX_BATCH_SIZE, sequences_read // max(_MIN_STEPS_WHEN_ENLARGED, options.steps or 0))
+    largest_size = min(MAX_BATCH_SIZE, sequences_read // max(_MIN_STEPS_WHEN_ENLARGED, given_steps))
     return max(1, batch_size, min(max(size_that_hides_upload, size_that_fills), largest_size))
 
 
@@ -124,7 +125,9 @@ def plan_training(
     """
     batch_size = choose_batch_size(workload, data, options, upload_seconds=upload_seconds)
     sequences_per_epoch = data.sequences * (workload.sampling.group_size if workload.sampling else 1)
-    steps = options.steps or math.ceil(sequences_per_epoch * options.epochs / batch_size)
+    local_steps = given_or(options.local_steps, 1)
+    round_steps = options.replicas * local_steps
+    steps = options.steps or round_steps * math.ceil(sequences_per_epoch * options.epochs / batch_size / round_steps)
     learning_rate = options.learning_rate or choose_learning_rate(workload)
     num_evaluations, eval_sequences = choose_evaluation(
         workload, data, options, trained_sequences=int(evaluation_speed * steps * batch_size)
@@ -132,6 +135,7 @@ def plan_training(
     return TrainingSection(
         **{field.name: getattr(options, field.name) for field in fields(Hyperparameters)},
         steps=steps,
+        local_steps=local_steps,
         batch_size=batch_size,
         microbatch_size=options.microbatch_size or min(batch_size, workload.microbatch_size),
         bits=options.bits or 8,
@@ -140,7 +144,7 @@ def plan_training(
         precision=workload.precision,
         learning_rate=learning_rate,
         min_learning_rate=given_or(options.min_learning_rate, float(f"{learning_rate / 10:g}")),
-        warmup_steps=given_or(options.warmup_steps, min(100, steps // 10)),
+        warmup_steps=given_or(options.warmup_steps, min(100 * options.replicas, steps // 10)),
         eval_steps=options.eval_steps or math.ceil(steps / num_evaluations),
         eval_sequences=eval_sequences,
     )

@@ -137,7 +137,7 @@ def _choose_spec(
     options = request.options
     workload = Workload(
         model=request.model,
-        parallelism=ParallelismSection(stages=given_or(options.stages, 1)),
+        parallelism=ParallelismSection(stages=given_or(options.stages, 1), replicas=options.replicas),
         mean_length=request.shape.mean_length,
         hardware=hardware,
         precision=options.precision or compute_class.default_precision,

@@ -11,11 +11,12 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId, RoundRecord
 from sentinel_market.protocol.rounds import plan_round
 from sentinel_market.protocol.waits import describe_wait
-from sentinel_market.train.engine.checkpoint import Checkpoint, merge_replicas
+from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.completions import Grade, grade_completions
 from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.step import train_pipeline_step, train_step
+from sentinel_market.train.engine.swarm import train_round
 from sentinel_market.verification.claims import StepClaim
 from tests.support.localnet import Party
 from tests.support.market import PRICE, STAKE, VERIFIER_PRICE, Market
@@ -35,16 +36,17 @@ def train_honestly(
     states = [Checkpoint.initial(model, spec.seed) for model in stages]
     for parent, record in pairwise(records):
         plan = plan_round(record.job, spec, parent, record.parent)
-        results = []
-        for replica in plan.replicas:
-            result = states
-            for cursor in range(replica.cursor, record.cursors[replica.replica]):
-                batch = train_batch(spec, corpus, replica.replica, cursor)
-                result, _ = train_pipeline_step(
-                    stages, result, batch, config=config, position=plan.position(replica, cursor), grade=grade
-                )
-            results.append(result)
-        states = [merge_replicas(start, [result[stage] for result in results]) for stage, start in enumerate(states)]
+        batches = [
+            train_batch(spec, corpus, replica.replica, cursor)
+            for replica in plan.replicas
+            for cursor in range(replica.cursor, record.cursors[replica.replica], replica.local_steps)
+        ]
+        if not spec.is_swarm:
+            for position, batch in enumerate(batches, plan.recorded_steps):
+                states, _ = train_pipeline_step(stages, states, batch, config=config, position=position, grade=grade)
+        elif batches:
+            trained = train_round(stages, states, batches, config=config, position=plan.recorded_steps, grade=grade)
+            states = list(trained.checkpoints)
     return states
 
 

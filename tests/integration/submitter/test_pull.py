@@ -28,7 +28,7 @@ from sentinel_market.utils.errors import ConfigError
 from tests.support.jobs_on_chain import accept_job
 from tests.support.market import Market, make_spec
 from tests.unit.train.output.test_folder import forge_record
-from verifier.replica import ReplicaTracker, StepStatus
+from verifier.replica import SoloTracker, StepStatus
 from worker.trainer import StageTrainer
 
 pytestmark = [pytest.mark.chain, pytest.mark.live]
@@ -51,7 +51,7 @@ class LateCheat(StageTrainer):
 @pytest.fixture
 def no_audit_before_records(monkeypatch: pytest.MonkeyPatch) -> None:
     """Rounds of a test are so short that their one audit would leave few steps unaudited, and by chance."""
-    monkeypatch.setattr(ReplicaTracker, "audit_before_record", lambda _: StepStatus.ACCEPTED)
+    monkeypatch.setattr(SoloTracker, "audit_before_record", lambda _: StepStatus.ACCEPTED)
 
 
 def follow(market: Market, job_id: str) -> JobHistory:

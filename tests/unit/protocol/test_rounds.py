@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
@@ -23,6 +24,7 @@ def decide_ends(spec: JobSpec, plan: RoundPlan, job: Job, steps: list[int], **ov
     results = [ReplicaResult(plan=replica, steps=count, newest_updates=replica.previous) for replica, count in pairs]
     defaults = {
         "faulty": {},
+        "admitted": job.holders.keys(),
         "expected": job.holders.keys(),
         "timed_out": {},
         "compute_ms": {},
@@ -32,16 +34,13 @@ def decide_ends(spec: JobSpec, plan: RoundPlan, job: Job, steps: list[int], **ov
     return decide_round_ends(spec, plan, job, state=RoundState(results=results, **(defaults | overrides)))
 
 
-def test_replicas_share_the_remaining_steps_and_the_schedule() -> None:
+def test_the_last_updates_of_a_swarm_go_to_the_replicas_that_have_read_least() -> None:
     spec = make_spec(replicas=4)
-    plan = make_plan(spec, (*first_leases(0, 1), GAP, *first_leases(3)), (40, 30, 13, 10))
+    plan = make_plan(spec, (*first_leases(0, 1), GAP, *first_leases(3)), (25, 24, 24, 25))
+    assert [(replica.replica, replica.cursor, replica.steps) for replica in plan.replicas] == [(0, 25, 1), (1, 24, 1)]
 
-    assert [(replica.replica, replica.cursor, replica.steps) for replica in plan.replicas] == [
-        (0, 40, 3),
-        (1, 30, 2),
-        (3, 10, 2),
-    ]
-    assert plan.position(plan.replicas[1], 31) == 93 + 3
+    plan = make_plan(spec, first_leases(0, 1, 2, 3), (25, 25, 24, 25))
+    assert [replica.replica for replica in plan.replicas] == [2]
 
 
 def test_a_round_is_never_longer_than_a_workers_limit_of_unrecorded_work() -> None:
@@ -99,35 +98,43 @@ def test_a_record_pays_each_stage_for_the_accepted_steps_only() -> None:
     assert (record.parent, record.cursors) == (PARENT, (20, 33))
 
 
-def test_workers_of_similar_speed_share_a_pipeline() -> None:
+def test_workers_of_similar_speed_share_a_pipeline_and_the_fastest_reads_the_oldest_batch() -> None:
     speeds = dict(zip(first_leases(0, 1, 2, 3), (900, 100, 100, 900), strict=True))
+    build = partial(build_roster, make_spec(stages=2, replicas=3), first_leases(0, 1, 2, 3, 4), compute_ms=speeds)
 
-    assert build_roster(make_spec(stages=2, replicas=3), first_leases(0, 1, 2, 3, 4), speeds) == (
-        *first_leases(2, 1, 0, 3, 4),
-        GAP,
-    )
+    assert build(cursors=(5, 5, 5)) == (*first_leases(2, 1, 0, 3, 4), GAP)
+    assert build(cursors=(5, 5, 4)) == (*first_leases(0, 3, 4), GAP, *first_leases(2, 1))
+    assert build(cursors=(5, 5, 5), late=first_leases(2)) == (*first_leases(0, 1, 4, 3, 2), GAP)
 
 
-def test_a_record_is_due_when_all_have_finished_or_the_time_is_over() -> None:
+def test_a_single_replicas_record_is_due_when_it_has_finished_or_the_time_is_over() -> None:
+    spec = make_spec()
+    plan, job = make_plan(spec, first_leases(0), (0,)), make_job(spec, first_leases(0))
+
+    assert not decide_ends(spec, plan, job, [9], seconds=99)
+    assert not decide_ends(spec, plan, job, [0], seconds=1000)
+    assert decide_ends(spec, plan, job, [10])
+    assert decide_ends(spec, plan, job, [1], seconds=100)
+
+
+def test_a_swarms_record_is_due_when_all_have_delivered_or_at_the_cut() -> None:
     spec = make_spec(replicas=2)
     plan, job = make_plan(spec, first_leases(0, 1), (0, 0)), make_job(spec, first_leases(0, 1))
 
-    assert not decide_ends(spec, plan, job, [10, 9], seconds=99)
-    assert not decide_ends(spec, plan, job, [0, 0], seconds=1000)
-    assert decide_ends(spec, plan, job, [10, 10])
-    assert decide_ends(spec, plan, job, [10, 0], seconds=100)
-    assert decide_ends(spec, plan, make_job(spec, first_leases(0)), [10, 3])
+    assert not decide_ends(spec, plan, job, [1, 0], seconds=1000)
+    assert decide_ends(spec, plan, job, [1, 1])
+    assert decide_ends(spec, plan, job, [1, 0], is_cut=True)
+    assert decide_ends(spec, plan, make_job(spec, first_leases(0)), [1, 0])
 
 
-def test_a_claimed_slot_ends_a_round_only_if_it_lets_a_replica_work() -> None:
-    spec = make_spec(stages=2, replicas=2)
-    roster = (*first_leases(0, 1), GAP, GAP)
+def test_neither_a_newcomer_nor_a_drop_ends_a_swarms_round_early() -> None:
+    spec = make_spec(replicas=3)
+    plan, job = make_plan(spec, (*first_leases(0, 1), GAP), (0, 0, 0)), make_job(spec, first_leases(0, 1, 2))
+    faulty = {LeaseId(0, 1): "false"}
 
-    assert not decide_ends(spec, make_plan(spec, roster, (0, 0)), make_job(spec, first_leases(0, 1, 2)), [0])
-    assert decide_ends(spec, make_plan(spec, roster, (0, 0)), make_job(spec, first_leases(0, 1, 2, 3)), [0])[
-        0
-    ].roster == first_leases(0, 1, 2, 3)
-    assert not decide_ends(spec, make_plan(spec, roster, (99, 0)), make_job(spec, first_leases(0, 1, 2, 3)), [0])
+    assert not decide_ends(spec, plan, job, [0, 0])
+    assert not decide_ends(spec, plan, job, [0, 0], faulty=faulty)
+    assert decide_ends(spec, plan, job, [0, 1], faulty=faulty)[0].roster == (*first_leases(1), GAP, *first_leases(2))
 
 
 def test_a_worker_that_has_left_stays_on_the_roster_until_its_steps_are_paid() -> None:
@@ -142,10 +149,10 @@ def test_a_verifier_that_saw_a_timeout_also_signs_the_record_without_it() -> Non
     spec = make_spec(replicas=2)
     plan, job = make_plan(spec, first_leases(0, 1), (0, 0)), make_job(spec, first_leases(0, 1))
 
-    strict, lenient = decide_ends(spec, plan, job, [10, 1], seconds=100, timed_out={LeaseId(1, 1): "silent"})
+    strict, lenient = decide_ends(spec, plan, job, [1, 0], is_cut=True, timed_out={LeaseId(1, 1): "silent"})
 
-    assert [lenient] == decide_ends(spec, plan, job, [10, 1], seconds=100)
-    assert (list(strict.dropped), strict.roster) == ([LeaseId(1, 1)], (*first_leases(0), GAP))
+    assert [lenient] == decide_ends(spec, plan, job, [1, 0], is_cut=True)
+    assert (list(strict.dropped), strict.roster) == ([LeaseId(1, 1)], (GAP, *first_leases(0)))
 
 
 def test_a_drop_takes_only_its_own_slot_off_the_roster() -> None:

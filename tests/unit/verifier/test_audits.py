@@ -13,7 +13,6 @@ import torch
 
 from sentinel_market.protocol.market import GAP, LeaseId
 from sentinel_market.protocol.messages import DIVERGED_REASON, TensorMessage, UpdateMessage, VoteMessage
-from sentinel_market.train.engine.checkpoint import merge_replicas
 from sentinel_market.train.engine.inputs import train_batch
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import DeviceError, ProcessFailedError
@@ -33,7 +32,7 @@ from tests.support.scripted_job import (
 )
 from verifier import checker
 from verifier.checker import StepChecker
-from verifier.collector import SECOND_COPY, SignedStep, StepCollector
+from verifier.collector import SECOND_COPY, SignedStep, StepCollector, StepSource
 from verifier.loop import MAX_PROCESS_FAILURES
 
 LONG_ROUNDS = replace(ROUNDS, steps=20)
@@ -64,11 +63,9 @@ def collect_first_step(job: ScriptedJob, **options: Any) -> SignedStep:
     collector = StepCollector(
         verifier.session,
         verifier.stages,
-        replica,
-        members=[snapshot.leases[member] for member in replica.members],
-        cursor=0,
+        StepSource(verifier.session, replica, [snapshot.leases[member] for member in replica.members], 0),
         batch=train_batch(job.spec, job.corpus, 0, 0),
-        states=job.rebuild(),
+        weights=[state.weights for state in job.rebuild()],
         previous=replica.previous,
     )
     collector.collect()
@@ -335,29 +332,6 @@ def test_the_audit_of_one_stage_leads_to_the_first_false_tensor_of_another(
     assert (causes(job), job.dropped) == ([(THIRD, 1, "suspect")], {THIRD})
 
 
-def test_a_cheat_among_replicas_loses_only_its_own_steps(start_job: StartJob) -> None:
-    job = start_job(replicas=2, audit="all")
-    honest = job.train(2, replica=1)
-    job.train(2)
-    job.train(lies=SMALL_LIE)
-
-    assert (job.dropped, job.paid_steps(), job.paid_steps(SECOND)) == ({FIRST}, 0, 2)
-    assert (job.records[-1].checkpoint, job.last_vote.audited) == (digest_checkpoint(honest), ((1, 0), (1, 1)))
-
-
-def test_a_round_waits_for_all_replicas_and_merges_them(start_job: StartJob) -> None:
-    job = start_job(replicas=3, num_verifiers=3, rounds=replace(ROUNDS, steps=2))
-    (start,) = job.rebuild()
-    ends = [job.train(2, replica=replica)[0] for replica in range(2)]
-    assert not job.paid_steps()
-
-    ends += job.train(2, replica=2)
-
-    assert job.records[-1].cursors == (2, 2, 2)
-    assert job.records[-1].checkpoint == digest_checkpoint([merge_replicas(start, ends)])
-    assert job.uploaded_steps == {6}
-
-
 @pytest.mark.parametrize(
     "field", ["previous", "replica", "blob", "loss", "metrics", "weights", "batch", "compute_class"]
 )
@@ -467,10 +441,10 @@ def test_a_verifier_ends_the_job_only_after_three_failures_of_its_process(start_
 
 def test_the_steps_of_a_suspect_are_not_paid_if_they_cannot_be_audited(start_job: StartJob) -> None:
     job = start_job(replicas=2)
-    job.train(2, replica=1)
+    job.train(replica=1)
     job.verifiers[0].stages[0].lie = ("gradient", Mock(side_effect=ProcessFailedError("it has crashed")))
     job.train(settle=False)
-    job.accuse(job.parties[0], SECOND, cursor=1)
+    job.accuse(job.parties[0], SECOND)
 
     assert (job.records[-1].last, job.paid_steps(SECOND), job.dropped) == (True, 0, set())
 
@@ -540,12 +514,13 @@ def test_a_worker_gets_one_finding_and_one_report_however_often_its_round_is_che
 def test_a_finding_counts_also_after_the_verifiers_process_has_failed_for_good(start_job: StartJob) -> None:
     job = start_job(replicas=2, num_verifiers=2)
     job.verifiers[1].is_active = False
-    job.train(2, replica=1)
+    job.train(replica=1)
     job.verifiers[0].stages[0].lie = ("gradient", Mock(side_effect=ProcessFailedError("it has crashed")))
-    job.train()
-    assert job.messages(VoteMessage)[-1].record.cursors == (0, 2)
+    job.train(settle=False)
+    job.accuse(job.parties[1], FIRST)
+    assert job.messages(VoteMessage)[-1].record.cursors == (0, 1)
 
-    job.accuse(job.parties[1], SECOND, cursor=1)
+    job.accuse(job.parties[1], SECOND)
 
     assert job.messages(VoteMessage)[-1].record.cursors == (0, 0)
 

@@ -38,11 +38,11 @@ def test_a_worker_runs_ahead_of_the_records_up_to_a_fifth_of_the_job(start_job: 
     assert {step.cursor for step in holder.session.outbox.labels()} == {8, 9}  # Paid uploads are deleted.
 
 
-def test_one_of_several_replicas_stops_at_the_end_of_its_round(start_job: StartJob) -> None:
+def test_a_replica_of_a_swarm_publishes_one_update_in_a_round(start_job: StartJob) -> None:
     holder = Holder(job := start_job(replicas=2))
     holder.train(holder.abandoning.set)
 
-    assert len(job.messages(UpdateMessage)) == ROUNDS.steps
+    assert len(job.messages(UpdateMessage)) == 1
 
 
 def test_a_worker_that_restarts_replays_its_updates_and_signs_no_step_twice(start_job: StartJob) -> None:
@@ -128,7 +128,7 @@ def test_a_tensor_from_before_a_restart_is_never_signed_with_other_weights(start
         train_batch(job.spec, job.corpus, 0, 0),
         job.rebuild()[0].weights,
     )
-    received = load_output(job.storage.blobs[backward.blob], holder.stage, batch.microbatches[0], config)
+    received = load_output(job.storage.blobs[backward.blob], holder.stage, config)
     batch = with_output_gradients(batch, [received])
     claim = StepClaim(weights, batch, compute_update(holder.stage, weights, batch, config=config))
     (update,) = job.messages(UpdateMessage)

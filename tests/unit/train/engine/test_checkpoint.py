@@ -1,4 +1,4 @@
-"""Checkpoints, replay and the merge of replicas."""
+"""Checkpoints and their replay."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import safetensors.torch
 import torch
 
 from sentinel_market.train.config.spec import GradientBits, ModelSection
-from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient, merge_replicas
+from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.train.engine.codecs.gradients import QuantizedGradient, quantize_gradient
 from sentinel_market.train.engine.step import train_step
 from sentinel_market.train.engine.tensors import NonFiniteError, save_tensors
@@ -57,18 +57,6 @@ def test_moments_that_overflow_are_an_error(lora: ModelSection) -> None:
     gradient = quantize_gradient(torch.full((job.stages[0].size,), 1e25), 32)
     with pytest.raises(NonFiniteError):
         apply_gradient(job.stages[0], job.checkpoints[0], gradient, config=job.config, position=0)
-
-
-def test_the_merge_weighs_replicas_by_their_steps_in_the_round() -> None:
-    start = constant_state(9.0, 10)
-    merged = merge_replicas(start, [constant_state(1.0, 13), start, constant_state(5.0, 11)])
-    assert merged.digest() == constant_state(2.0, 12).digest()
-    assert merge_replicas(start, [start]).digest() == start.digest()
-
-
-def test_the_merge_of_one_replica_changes_no_bit() -> None:
-    replica = replace(constant_state(1.0, 7), weights=torch.randn(256))
-    assert merge_replicas(constant_state(0.0, 0), [replica]).digest() == replica.digest()
 
 
 @pytest.mark.parametrize(

@@ -74,12 +74,12 @@ def test_activations_travel_in_16_bits_and_arrive_as_they_were_signed(lora: Mode
     signed = FloatCodec(torch.bfloat16).encode(exact)
     blob = save_output(MicrobatchOutput(activation=signed))
 
-    assert torch.equal(load_output(blob, job.stages[0], microbatch, job.config).activation, signed)
+    assert torch.equal(load_output(blob, job.stages[0], job.config).activation, signed)
     assert len(blob) < 2 * exact.numel() + 200
     assert size < 1e-30 or distance(signed.float(), exact) < 0.01
     in_fp32 = save_output(MicrobatchOutput(activation=exact))
     with pytest.raises(MalformedError):
-        load_output(in_fp32, job.stages[0], microbatch, job.config)
+        load_output(in_fp32, job.stages[0], job.config)
 
 
 def test_an_activation_that_is_rounded_to_infinity_is_not_signed() -> None:

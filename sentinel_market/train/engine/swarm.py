@@ -1,0 +1,72 @@
+"""A swarm's round in one process. It has the bits of a network on which the same replicas deliver."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+
+from sentinel_market.train.engine.batches import Batch
+from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.codecs.gradients import QuantizedGradient
+from sentinel_market.train.engine.completions import Grade, grade_completions
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.merge import Contribution, apply_merged, merge_updates
+from sentinel_market.train.engine.stage import Stage
+from sentinel_market.train.engine.step import Update, compute_pipeline_updates, join_stage_updates
+
+
+@dataclass(frozen=True)
+class TrainedRound:
+    """The result of a round.
+
+    Attributes:
+        checkpoints: The state of each stage.
+        merged: The merged update of each stage.
+        updates: For each replica, the result of `join_stage_updates` without its gradient.
+    """
+
+    checkpoints: Sequence[Checkpoint]
+    merged: Sequence[QuantizedGradient]
+    updates: Sequence[Update]
+
+
+def train_round(
+    stages: Sequence[Stage],
+    checkpoints: Sequence[Checkpoint],
+    batches: Iterable[Batch],
+    *,
+    config: TrainingConfig,
+    position: int,
+    grade: Grade = grade_completions,
+) -> TrainedRound:
+    """Compute the update of each replica in turn, merge them, and take the optimizer step.
+
+    Args:
+        batches: The batch of each replica, in their order.
+        position: The steps of all replicas before this round.
+
+    Raises:
+        NonFiniteError: Training has diverged.
+    """
+    weights = [checkpoint.weights for checkpoint in checkpoints]
+    contributions: list[list[Contribution]] = [[] for _ in stages]
+    joined = []
+    for batch in batches:
+        updates = compute_pipeline_updates(stages, weights, batch, config=config, grade=grade)
+        for own, update in zip(contributions, updates, strict=True):
+            own.append(Contribution.for_batch(batch, partial(_require_gradient, update.gradient), config))
+        joined.append(replace(join_stage_updates(updates), gradient=None))
+
+    steps = range(position, position + len(joined) * config.local_steps)
+    merged = [merge_updates(own, config) for own in contributions]
+    states = [
+        apply_merged(model, checkpoint, update, config=config, steps=steps)
+        for model, checkpoint, update in zip(stages, checkpoints, merged, strict=True)
+    ]
+    return TrainedRound(states, merged, joined)
+
+
+def _require_gradient(gradient: QuantizedGradient | None) -> QuantizedGradient:
+    assert gradient is not None
+    return gradient

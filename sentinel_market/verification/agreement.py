@@ -1,0 +1,74 @@
+"""The screen's metric for swarms: how well an update agrees with the other replicas' from the same weights.
+
+The *agreement* of an update is the median of its cosines with the others, so a minority cannot lower an honest one's.
+It falls as the model learns, so an update is compared with the median agreement of its own round. The lower fence lies
+a multiple of the recent interquartile range below that. Like any flag of `screen`, this one only causes an audit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from sentinel_market.train.engine.codecs.gradients import QuantizedGradient
+from sentinel_market.verification.screen import adapt_fence, sample_blocks
+
+FALSE_ALARMS_PER_ROUND: Final = 0.05
+"""The aim of this metric, and that of all others together. So about one round in ten has a false alarm."""
+_MIN_REPLICAS: Final = 3
+"""Two updates agree equally well with each other."""
+_MAX_BLOCKS: Final = 256
+_WINDOW_SIZE: Final = 256
+_WARMUP_VALUES: Final = 8
+_WARMUP_RANGE: Final = 0.05
+_MIN_RANGE: Final = 0.01
+
+
+def sample_direction(update: QuantizedGradient, offset: int) -> Tensor:
+    """Return up to 256 blocks of an update as a unit vector in fp32. `offset` selects them, as in `screen_step`."""
+    sample = sample_blocks(update, offset, max_blocks=_MAX_BLOCKS).flatten().double()
+    return functional.normalize(sample, dim=0, eps=1e-60).float()
+
+
+def measure_shortfalls(directions: Mapping[int, Tensor]) -> dict[int, float]:
+    """Return how far each replica's agreement is below the median one. Updates that are zero are left out."""
+    replicas = [replica for replica, direction in directions.items() if direction.any()]
+    if len(replicas) < _MIN_REPLICAS:
+        return {}
+    rows = torch.stack([directions[replica] for replica in replicas])
+    cosines = (rows @ rows.T).fill_diagonal_(torch.nan)
+    agreements = cosines.nanquantile(0.5, dim=1, interpolation="higher")
+    return dict(zip(replicas, (agreements.quantile(0.5) - agreements).tolist(), strict=True))
+
+
+@dataclass(frozen=True)
+class AgreementBaseline:
+    """The history of one stage.
+
+    Attributes:
+        window: The shortfalls of the most recently merged updates, the oldest first.
+        fence: The k of Tukey's fence, in interquartile ranges.
+    """
+
+    window: tuple[float, ...] = ()
+    fence: float = 4.0
+
+    @property
+    def threshold(self) -> float:
+        """The shortfall above which an update is flagged."""
+        if len(self.window) < _WARMUP_VALUES:
+            return self.fence * _WARMUP_RANGE
+        first_quartile, third_quartile = np.quantile(self.window, [0.25, 0.75]).tolist()
+        return float(third_quartile + self.fence * max(third_quartile - first_quartile, _MIN_RANGE))
+
+    def learn(self, shortfalls: Sequence[float], *, num_stages: int) -> AgreementBaseline:
+        """Return the baseline after a round's merged updates. Any that were flagged must have passed their audits."""
+        is_false_alarm = max(shortfalls) > self.threshold
+        fence = adapt_fence(self.fence, is_false_alarm=is_false_alarm, target_rate=FALSE_ALARMS_PER_ROUND / num_stages)
+        return AgreementBaseline((*self.window, *shortfalls)[-_WINDOW_SIZE:], fence)

@@ -1,0 +1,58 @@
+"""The step with which a newcomer to a swarm shows that its machine reproduces the job's compute class.
+
+It is one step from the initial weights on the first batch, and is neither merged nor paid. All workers of a stage
+compute the same one, so a verifier replays it once in a job, and a newcomer sends only its digests. Copying those
+gains nothing but the risk of a slash.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from sentinel_market.train.config.boundaries import Direction
+from sentinel_market.train.config.spec import SamplingSection, TrainSpec
+from sentinel_market.train.data.corpus import Corpus
+from sentinel_market.train.engine.batches import Microbatch
+from sentinel_market.train.engine.codecs.boundaries import get_codec
+from sentinel_market.train.engine.completions import Prompts
+from sentinel_market.train.engine.inputs import train_batch, training_config
+from sentinel_market.train.engine.pipeline import boundary_shape
+from sentinel_market.train.engine.stage import Stage
+from sentinel_market.train.engine.step import compute_update
+from sentinel_market.train.models.initialization import seeded_normals
+from sentinel_market.verification.claims import StepClaim
+
+
+def compute_qualifying_claim(model: Stage, spec: TrainSpec, corpus: Corpus) -> StepClaim:
+    """Compute a stage's qualifying step. Seeded noise stands in for the tensors of its neighbours.
+
+    Raises:
+        NonFiniteError: The step gives NaN or Inf, which is the job's fault.
+    """
+    config = training_config(spec)
+
+    def make_codes(direction: Direction, microbatch: Microbatch) -> Tensor:
+        shape = boundary_shape(model, microbatch)
+        noise = torch.from_numpy(seeded_normals(spec.seed, direction, math.prod(shape)))
+        return get_codec(config, direction).encode(noise.float().view(shape))
+
+    batch = train_batch(spec, corpus, 0, 0, max_steps=1)
+    microbatches = tuple(
+        replace(
+            microbatch,
+            activation=None if model.is_first else make_codes("forward", microbatch),
+            output_gradient=None if model.is_last else make_codes("backward", microbatch),
+        )
+        for microbatch in batch.microbatches
+    )
+    batch, weights = replace(batch, microbatches=microbatches), model.initial_weights(spec.seed)
+    return StepClaim(weights, batch, compute_update(model, weights, batch, config=config, grade=_score_alternately))
+
+
+def _score_alternately(_prompts: Prompts, tokens: Tensor, sampling: SamplingSection) -> Tensor:
+    """Return scores of 0 and 1 in turn. They give a gradient, and no reward function has to agree between machines."""
+    return (torch.arange(len(tokens)) % 2).float().unsqueeze(1).repeat(1, len(sampling.rewards))

@@ -1,0 +1,295 @@
+"""A swarm's rounds at its verifiers: the merge, audits, cuts and newcomers."""
+
+from __future__ import annotations
+
+import gc
+from dataclasses import replace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+import torch
+
+from sentinel_market.node.catch_up import CheckpointSource, HeldState
+from sentinel_market.protocol.market import LeaseId
+from sentinel_market.protocol.messages import (
+    DIVERGED_REASON,
+    MISQUALIFIED_REASON,
+    CutMessage,
+    UpdateMessage,
+    VoteMessage,
+)
+from sentinel_market.train.config.manifest import CheckpointManifest
+from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.inputs import train_batch, training_config
+from sentinel_market.train.engine.step import Update
+from sentinel_market.train.engine.swarm import train_round
+from sentinel_market.train.engine.tensors import NonFiniteError
+from sentinel_market.utils.blobs import digest_blob
+from tests.support.in_memory import JOB, MemoryCoordinator
+from tests.support.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob, overflow, scale
+from verifier.cuts import make_cut
+from verifier.timeouts import LATE_TWICE, LOST_CONTACT, TOO_SLOW
+
+SECOND, THIRD = LeaseId(1, 1), LeaseId(2, 1)
+BRIEF = replace(ROUNDS, seconds=5)
+NUDGE = ("gradient", scale(1.01))
+
+
+def train_locally(job: ScriptedJob, rounds: list[list[tuple[int, int]]]) -> list[str]:
+    """Return the digest of each stage after rounds that merge these replicas at these cursors."""
+    stages, config = job.build_stages(), training_config(job.spec)
+    states, position = [Checkpoint.initial(stage, job.spec.seed) for stage in stages], 0
+    for updates in rounds:
+        batches = [train_batch(job.spec, job.corpus, *update) for update in updates]
+        states = train_round(stages, states, batches, config=config, position=position).checkpoints
+        position += len(updates) * config.local_steps
+    return [state.digest() for state in states]
+
+
+def recorded_state(job: ScriptedJob) -> list[str]:
+    return [state.digest() for state in job.rebuild()]
+
+
+def roster(job: ScriptedJob) -> set[LeaseId]:
+    return {member for replica in job.snapshot.plan.replicas for member in replica.members}
+
+
+@pytest.mark.parametrize("options", [{"stages": 2, "num_verifiers": 3}, {"local_steps": 3, "bits": 2}])
+def test_the_recorded_state_has_the_bits_of_a_local_run(start_job: StartJob, options: dict[str, Any]) -> None:
+    size = options.get("local_steps", 1)
+    job = start_job(replicas=2, steps=5 * size, **options)
+    for _ in range(2):
+        job.train_round()
+    assert not job.uploaded_steps  # The merged updates are enough to follow.
+    assert recorded_state(job) == train_locally(job, [[(0, 0), (1, 0)], [(0, size), (1, size)]])
+
+    job.train_round()
+
+    assert (job.records[-1].last, job.records[-1].cursors, job.uploaded_steps) == (
+        True,
+        (3 * size, 2 * size),
+        {5 * size},
+    )
+    assert (job.paid_steps(), job.findings) == (3 * size, [])
+
+
+def test_a_round_without_a_flag_or_a_draw_has_no_audit(start_job: StartJob) -> None:
+    job = start_job(replicas=2, stages=2)
+    assert job.verifiers[0].num_runs == [1, 1]  # One qualifying step serves all workers of a stage.
+
+    job.train_round()
+
+    assert (job.paid_steps(), job.verifiers[0].num_runs, job.last_vote.audited) == (1, [1, 1], ())
+
+
+def test_a_verifier_keeps_no_update_in_memory_and_none_of_an_earlier_round_on_disk(start_job: StartJob) -> None:
+    job = start_job(replicas=3, stages=2)
+    spool = job.parties[0].directory / JOB / "updates"
+    gc.collect()
+    before = sum(type(item) is Update for item in gc.get_objects())
+    job.train_round(skip=[LeaseId(4, 1)])
+    assert sum(type(item) is Update for item in gc.get_objects()) == before
+    assert any(spool.iterdir())
+
+    job.wait(60)
+    job.worker_states.pop(LeaseId(4, 1))
+    job.wait_for_record()
+
+    assert not any(spool.iterdir())
+
+
+@pytest.mark.parametrize("options", [{"stages": 2}, {"local_steps": 2}])
+def test_a_false_update_is_left_out_with_its_replica_and_reported(start_job: StartJob, options: dict[str, Any]) -> None:
+    job = start_job(replicas=2, audit="all", **options)
+    job.train_round(lies={FIRST: NUDGE})
+
+    assert (job.dropped, job.reported, job.records[-1].cursors[0]) == ({FIRST}, [FIRST], 0)
+    assert recorded_state(job) == train_locally(job, [[(1, 0)]])
+    assert [(replica.replica, replica.cursor) for replica in job.snapshot.plan.replicas] == [(0, 0)]
+
+
+def test_an_update_that_disagrees_with_the_others_is_audited_in_the_first_round(start_job: StartJob) -> None:
+    job = start_job(replicas=4, num_verifiers=3, batch_size=16, microbatch_size=16)
+    job.train_round(lies={THIRD: ("gradient", torch.neg)})
+
+    assert "agreement" in job.findings[0].details
+    assert (job.dropped, job.records[-1].cursors, job.last_vote.audited) == ({THIRD}, (1, 1, 0, 1), ())
+
+
+def test_a_false_alarm_costs_an_audit_and_is_published(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
+    job = start_job(replicas=3)
+    monkeypatch.setattr("sentinel_market.verification.agreement.measure_shortfalls", lambda _: {0: 0.0, 1: 1.0, 2: 0.0})
+    job.train_round()
+
+    assert (job.records[-1].cursors, job.last_vote.audited, job.last_vote.flagged) == ((1, 1, 1), ((1, 0),), (1,))
+
+
+def test_a_round_ends_at_the_cut_and_the_missing_batch_is_read_next(start_job: StartJob) -> None:
+    job = start_job(replicas=3, rounds=BRIEF)
+    job.train_round(skip=[THIRD])
+
+    assert 5 <= job.wait_for_record() <= 7
+    assert (job.records[-1].cursors, job.dropped) == ((1, 1, 0), set())
+    assert [replica.members for replica in job.snapshot.plan.replicas] == [(SECOND,), (THIRD,), (FIRST,)]
+
+
+def test_no_cut_comes_before_an_update(start_job: StartJob) -> None:
+    job = start_job(replicas=2, rounds=BRIEF)
+    job.wait(20)
+
+    assert not job.messages(CutMessage)
+
+
+def test_verifiers_agree_on_the_updates_before_the_thresholds_cut(start_job: StartJob) -> None:
+    job = start_job(replicas=3, num_verifiers=3)
+    cut = make_cut(job.verifiers[0].session, job.snapshot)
+    job.train(replica=0, settle=False)
+    job.post(job.parties[0], cut)
+    job.post(job.workers[FIRST], cut)
+    job.post(job.parties[1], cut.model_copy(update={"feed": "lost"}))
+    job.train(replica=1, settle=False)
+    job.post(job.parties[2], cut)
+    job.train(replica=2)
+
+    assert job.records[-1].cursors == (1, 1, 0)
+
+
+def test_a_worker_that_is_awaited_at_two_cuts_in_a_row_loses_its_slot(start_job: StartJob) -> None:
+    job, slow = start_job(replicas=2, stages=2, rounds=BRIEF), LeaseId(3, 1)
+    for skip in ([slow], [], [slow], [slow]):
+        assert not job.dropped
+        job.train_round(skip=skip)
+        job.wait(7 if skip else 0)
+
+    assert (job.dropped, job.last_vote.reasons) == ({slow}, (LATE_TWICE,))
+    assert not job.chain.get_lease(JOB, slow).burnt
+
+
+def test_the_sender_of_a_malformed_tensor_is_blamed_at_the_cut_and_not_its_neighbour(start_job: StartJob) -> None:
+    job = start_job(replicas=2, stages=2, rounds=BRIEF)
+    job.storage.blobs[junk := digest_blob(b"junk")] = b"junk"
+    job.train(replica=1)
+    job.train(change=lambda sent: sent.model_copy(update={"blob": junk}) if sent.worker == FIRST else None)
+    job.wait_for_record()
+
+    assert job.records[-1].faulty == (FIRST,)
+
+
+def test_a_worker_that_has_lost_contact_holds_a_round_up_only_for_a_contact_period(start_job: StartJob) -> None:
+    job = start_job(replicas=2)
+    del job.worker_states[SECOND]
+    job.train_round(skip=[SECOND])
+
+    assert job.wait_for_record() < 70
+    assert (job.paid_steps(), job.last_vote.reasons, job.verifiers[0].num_runs) == (1, (LOST_CONTACT,), [1])
+
+
+def test_a_closed_job_finishes_and_pays_its_round(start_job: StartJob) -> None:
+    job = start_job(replicas=2)
+    job.train(replica=0)
+    job.chain.close_job(JOB)
+    job.wait(10)
+    job.train(replica=1)
+
+    assert (job.records[-1].last, job.records[-1].cursors) == (True, (1, 1))
+
+
+def test_a_newcomer_gets_on_the_roster_only_when_it_has_qualified(start_job: StartJob) -> None:
+    job = start_job(replicas=2)
+    job.leave(SECOND)
+    job.train_round()
+    newcomer = job.claim(1, qualifies=False)
+    job.train_round()
+    assert roster(job) == {FIRST}
+
+    job.qualify(newcomer)
+    job.train_round()
+
+    assert roster(job) == {FIRST, newcomer}
+
+
+def test_the_first_round_waits_a_while_for_all_replicas(post_job: StartJob) -> None:
+    job = post_job(replicas=2, rounds=BRIEF)
+    job.accept()
+    job.claim(0)
+    job.verifiers = [None]
+    job.restart_verifier()
+
+    assert 0 <= job.wait_for_record() - ROUNDS.timeout_seconds <= 2
+    assert roster(job) == {FIRST}
+
+
+@pytest.mark.parametrize(("lie", "reason"), [(NUDGE, MISQUALIFIED_REASON), (None, TOO_SLOW)])
+def test_a_newcomer_that_does_not_qualify_is_dropped_and_not_reported(
+    start_job: StartJob, lie: Any, reason: str
+) -> None:
+    job = start_job(replicas=2, rounds=replace(ROUNDS, step_seconds=30, timeout_seconds=1))
+    job.leave(SECOND)
+    job.train_round()
+    newcomer = job.claim(1, qualifies=False)
+    if lie:
+        job.qualify(newcomer, lie)
+    for _ in range(4):
+        job.wait(0 if lie else 25)
+        job.train_round()
+
+    assert (job.dropped, job.reported) == ({newcomer}, [])
+    assert next(vote.reasons for vote in job.messages(VoteMessage) if vote.reasons) == (reason,)
+
+
+def test_a_job_whose_qualifying_step_overflows_ends_without_a_drop(post_job: StartJob) -> None:
+    job = post_job(replicas=2)
+    job.accept()
+    job.claim(0, qualifies=False)
+    job.verifiers = [None]
+    job.restart_verifier().stages[0].lie = ("gradient", overflow)
+    job.settle()
+
+    assert (job.records[-1].last, job.last_vote.reasons, job.dropped) == (True, (DIVERGED_REASON,), set())
+
+
+def test_a_merge_that_overflows_ends_the_job(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
+    job = start_job(replicas=2)
+    monkeypatch.setattr("verifier.checkpoints.apply_merged", Mock(side_effect=NonFiniteError("it overflows")))
+    job.train_round()
+
+    assert (job.records[-1].last, job.last_vote.reasons, job.paid_steps()) == (True, (DIVERGED_REASON,), 0)
+
+
+def test_a_verifier_that_has_missed_rounds_follows_the_merged_updates(start_job: StartJob) -> None:
+    job = start_job(replicas=2, num_verifiers=3, local_steps=2)
+    job.verifiers[2].is_active = False
+    job.wait(61)
+    for _ in range(2):
+        job.train_round()
+        job.wait(10)
+    job.restart_verifier(2)
+    job.verifiers[0].is_active = False
+    job.wait(61)
+    job.train_round()
+    job.wait(10)
+
+    assert job.records[-1].cursors == (6, 6)
+
+
+def test_a_held_state_needs_only_the_merged_updates_since(start_job: StartJob) -> None:
+    job = start_job(replicas=2, rounds=replace(ROUNDS, checkpoint_steps=2))
+    job.train_round()
+    held = HeldState(job.rebuild()[0], steps=2, checkpoint=job.records[-1].checkpoint)
+    job.train_round()
+    coordinator = Mock(wraps=MemoryCoordinator(job.storage, ""))
+
+    def rebuild(state: HeldState) -> str:
+        records = job.chain.iter_records(job.chain.get_job())
+        return CheckpointSource(coordinator, JOB, job.spec).rebuild(job.build_stages()[0], records, held=state).digest()
+
+    assert [rebuild(held)] == recorded_state(job)
+    manifest = CheckpointManifest.from_bytes(job.storage.blobs[job.records[-1].checkpoint])
+    assert {call.args[1] for call in coordinator.get_blob.call_args_list} == {
+        job.records[-1].checkpoint,
+        *manifest.updates,
+    }
+    undone = replace(held, state=replace(held.state, weights=-held.state.weights))
+    assert [rebuild(undone)] == recorded_state(job)
+    assert not {update.blob for update in job.messages(UpdateMessage)} & set(manifest.updates)

@@ -1,0 +1,29 @@
+"""The cut, with which a swarm's round ends without its stragglers.
+
+Each verifier posts a cut when the round has lasted `rounds.seconds`. Only the messages that precede the threshold's cut
+in the feed count. All verifiers read the feed in the same order, so they merge the same replicas whatever their clocks.
+"""
+
+from __future__ import annotations
+
+from sentinel_market.node.session import JobSession
+from sentinel_market.node.snapshot import JobSnapshot
+from sentinel_market.protocol.messages import CutMessage, Signed
+
+
+def make_cut(session: JobSession, snapshot: JobSnapshot) -> CutMessage:
+    """Return the cut of the current round. It names the feed, because one that replaces it has another order."""
+    plan = snapshot.plan
+    return CutMessage(job=plan.job, parent=plan.parent, steps=plan.recorded_steps, feed=session.feed.id or "")
+
+
+def find_cut(session: JobSession, snapshot: JobSnapshot) -> Signed[CutMessage] | None:
+    """Return the cut with which a threshold of verifiers has posted one, or None."""
+    feed, expected = session.feed, make_cut(session, snapshot)
+    signers: set[str] = set()
+    for signed in sorted(feed.messages(CutMessage), key=feed.find_rank):
+        if signed.message == expected and snapshot.is_verifier(signed.signer):
+            signers.add(signed.signer)
+            if snapshot.count_verifiers(signers) >= snapshot.job.terms.threshold:
+                return signed
+    return None
