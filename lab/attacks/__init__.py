@@ -1,5 +1,5 @@
 """Attacks of dishonest workers.
 
 `updates.py` falsifies published tensors, and `lazy.py` skips work. `cheat.py` applies both to an in-process pipeline,
-for the simulation and the tests. `completions.py` falsifies GRPO's samples, and `trainers.py` cheats in a real worker.
+for benchmarks and the tests. `completions.py` falsifies GRPO's samples, and `trainers.py` cheats in a real worker.
 """

@@ -31,7 +31,10 @@ PIPELINE_KINDS = ("activation", "input_gradient")
 """The kinds of tensor that pipeline stages send to each other."""
 
 ADAPTIVE_ATTACK = "under the thresholds"
-"""This attack adapts to the EMA check. So the baselines must be updated even in a run without verification."""
+"""This attack adapts to the EMA check."""
+
+PAPER_ATTACKS = ("zeros", "random values", "sign flip", "invisible noise", "delay")
+"""The attacks of the SENTINEL paper."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -17,11 +17,14 @@ from lab.attacks.updates import ATTACKS_ON_ANY_TENSOR, ATTACKS_ON_GRADIENT, with
 from lab.harness.pipeline import apply_claims, build_stages, evaluate_loss, load_batch
 from lab.harness.tables import print_table
 from lab.harness.workloads import Workload, sampling_spec, tiny_workload
-from lab.sim.verifier import find_guilty_stage
 from sentinel_market.protocol.rounds import audit_rate
 from sentinel_market.train.config.spec import Precision
 from sentinel_market.train.engine.batches import Batch
 from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.step import Update
+from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import StepClaim, digest_update
 from sentinel_market.verification.draw import is_drawn
 from sentinel_market.verification.screen import Screening, TensorStream, screen_step, update_baselines
@@ -94,6 +97,23 @@ class AttackedJob:
         return compute_attacked_claims(
             self.stages, self.checkpoints, batch, config=config, cheats=cheats, attack=attack, baselines=self.baselines
         )
+
+
+def find_guilty_stage(stages: Sequence[StageModel], claims: Sequence[StepClaim], config: TrainingConfig) -> int | None:
+    """Audit a step in the order of its computation. Return the stage of the first false tensor, or None."""
+    forward = [(model, _forward_pass(claims[model.stage])) for model in stages[:-1]]
+    backward = [(model, claims[model.stage]) for model in reversed(stages)]
+    for model, claim in forward + backward:
+        if not audit_claim(model, claim, config).passed:
+            return model.stage
+    return None
+
+
+def _forward_pass(claim: StepClaim) -> StepClaim:
+    """Return the forward-only part of a stage's claim, without any gradients."""
+    microbatches = tuple(replace(microbatch, output_gradient=None) for microbatch in claim.batch.microbatches)
+    outputs = tuple(replace(output, input_gradient=None) for output in claim.update.outputs)
+    return StepClaim(claim.weights, replace(claim.batch, microbatches=microbatches), Update(outputs, None))
 
 
 def digest_updates(claims: Sequence[StepClaim]) -> list[str]:

@@ -8,10 +8,10 @@ from collections import Counter, defaultdict
 import torch
 
 from lab.attacks.cheat import Cheat
+from lab.attacks.updates import PAPER_ATTACKS
 from lab.bench.caught import AttackedJob, digest_updates
 from lab.harness.tables import print_table
 from lab.harness.workloads import Workload, commands_workload, tiny_workload
-from lab.sim.table import PAPER_ATTACKS
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.verification.screen import Screening, screen_step
 from sentinel_market.verification.screen_metrics import METRICS

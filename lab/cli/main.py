@@ -14,7 +14,6 @@ from sentinel_market.utils.version import __version__
 
 COMMANDS: Final[CommandTable] = {
     "demo": ("lab.cli.demo:demo", "Run the whole market on this machine: train, cheat, catch, pay."),
-    "sim": ("lab.cli.sim:sim", "Simulate a job with cheats in one process."),
     "worker": ("lab.cli.worker:worker", "Run a worker that cheats."),
 }
 

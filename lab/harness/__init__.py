@@ -1,4 +1,4 @@
-"""Small models, data and an in-process pipeline, which the benchmarks, the simulation and the tests share.
+"""Small models, data and an in-process pipeline, which the benchmarks and the tests share.
 
 Start with `workloads.py` for what is trained, and `pipeline.py` for how a step is computed.
 """
