@@ -200,7 +200,7 @@ class CheckpointManager:
         threading.Thread(target=self._send, args=(self._upload,), name="checkpoint upload", daemon=True).start()
 
     def _send(self, upload: _Upload) -> None:
-        """Upload the missing blobs, and retry until the coordinator has all."""
+        """Upload the missing blobs, and retry until the coordinator has all. A vote's merged updates go first."""
         job_id = self._session.job_id
         warnings = WarningLog(log)
         while not upload.is_over.is_set():
@@ -209,7 +209,7 @@ class CheckpointManager:
                     for digest in self._list_files(checkpoint):
                         is_wanted = not upload.is_over.is_set() and not self._coordinator.has_blob(job_id, digest)
                         if is_wanted and (blob := read_blob(self._directory, digest)):
-                            self._coordinator.put_blob(job_id, blob)
+                            self._coordinator.put_blob(job_id, blob, pause=self._session.outbox.yield_uplink)
             except (RecoverableError, OSError) as error:
                 upload.error = str(error)
                 upload.failures += 1

@@ -494,7 +494,11 @@ class JobVerifier:
                 tracker.has_tried_awaited_step or not self._is_job_suspect(current, wait, snapshot)
             ):
                 timed_out[wait.worker] = wait.deadline.reason
-            elif wait.is_liable and wait.worker in current.late & current.late_before:
+            elif (
+                wait.is_liable
+                and wait.worker in current.late & current.late_before
+                and self._clocks.is_slowest(wait.worker, members)  # Another stage may have used up the round.
+            ):
                 timed_out[wait.worker] = LATE_TWICE
         state = RoundState(
             results=[self._payable_result(current, tracker, snapshot) for tracker in trackers],
@@ -557,7 +561,9 @@ class JobVerifier:
         wait = _Wait(worker=worker, message=tracker.awaited_message, deadline=deadline, is_liable=worker in liable)
         if wait.is_overdue and not wait.is_liable:
             return None
-        if not is_staffed and (not liable or self._clocks.is_disputed(deadline)):
+        # In a closed swarm, each stage leaves as soon as it has delivered, and the others may still be at work.
+        is_finishing = self._spec.is_swarm and snapshot.job.is_closed and worker in holders
+        if not (is_staffed or is_finishing) and (not liable or self._clocks.is_disputed(deadline)):
             return None
         return wait
 

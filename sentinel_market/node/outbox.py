@@ -13,6 +13,7 @@ import logging
 import threading
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -172,17 +173,20 @@ class Outbox:
                 upload.is_active = False
                 self._lock.notify_all()
 
+    def yield_uplink(self, *, only_to_urgent: bool = False) -> None:
+        """Wait a few seconds at most while an upload is on its way. Call it between the chunks of a less urgent one."""
+
+        def is_free() -> bool:
+            return not any(upload.is_active and (upload.is_urgent or not only_to_urgent) for upload in self._uploads)
+
+        with self._lock:
+            self._lock.wait_for(is_free, _MAX_YIELD_SECONDS)
+
     def _find_due(self, feed_id: str | None, *, is_urgent: bool) -> _Upload | None:
         """Return the next upload to start. Those that are not urgent go strictly in order."""
         unsent = [upload for upload in self._uploads if upload.sent_to != feed_id]
         candidates = unsent if is_urgent else unsent[:1]
         return next((upload for upload in candidates if upload.is_urgent == is_urgent and not upload.is_active), None)
-
-    def _yield_uplink(self) -> None:
-        with self._lock:
-            self._lock.wait_for(
-                lambda: not any(upload.is_urgent and upload.is_active for upload in self._uploads), _MAX_YIELD_SECONDS
-            )
 
     def _send(self, upload: _Upload) -> None:
         try:
@@ -211,4 +215,5 @@ class Outbox:
             raise CoordinatorUnavailableError(
                 f"the blob {digest[:16]} in {self._directory} cannot be uploaded: it is damaged"
             )
-        self._coordinator.put_blob(self._job_id, data, pause=None if upload.is_urgent else self._yield_uplink)
+        pause = None if upload.is_urgent else partial(self.yield_uplink, only_to_urgent=True)
+        self._coordinator.put_blob(self._job_id, data, pause=pause)

@@ -79,6 +79,8 @@ class JobSession:
         self.outbox = Outbox(participant.coordinator, job_id, participant.directory / job_id)
         self._has_changed = threading.Event()
         self._closed = threading.Event()
+        self._is_read_due = threading.Event()  # It ends the pause between two polls of the chain.
+        self._hurried_at = -1  # The snapshot's block when it was last set. So hints add at most one read to a block.
         self._chain_is_current = True
         self._changed_block: int | None = None  # The coordinator's hint at the time of the last read of the job.
         self._quiet_polls = 0
@@ -95,6 +97,7 @@ class JobSession:
 
     def __exit__(self, *_: object) -> None:
         self._closed.set()
+        self._is_read_due.set()
         if self.snapshot.job.has_ended:
             shutil.rmtree(self.participant.directory / self.job_id, ignore_errors=True)
 
@@ -188,8 +191,10 @@ class JobSession:
                 return
 
     def _poll_chain(self) -> None:
-        """Wait one poll interval, and replace `snapshot`. Wake `wait` if the round or the workers have changed."""
-        if self._closed.wait(self.participant.chain.network.poll_seconds):
+        """Replace `snapshot` after a poll interval or a hint. Wake `wait` if the round or the workers have changed."""
+        self._is_read_due.wait(self.participant.chain.network.poll_seconds)
+        self._is_read_due.clear()
+        if self._closed.is_set():
             return
         previous = self.snapshot
         try:
@@ -222,6 +227,10 @@ class JobSession:
 
     def _poll_feed(self, feed: Feed) -> None:
         feed.poll(MAX_WAIT_SECONDS)
+        # A swarm stands still until its workers have seen the record.
+        if self.spec.is_swarm and self._hurried_at < (block := self.snapshot.job.block) < feed.changed_block:
+            self._hurried_at = block
+            self._is_read_due.set()
         self._has_changed.set()
 
     def _upload(self, *, is_urgent: bool = False) -> None:

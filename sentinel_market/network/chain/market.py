@@ -30,7 +30,8 @@ class Market(ContractClient):
     def __init__(self, reader: ChainReader, transactor: Transactor, domain: Domain) -> None:
         super().__init__(reader, transactor)
         self._domain = domain
-        self._last_read_record: tuple[str, RoundRecord] | None = None  # A digest and its record.
+        # The newest record that was read last: its digest and its block, and the result of `_fetch_record`.
+        self._newest: tuple[tuple[str, int], tuple[RoundRecord, int]] | None = None
 
     def get_job(self, job_id: str, *, block: int | None = None) -> Job:
         """Return a job. The contract reverts with UnknownJob if the block does not have it."""
@@ -72,13 +73,7 @@ class Market(ContractClient):
 
     def newest_record(self, job: Job) -> RoundRecord | None:
         """Return the job's newest record, or None before the first. The last one that was read is cached."""
-        if job.newest_record == job.id:
-            return None
-        cached = self._last_read_record
-        if cached is None or cached[0] != job.newest_record:
-            record, _ = self._fetch_record(job, job.newest_record, job.newest_record_block)
-            cached = self._last_read_record = (job.newest_record, record)
-        return cached[1]
+        return next(self.iter_records(job), None)
 
     def list_records(self, job: Job, after: str = "") -> list[RoundRecord]:
         """Return the records that follow the one with the digest `after`, oldest first. Each takes one request.
@@ -167,7 +162,12 @@ class Market(ContractClient):
 
     def _fetch_record(self, job: Job, digest: str, block: int) -> tuple[RoundRecord, int]:
         """Return a record and the block of its parent. The node cannot forge it, because the digest is recomputed."""
-        return self._reader.provider.retry(self._fetch_record_once, job, digest, block)
+        if (cached := self._newest) is not None and cached[0] == (digest, block):
+            return cached[1]
+        fetched = self._reader.provider.retry(self._fetch_record_once, job, digest, block)
+        if digest == job.newest_record:
+            self._newest = (digest, block), fetched
+        return fetched
 
     def _fetch_record_once(self, job: Job, digest: str, block: int) -> tuple[RoundRecord, int]:
         round_closed = self._reader.get_contract(self.NAME).events.RoundClosed

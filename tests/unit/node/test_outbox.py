@@ -52,6 +52,19 @@ def test_tensors_overtake_an_update_and_each_other(tmp_path: Path) -> None:
     assert outbox.is_empty("feed") and not outbox.is_empty("a new feed")
 
 
+def test_an_upload_in_the_background_yields_to_an_update(tmp_path: Path) -> None:
+    coordinator = HeldCoordinator(b"update")
+    outbox = Outbox(coordinator, "job", tmp_path)
+    outbox.add("vote", blobs=[b"update"])
+    start_upload(outbox, is_urgent=False)
+    assert coordinator.has_begun[b"update"].wait(30)
+    threading.Timer(0.1, coordinator.may_end[b"update"].set).start()
+
+    outbox.yield_uplink()
+
+    assert coordinator.arrived == [b"update"]
+
+
 def test_a_message_never_overtakes_the_tensors_before_it(tmp_path: Path) -> None:
     coordinator = HeldCoordinator(b"tensor", b"diverged")
     outbox = Outbox(coordinator, "job", tmp_path)

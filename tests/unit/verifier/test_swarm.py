@@ -166,6 +166,18 @@ def test_a_worker_that_is_awaited_at_two_cuts_in_a_row_loses_its_slot(start_job:
     assert not job.chain.get_lease(JOB, slow).burnt
 
 
+def test_a_stage_that_delivers_just_before_each_cut_does_not_get_its_neighbour_dropped(start_job: StartJob) -> None:
+    job = start_job(replicas=2, stages=2, rounds=BRIEF)
+    for _ in range(2):
+        late = job.snapshot.plan.find_replica(FIRST)
+        job.train(replica=1 - late.replica)
+        job.wait(4)
+        job.train(replica=late.replica, change=lambda sent: sent if sent.worker == FIRST else None)
+        job.wait_for_record()
+
+    assert (sum(job.records[-1].cursors), job.dropped) == (2, set())
+
+
 def test_the_sender_of_a_malformed_tensor_is_blamed_at_the_cut_and_not_its_neighbour(start_job: StartJob) -> None:
     job = start_job(replicas=2, stages=2, rounds=BRIEF)
     job.storage.blobs[junk := digest_blob(b"junk")] = b"junk"
@@ -191,6 +203,18 @@ def test_a_closed_job_finishes_and_pays_its_round(start_job: StartJob) -> None:
     job.chain.close_job(JOB)
     job.wait(10)
     job.train(replica=1)
+
+    assert (job.records[-1].last, job.records[-1].cursors) == (True, (1, 1))
+
+
+def test_a_closed_job_waits_for_a_stage_whose_neighbour_has_delivered_and_left(start_job: StartJob) -> None:
+    job, withheld = start_job(replicas=2, stages=2), []
+    job.train(replica=1)
+    job.chain.close_job(JOB)
+    job.train(change=lambda sent: withheld.append(sent) if (sent.worker, sent.kind) == (FIRST, "update") else sent)
+    job.leave(SECOND)
+    job.post(job.workers[FIRST], *withheld)
+    job.settle()
 
     assert (job.records[-1].last, job.records[-1].cursors) == (True, (1, 1))
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import logging
+from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
 
 from sentinel_market.protocol.market import GAP
 from sentinel_market.protocol.rounds import max_stall_seconds, max_unrecorded_seconds, max_unrecorded_steps
-from tests.support.scripted_job import PRICE, ROUNDS, StartJob
+from tests.support.scripted_job import FIRST, PRICE, ROUNDS, StartJob
 from tests.unit.worker.holder import Holder, append_record
 from worker.pay_tracker import JobNotWorthwhileError, StepId, is_underpaid
 
@@ -77,6 +78,18 @@ def test_a_worker_leaves_when_records_pass_too_many_steps_without_pay(
 
     append_record(job, paid + tolerated + 1)
     assert leaves(holder)
+
+
+@pytest.mark.parametrize(("unpaid", "has_left"), [(32 + 10, False), (32 + 11, True)])
+def test_a_worker_of_a_swarm_also_tolerates_a_share_of_unpaid_steps(
+    start_job: StartJob, unpaid: int, has_left: bool
+) -> None:
+    holder = Holder(job := start_job(replicas=2, steps=1000))
+    for cursor in range(200 + unpaid):
+        holder.pay.add_step(StepId("an earlier round", cursor), 1.0)
+
+    with pytest.raises(JobNotWorthwhileError) if has_left else nullcontext():
+        holder.pay.update(replace(job.snapshot, paid_steps={FIRST: 200}), is_training=True)
 
 
 @pytest.mark.parametrize("progress", ["step", "payment", "excuse", "catching up"])

@@ -1,0 +1,79 @@
+"""A worker of a swarm across its rounds, against a verifier's loop."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import pytest
+
+from sentinel_market.node.session import JobSession
+from sentinel_market.protocol.market import LeaseId
+from sentinel_market.protocol.messages import UpdateMessage
+from tests.support.in_memory import JOB
+from tests.support.scripted_job import FIRST, ScriptedJob, StartJob
+from tests.unit.worker.holder import Holder
+from worker.member import SwarmMember
+
+SECOND = LeaseId(1, 1)
+
+
+def make_member(holder: Holder) -> SwarmMember:
+    parts = {"lease_manager": holder.lease_manager, "trainer": holder.stage, "corpus": holder.job.corpus}
+    return SwarmMember(holder.session, pay_tracker=holder.pay, **parts)
+
+
+def train_other(job: ScriptedJob) -> None:
+    job.train(replica=job.snapshot.plan.find_replica(SECOND).replica)
+
+
+@pytest.mark.parametrize("cause", ["closed", "stopped"])
+def test_a_worker_finishes_its_round_and_is_paid_before_it_goes(start_job: StartJob, cause: str) -> None:
+    holder = Holder(job := start_job(replicas=2, local_steps=2))
+    job.chain.deployment.min_hold_period = holder.lease_manager._hold_ends_at = 0
+    if cause == "closed":
+        job.chain.close_job(JOB)
+    else:
+        holder.participant.stopping.set()
+    assert holder.update() and holder.update()
+
+    holder.train(pytest.fail)
+    assert not holder.update()
+    holder.lease_manager.release()
+    train_other(job)
+
+    assert (job.paid_steps(), job.dropped, holder.holds_slot) == (2, set(), False)
+
+
+def test_a_worker_that_restarts_after_its_update_does_not_compute_it_again(start_job: StartJob) -> None:
+    job = start_job(replicas=2, local_steps=2)
+    job.train(replica=0)
+    holder = Holder(job)
+    holder.train(lambda: train_other(job))
+
+    assert (holder.stage.num_runs, len(job.messages(UpdateMessage)), job.paid_steps()) == (0, 2, 2)
+
+
+def test_a_worker_catches_up_although_the_coordinator_has_lost_the_merged_update(start_job: StartJob) -> None:
+    holder = Holder(job := start_job(replicas=2, local_steps=2))
+    member = make_member(holder)
+    member.catch_up(holder.session.snapshot)
+    job.train_round()
+    (expected,) = job.rebuild()
+    job.storage.lose()
+    holder.session.on_wait = job.settle
+    holder.session.sync()
+
+    assert member.catch_up(holder.session.snapshot) is None
+    assert member.catch_up(holder.session.snapshot).digest() == expected.digest()
+
+
+def test_a_hint_of_the_coordinator_hastens_one_read_of_the_chain_in_a_block(start_job: StartJob) -> None:
+    job = start_job(replicas=2)
+    session = JobSession(job.workers[FIRST], JOB, job.spec)
+    block, is_due = session.snapshot.job.block, []
+    for changed_block in (block, block + 1, block + 2):
+        session._poll_feed(Mock(changed_block=changed_block))
+        is_due.append(session._is_read_due.is_set())
+        session._is_read_due.clear()
+
+    assert is_due == [False, True, False]
