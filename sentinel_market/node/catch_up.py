@@ -23,7 +23,7 @@ from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.engine.checkpoint import Checkpoint, max_checkpoint_bytes
 from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.train.engine.merge import apply_merged
-from sentinel_market.train.engine.payloads import decode_gradient, max_update_bytes, merged_config
+from sentinel_market.train.engine.payloads import decode_gradient, decode_merged, max_update_bytes, merged_config
 from sentinel_market.train.engine.stage import StageLayout
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.blobs import digest_blob
@@ -121,9 +121,9 @@ class CheckpointSource:
         self, model: StageLayout, state: Checkpoint, route: Route, after_step: Callable[[], None]
     ) -> Checkpoint:
         config = training_config(self.spec)
-        coding = merged_config(config) if self.spec.is_swarm else config
+        decode, coding = (decode_merged, merged_config(config)) if self.spec.is_swarm else (decode_gradient, config)
         for digest, steps in route.updates:
-            update = decode_gradient(self._read(digest, max_update_bytes(model, coding)), model, coding)
+            update = decode(self._read(digest, max_update_bytes(model, coding)), model, config)
             try:
                 state = apply_merged(model, state, update, config=config, steps=steps)
             except NonFiniteError as error:

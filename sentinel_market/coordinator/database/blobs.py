@@ -76,17 +76,20 @@ class BlobRepository:
         with self._engine.begin() as connection:
             lock_submitter(connection, job_id)
             for digest, party in parties.items():
-                if row := connection.execute(_SELECT_BLOB, {"job": job_id, "digest": digest}).first():
+                row = connection.execute(_SELECT_BLOB, {"job": job_id, "digest": digest}).first()
+                if row is not None and row.party != party.address:
                     charge_party(connection, job_id, Party(Role(row.role), row.party), usage=Usage(-row.size, 0))
                     charge_party(connection, job_id, party, usage=Usage(row.size, 0))
                     statement = update(BLOBS).where(BLOBS.c.job == job_id, BLOBS.c.digest == digest)
-                    connection.execute(statement.values(role=party.role.value, party=party.address))
+                    connection.execute(
+                        statement.values(role=party.role.value, party=party.address, is_transferred=True)
+                    )
 
     def get_uploader(self, job_id: str, digest: str) -> str | None:
-        """Return the address of the party that is charged for a blob, or None if the job lacks it."""
+        """Return the address of the party that has uploaded a blob, or None if it is absent or was transferred."""
         with self._engine.begin() as connection:
             row = connection.execute(_SELECT_BLOB, {"job": job_id, "digest": digest}).first()
-        return None if row is None else str(row.party)
+        return None if row is None or row.is_transferred else str(row.party)
 
     def list_digests(self, job_id: str, *, stored_before: int | None = None) -> list[str]:
         """Return the digests of a job's blobs, or of those that were uploaded before a time of the chain."""

@@ -1,8 +1,8 @@
 """SQL queries on each job's feed, whose positions count from 1.
 
-An activation or its gradient is needed only until its step is recorded on chain. `services/retention.py` then calls
-`release_tensors`, and deletes the blob. Updates and checkpoints are released when the coordinator has a later
-checkpoint.
+An activation, its gradient, and the update of a swarm's worker *expire* when a record has ended their round.
+`services/retention.py` then calls `release_expired`, and deletes the blob. Other updates and checkpoints are released
+when the coordinator has a later checkpoint.
 """
 
 from __future__ import annotations
@@ -26,7 +26,6 @@ from sentinel_market.protocol.messages import (
     ReportMessage,
     Signed,
     StepMessage,
-    TensorMessage,
     UpdateMessage,
     VoteMessage,
 )
@@ -80,7 +79,9 @@ class MessageRepository:
             row = connection.execute(query).first()
         return None if row is None else Envelope(text=row.text, signature=row.signature)
 
-    def append(self, signed: Signed[Message], author: Party, limits: StorageLimits, *, topic: str) -> NewMessage:
+    def append(
+        self, signed: Signed[Message], author: Party, limits: StorageLimits, *, topic: str, expires: bool = False
+    ) -> NewMessage:
         """Append a message to its job's feed, unless it is there.
 
         Raises:
@@ -96,7 +97,7 @@ class MessageRepository:
             if own_position is not None:
                 return appended
             require_space(connection, job_id, author, usage=usage, limits=limits, submitter_bytes=submitter_bytes)
-            connection.execute(_INSERT, _build_row(signed, author, appended))
+            connection.execute(_INSERT, _build_row(signed, author, appended) | {"expires": expires})
             charge_party(connection, job_id, author, usage=usage)
             if isinstance(signed.message, ReportMessage):
                 connection.execute(update(JOBS).where(JOBS.c.job == job_id).values(reported_at=int(time.time())))
@@ -120,8 +121,8 @@ class MessageRepository:
             with connection.execute(query, {"job": job_id, "after": after, "end": end, "topic": topic}) as rows:
                 return fill_page(feed_id, rows, end=end)
 
-    def list_jobs_with_tensors(self) -> list[str]:
-        """Return the ids of the jobs with tensor messages whose blobs are not released yet."""
+    def list_jobs_with_expiring_blobs(self) -> list[str]:
+        """Return the ids of the jobs with expiring blobs that are not released yet."""
         return self._engine.fetch_column(select(MESSAGES.c.job).where(_HAS_EXPIRING_BLOB).distinct())
 
     def list_indexes(self, job_id: str, kinds: Sequence[str] = ("vote", "finding", "report")) -> set[str]:
@@ -131,13 +132,13 @@ class MessageRepository:
         )
         return set(self._engine.fetch_column(query))
 
-    def list_updates(self, job_id: str) -> dict[str, UpdateMessage]:
-        """Return the updates whose blobs are not released yet, by the digests of their messages."""
-        query = select(MESSAGES.c.digest, MESSAGES.c.text).where(
-            MESSAGES.c.job == job_id, MESSAGES.c.kind == "update", MESSAGES.c.blob.is_not(None)
+    def list_updates(self, job_id: str, digests: Collection[str]) -> list[UpdateMessage]:
+        """Return the updates among the messages with these digests, but for those whose blobs are released."""
+        query = select(MESSAGES.c.kind, MESSAGES.c.blob, MESSAGES.c.text).where(
+            MESSAGES.c.job == job_id, MESSAGES.c.digest.in_(digests)
         )
         rows = self._engine.fetch(query)
-        return {digest: UpdateMessage.model_validate_json(text) for digest, text in rows}
+        return [UpdateMessage.model_validate_json(text) for kind, blob, text in rows if kind == "update" and blob]
 
     def list_tensor_topics(self, job_id: str, digest: str) -> list[str]:
         """Return the topics of the tensor messages that name a blob."""
@@ -154,23 +155,26 @@ class MessageRepository:
                 for kind, party in connection.execute(first, {"job": job_id, "blob": digest})
             }
 
-    def release_tensors(self, job_id: str, cursors: Sequence[int]) -> list[str]:
-        """Detach the blobs from the tensor messages of recorded steps. The messages stay in the feed.
+    def release_expired(self, job_id: str, cursors: Sequence[int], topics: Collection[str]) -> list[str]:
+        """Detach the expiring blobs from the messages of ended rounds. The messages stay in the feed.
 
         Args:
             cursors: For each replica, the number of its steps that are recorded on the chain.
+            topics: The topics of runs that are over, whether or not their steps were recorded.
 
         Returns:
             The digests of the detached blobs. Other messages may still name them.
         """
-        return self._release(job_id, [_HAS_EXPIRING_BLOB & is_before for is_before in _select_steps_before(cursors)])
+        ended = [(MESSAGES.c.replica == replica) & (MESSAGES.c.cursor < end) for replica, end in enumerate(cursors)]
+        ended.append(MESSAGES.c.topic.in_(topics))
+        return self._release(job_id, [_HAS_EXPIRING_BLOB & has_ended for has_ended in ended])
 
-    def release_updates(self, job_id: str, cursors: Sequence[int]) -> list[str]:
-        """Like `release_tensors`, for the updates of the steps before these cursors."""
-        return self._release(job_id, [(MESSAGES.c.kind == "update") & old for old in _select_steps_before(cursors)])
+    def release_updates(self, job_id: str, steps: int) -> list[str]:
+        """Like `release_expired`, for a single replica's updates before this step."""
+        return self._release(job_id, [(MESSAGES.c.kind == "update") & (MESSAGES.c.cursor < steps)])
 
     def release_checkpoints(self, job_id: str, steps: int, *, kept: Collection[str]) -> list[str]:
-        """Like `release_tensors`, for the manifests of the votes with fewer steps. Those in `kept` stay attached."""
+        """Like `release_expired`, for the manifests of the votes with fewer steps. Those in `kept` stay attached."""
         is_older = (MESSAGES.c.kind == "vote") & (MESSAGES.c.cursor < steps)
         return self._release(job_id, [is_older & MESSAGES.c.blob.not_in(kept)])
 
@@ -183,11 +187,6 @@ class MessageRepository:
                 released.update(connection.scalars(select(MESSAGES.c.blob).where(*conditions)))
                 connection.execute(update(MESSAGES).where(*conditions).values(blob=None, expires=False))
         return list(released)
-
-
-def _select_steps_before(cursors: Sequence[int]) -> list[ColumnElement[bool]]:
-    """Return one SQL condition per replica, which selects the messages of the steps before its cursor."""
-    return [(MESSAGES.c.replica == replica) & (MESSAGES.c.cursor < cursor) for replica, cursor in enumerate(cursors)]
 
 
 def _to_key(signed: Signed[Message]) -> dict[str, str]:
@@ -231,7 +230,6 @@ def _build_row(signed: Signed[Message], author: Party, appended: NewMessage) -> 
         "loss": message.loss if isinstance(message, UpdateMessage) else None,
         "reward": dict(message.metrics).get("reward") if isinstance(message, UpdateMessage) else None,
         "blob": next(iter(message.blobs), None),
-        "expires": isinstance(message, TensorMessage),
         "signature": signed.envelope.signature,
         "text": signed.envelope.text,
     }

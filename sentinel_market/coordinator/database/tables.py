@@ -38,7 +38,7 @@ MESSAGES: Final = Table(
     Column("loss", BigInteger),  # The training loss of a step, in millionths of a nat.
     Column("reward", BigInteger),  # The mean reward of a step, in millionths.
     Column("blob", String),  # The message keeps this blob from being deleted.
-    Column("expires", Boolean, nullable=False),  # If true, the blob is freed once the step is recorded on the chain.
+    Column("expires", Boolean, nullable=False),  # If true, the blob is freed once a record has ended its round.
     Column("signature", String, nullable=False),
     Column("text", Text, nullable=False),
     Index("messages_by_digest", "job", "digest", "signer", unique=True),
@@ -57,6 +57,7 @@ BLOBS: Final = Table(
     Column("party", String, nullable=False),  # It is charged for the blob. At first that is its uploader.
     Column("size", BigInteger, nullable=False),
     Column("stored_at", BigInteger, nullable=False),  # Block time.
+    Column("is_transferred", Boolean),  # True if `party` need not be its uploader, and so has no right to read it.
 )
 
 PARTY_USAGE: Final = Table(

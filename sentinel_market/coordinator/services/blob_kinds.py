@@ -20,6 +20,7 @@ from sentinel_market.utils.errors import MalformedError
 _MICROBATCH_TENSORS: Final = frozenset({"losses", "activation", "input_gradient"})
 _GRADIENT_TENSORS: Final = frozenset({"codes", "scales"})
 _CHECKPOINT_TENSORS: Final = frozenset({"weights", "first_moment", "second_moment", "step"})
+_MERGED_TENSORS: Final = frozenset({"merged.codes", "merged.scales"})
 
 
 def is_microbatch(prefix: bytes) -> bool:
@@ -29,17 +30,18 @@ def is_microbatch(prefix: bytes) -> bool:
 
 
 def is_update(prefix: bytes) -> bool:
-    """Return whether a blob's header is that of an update."""
+    """Return whether a blob's header is that of a worker's update."""
     names = {name for name in _read_tensor_names(prefix) if not name.startswith(("losses.", "completions."))}
     return bool(names) and names <= _GRADIENT_TENSORS
 
 
 def is_part_of_checkpoint(prefix: bytes) -> bool:
-    """Return whether a blob is a checkpoint manifest, or has the header of a stage's state."""
+    """Return whether a blob is a checkpoint manifest, or has the header of a stage's state or merged update."""
     with contextlib.suppress(MalformedError):
         CheckpointManifest.from_bytes(prefix)
         return True
-    return _read_tensor_names(prefix) == _CHECKPOINT_TENSORS
+    names = _read_tensor_names(prefix)
+    return names == _CHECKPOINT_TENSORS or (bool(names) and names <= _MERGED_TENSORS)
 
 
 def _read_tensor_names(prefix: bytes) -> set[str]:

@@ -2,7 +2,8 @@
 
 The job's verifiers read everything, and each party reads its own uploads. Besides that,
 
-- the submitter and the workers read the job's inputs, and the updates and checkpoints that a record has paid for;
+- the submitter and the workers read the job's inputs, and the updates and checkpoints that a record has paid for.
+  A swarm's merged updates are among them as soon as a record names their manifest;
 - a worker reads the activations and gradients that its neighbours have sent to its pipeline stage;
 - admitted verifiers and the network's owner read the evidence of a report.
 
@@ -14,7 +15,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable
+from itertools import chain
 from typing import Final
 
 from fastapi import HTTPException
@@ -24,10 +26,12 @@ from sentinel_market.coordinator.services.chain_cache import FRESH
 from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.coordinator.services.jobs import JobAccess, PaidBlobs
 from sentinel_market.coordinator.storage.limits import Role
-from sentinel_market.protocol.market import Job, Work
-from sentinel_market.protocol.messages import UpdateMessage, topic_stage
+from sentinel_market.protocol.market import NO_CHECKPOINT, Job, RoundRecord
+from sentinel_market.protocol.messages import topic_stage
 
 _MICROBATCH_HEADER_BYTES: Final = 4096
+_RECENT_RECORDS: Final = 4
+"""After a loss of the storage, the updates of this many records are looked for again."""
 
 
 async def require_readable(coordinator: Coordinator, access: JobAccess, digest: str) -> None:
@@ -72,40 +76,55 @@ async def _is_released(coordinator: Coordinator, access: JobAccess, digest: str)
         return True
     if await asyncio.to_thread(coordinator.database.blobs.get_uploader, job.id, digest) == access.party.address:
         return True
-    asked_at = time.monotonic()
+    job = await coordinator.chain.get_job(job.id, FRESH) or job
+    read_at = time.monotonic()
+    # The workers of a running swarm need no more than this, and must not wait while a long history is read.
+    if (record := await coordinator.chain.get_newest_record(job)) and record.checkpoint not in paid.digests:
+        await coordinator.blobs.run_in_thread(_add_checkpoints, coordinator, job, paid, [record.checkpoint])
+    if digest in paid.digests:
+        return True
     async with paid.lock:
-        if paid.listed_at < asked_at:  # Requests that wait together share one refresh.
+        if paid.listed_at < read_at:  # Requests that wait together share one refresh.
             began_at = time.monotonic()
-            job = await coordinator.chain.get_job(job.id, FRESH) or job
+            job = coordinator.chain.peek_job(job.id) or job
             await coordinator.blobs.run_in_thread(_refresh, coordinator, job, paid)
             paid.listed_at = began_at
     return digest in paid.digests
 
 
 def _refresh(coordinator: Coordinator, job: Job, paid: PaidBlobs) -> None:
-    """Read the new records, and add the paid blobs. Old records count too, because their blobs may arrive late."""
-    paid.records += coordinator.chain.client.market.list_records(job, after=paid.newest_record)
-    paid.newest_record = job.newest_record
+    """Add the blobs that the new records pay, and those of earlier records that have arrived late."""
     paid.digests |= list_inputs(coordinator, job)
+    recent: list[RoundRecord] = []
+    for record in chain(coordinator.chain.client.market.iter_records(job, after=paid.newest_record), paid.recent):
+        recent = [*recent, record][:_RECENT_RECORDS]
+        paid.missing.add(record.checkpoint)
+        paid.digests.update(_list_paid_updates(coordinator, job, record))
+    paid.recent, paid.newest_record = recent, job.newest_record
 
-    checkpoints = {record.checkpoint for record in paid.records} - paid.digests
-    for checkpoint in checkpoints.intersection(coordinator.database.blobs.list_digests(job.id)):
-        if len(digests := expand_indexes(coordinator, job.id, [checkpoint])) > 1:  # Otherwise it is still arriving.
+    paid.missing = paid.missing - paid.digests - {NO_CHECKPOINT}
+    if paid.missing:
+        stored = paid.missing.intersection(coordinator.database.blobs.list_digests(job.id))
+        _add_checkpoints(coordinator, job, paid, stored)
+
+
+def _add_checkpoints(coordinator: Coordinator, job: Job, paid: PaidBlobs, checkpoints: Iterable[str]) -> None:
+    for checkpoint in checkpoints:
+        if len(digests := expand_indexes(coordinator, job.id, [checkpoint])) > 1:  # Otherwise it has not arrived.
             paid.digests |= digests
 
-    updates = coordinator.database.messages.list_updates(job.id)  # It leaves out those that retention has deleted.
-    for record in paid.records:
-        for work in record.work:
-            paid.digests.update(_list_paid_updates(work, updates))
 
+def _list_paid_updates(coordinator: Coordinator, job: Job, record: RoundRecord) -> list[str]:
+    """Return the blobs of the updates that a record pays, as far as they are stored.
 
-def _list_paid_updates(work: Work, updates: Mapping[str, UpdateMessage]) -> list[str]:
-    """Return the blobs of one worker's paid steps in a record, as far as `updates` has their messages."""
-    blobs: list[str] = []
-    digest = work.newest_update
-    while len(blobs) < work.steps and digest in updates:
-        blobs.append(updates[digest].blob)
-        digest = updates[digest].previous
+    In a swarm that is one update of each worker, however many steps it has. Its `previous` leads to nothing paid.
+    """
+    blobs, digests = [], [work.newest_update for work in record.work]
+    for _ in range(1 if job.terms.replicas > 1 else min((work.steps for work in record.work), default=0)):
+        if not (updates := coordinator.database.messages.list_updates(job.id, digests)):
+            break
+        blobs += [update.blob for update in updates]
+        digests = [update.previous for update in updates]
     return blobs
 
 

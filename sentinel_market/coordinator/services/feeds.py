@@ -26,7 +26,14 @@ from sentinel_market.coordinator.services.watcher import ChainWatcher
 from sentinel_market.coordinator.storage.limits import max_message_bytes
 from sentinel_market.coordinator.storage.recent import RecentCache
 from sentinel_market.network.transport.api import MAX_REPORTED_JOBS, FeedResponse
-from sentinel_market.protocol.messages import CASES_TOPIC, Envelope, find_topic, open_envelope
+from sentinel_market.protocol.messages import (
+    CASES_TOPIC,
+    Envelope,
+    TensorMessage,
+    UpdateMessage,
+    find_topic,
+    open_envelope,
+)
 from sentinel_market.utils.errors import MalformedError
 
 _RECENT_BYTES: Final = 32 << 20
@@ -74,7 +81,7 @@ class FeedService:
 
         Posting the same message again succeeds and changes nothing.
         """
-        job = access.job
+        job, spec = access.job, access.state.spec
         try:
             signed = open_envelope(envelope)
         except MalformedError as error:
@@ -90,7 +97,10 @@ class FeedService:
             raise HTTPException(409, f"the message names the blob {missing_blobs[0]}; upload that first")
         limits = self._jobs.get_limits(access, author)
         topic = find_topic(message, job.terms.stages)
-        self.note_message(await asyncio.to_thread(self._database.messages.append, signed, author, limits, topic=topic))
+        keeps_updates = job.terms.replicas == 1 or (spec is not None and spec.rounds.keep_history)
+        expires = isinstance(message, TensorMessage) or (isinstance(message, UpdateMessage) and not keeps_updates)
+        append = self._database.messages.append
+        self.note_message(await asyncio.to_thread(append, signed, author, limits, topic=topic, expires=expires))
 
     def note_message(self, message: NewMessage) -> None:
         """Cache a committed message, and wake its readers. Duplicates and reordering are harmless."""

@@ -52,13 +52,16 @@ class PaidBlobs:
     """The cache of `services/delivery.py` for one job.
 
     Attributes:
-        digests: The job's inputs, and the updates and checkpoints that `records` have paid for.
-        newest_record: The digest of the last of `records`.
+        digests: The job's inputs, and the updates and checkpoints that are known to be paid.
+        missing: The recorded checkpoints whose manifests were not stored so far.
+        recent: The last few records that were read, newest first.
+        newest_record: The digest of the first of them.
         listed_at: The monotonic time at which the last refresh began.
     """
 
     digests: set[str] = field(default_factory=set)
-    records: list[RoundRecord] = field(default_factory=list)
+    missing: set[str] = field(default_factory=set)
+    recent: list[RoundRecord] = field(default_factory=list)
     newest_record: str = ""
     listed_at: float = -math.inf
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)

@@ -1,9 +1,10 @@
 """The retention policy: a background task that deletes expired data of jobs. `app.py` starts it.
 
 - Activations and their gradients are deleted when a confirmed *round record* (the transaction that ends a round)
-  covers their step.
+  covers their step. In a swarm, that record deletes all that the workers sent in its round, merged or not.
 - Once in `checkpoint_steps`, when the checkpoint of a confirmed record has arrived, the updates and checkpoints before
-  it are deleted. The best checkpoint stays, and everything does if the job pays for `keep_history`.
+  it are deleted. A merged update counts as a part of the checkpoint to which it leads. The best checkpoint stays.
+- If the job pays for `keep_history`, neither rule deletes an update or a checkpoint.
 - The blobs of a job that ends without being accepted are deleted at once, and the rest of it after a day.
 - Other updates and checkpoints, and evidence, are deleted a day after the job's end, but not while they can slash.
 - The data and the starting checkpoint are deleted after 7 days.
@@ -17,11 +18,13 @@ they need no leader. Only `evict_former_worker` deletes to make space.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import math
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
+from itertools import islice, pairwise
 from typing import Final
 
 from sentinel_market.coordinator.services.blob_kinds import (
@@ -33,8 +36,10 @@ from sentinel_market.coordinator.services.blob_kinds import (
 )
 from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.protocol.costs.storage import KEEP_DATA_SECONDS, KEEP_STEPS_SECONDS
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import NO_CHECKPOINT, Job, RoundRecord
-from sentinel_market.protocol.messages import MAX_INDEX_BYTES
+from sentinel_market.protocol.messages import MAX_INDEX_BYTES, stage_topic
+from sentinel_market.protocol.rounds import plan_round
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.config.metrics import find_best
 from sentinel_market.utils.errors import MalformedError
@@ -48,6 +53,8 @@ _SWEEP_SECONDS: Final = 3600
 """Ended jobs are checked this often. A blob younger than this stays, because a message that needs it may still come."""
 _MAX_HEADER_BYTES: Final = 1 << 19
 """The header of an update lists the losses of up to 4,096 microbatches."""
+_ENDED_ROUNDS: Final = 2
+"""A late update can arrive after its round's record. So each record releases the runs of this many rounds."""
 _SWEEP_RETRY_SECONDS: Final = 300
 _ERROR_PAUSE_SECONDS: Final = 30
 
@@ -69,7 +76,7 @@ class _Pruning:
 
 async def run_retention(coordinator: Coordinator) -> None:
     """Apply the retention policy until the task is cancelled. Between sweeps, an idle job costs no chain read."""
-    # This maps a job's id to the digest of the round record up to which its tensors are deleted.
+    # This maps a job's id to the digest of the round record up to which its expiring blobs are deleted.
     # Before the first record, that digest is the job's id, as in `Job.newest_record`.
     handled_records: dict[str, str] = {}
     prunings: dict[str, _Pruning] = {}
@@ -81,10 +88,10 @@ async def run_retention(coordinator: Coordinator) -> None:
                 await _sweep_ended_jobs(coordinator)
                 next_sweep = time.monotonic() + _SWEEP_SECONDS
                 handled_records = {}
-            for job_id in await asyncio.to_thread(coordinator.database.messages.list_jobs_with_tensors):
+            for job_id in await asyncio.to_thread(coordinator.database.messages.list_jobs_with_expiring_blobs):
                 job = coordinator.chain.peek_job(job_id)
                 if job is not None and job.newest_record != handled_records.get(job_id, job_id):
-                    handled_records[job_id] = await _delete_recorded_tensors(coordinator, job_id)
+                    handled_records[job_id] = await _delete_expired(coordinator, job_id)
             prunings = {job_id: prunings.get(job_id, _Pruning()) for job_id in coordinator.jobs.states}
             for job_id, pruning in prunings.items():
                 await _prune_history(coordinator, job_id, pruning)
@@ -96,19 +103,31 @@ async def run_retention(coordinator: Coordinator) -> None:
         await asyncio.sleep(coordinator.chain.block_seconds)
 
 
-async def _delete_recorded_tensors(coordinator: Coordinator, job_id: str) -> str:
-    """Delete the activations and their gradients of recorded steps. Return the digest of the confirmed record."""
+async def _delete_expired(coordinator: Coordinator, job_id: str) -> str:
+    """Delete the expiring blobs of ended rounds. Return the digest of the confirmed record."""
     job = await coordinator.chain.get_confirmed_job(job_id)
     record = None if job is None else await coordinator.chain.get_newest_record(job)
     if job is None or record is None:
         return job_id
+    state, is_swarm = coordinator.jobs.states.get(job_id), job.terms.replicas > 1
 
     def delete() -> None:
-        released = coordinator.database.messages.release_tensors(job_id, record.cursors[: job.terms.replicas])
-        _discard(coordinator, job_id, _select_blobs(coordinator, job_id, released, is_microbatch))
+        topics = _list_ended_topics(coordinator, job, state.spec) if is_swarm and state and state.spec else []
+        released = coordinator.database.messages.release_expired(job_id, record.cursors[: job.terms.replicas], topics)
+        blobs = _select_blobs(coordinator, job_id, released, lambda p: is_microbatch(p) or (is_swarm and is_update(p)))
+        _discard(coordinator, job_id, blobs)
 
     await coordinator.blobs.run_in_thread(delete)
     return job.newest_record
+
+
+def _list_ended_topics(coordinator: Coordinator, job: Job, spec: JobSpec) -> list[str]:
+    """Return the topics of a swarm's runs in its last rounds. No cursor has passed those that were not merged."""
+    runs = []
+    with contextlib.suppress(MalformedError):
+        for record, parent in islice(pairwise(coordinator.chain.client.market.iter_records(job)), _ENDED_ROUNDS):
+            runs += [replica.run for replica in plan_round(job.id, spec, parent, record.parent).replicas]
+    return [stage_topic(run, stage) for run in runs for stage in range(job.terms.stages)]
 
 
 async def _prune_history(coordinator: Coordinator, job_id: str, pruning: _Pruning) -> None:
@@ -150,8 +169,9 @@ def _has_checkpoint(coordinator: Coordinator, job_id: str, checkpoint: str) -> b
 def _delete_before(coordinator: Coordinator, job: Job, record: RoundRecord) -> None:
     """Delete the updates and the checkpoints that precede a record, but for the best checkpoint and the job's start."""
     messages = coordinator.database.messages
-    updates = messages.release_updates(job.id, record.cursors[: job.terms.replicas])
-    _discard(coordinator, job.id, _select_blobs(coordinator, job.id, updates, is_update))
+    if job.terms.replicas == 1:
+        updates = messages.release_updates(job.id, sum(record.cursors))
+        _discard(coordinator, job.id, _select_blobs(coordinator, job.id, updates, is_update))
 
     needed = {record.checkpoint, *_list_best_checkpoints(coordinator, job)}
     released = messages.release_checkpoints(job.id, sum(record.cursors), kept=needed)

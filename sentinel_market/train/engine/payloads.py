@@ -70,12 +70,18 @@ def decode_gradient(data: bytes, model: StageLayout, config: TrainingConfig) -> 
 
 
 def encode_merged(merged: QuantizedGradient) -> bytes:
-    """Return the blob of a swarm's merged update."""
-    return save_tensors(merged.to_tensors())
+    """Return the blob of a swarm's merged update. Its names differ from those of a worker's, even of the only one."""
+    return save_tensors(with_prefix("merged", merged.to_tensors()))
+
+
+def decode_merged(data: bytes, model: StageLayout, config: TrainingConfig) -> QuantizedGradient:
+    """Read an untrusted merged update. Raises MalformedError."""
+    tensors = pop_prefixed("merged", _load_update(data, model, merged_config(config)))
+    return QuantizedGradient.from_tensors(tensors, size=model.size, bits=config.merged_bits)
 
 
 def merged_config(config: TrainingConfig) -> TrainingConfig:
-    """Return the settings with which `max_update_bytes` and `decode_gradient` read a swarm's merged update."""
+    """Return the settings with which `max_update_bytes` bounds a swarm's merged update."""
     return replace(config, bits=config.merged_bits)
 
 

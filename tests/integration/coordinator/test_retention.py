@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 
 import pytest
+from sqlalchemy import select
 
+from sentinel_market.coordinator.database.tables import BLOBS
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.utils.blobs import digest_blob
@@ -94,11 +95,14 @@ def test_whoever_keeps_the_old_blobs_of_others_from_being_deleted_is_charged_for
 
     job.close_round(checkpoint=new[0], cursor=6, roster=roster)
 
-    get_uploader = partial(server.running.app.state.coordinator.database.blobs.get_uploader, job.id)
+    def get_payer(digest: str) -> str | None:
+        query = select(BLOBS.c.party).filter_by(job=job.id, digest=digest)
+        return next(iter(server.running.app.state.coordinator.database.engine.fetch_column(query)), None)
+
     hostile = liar.account if is_verifier else neighbour.key.address
     client = server.client(verifier)
-    wait_until(lambda: not client.has_blob(job.id, unnamed[0]) and get_uploader(activation) == hostile)
-    assert [get_uploader(blob) for blob in (update, *old)] == [hostile, hostile, hostile if is_verifier else None]
+    wait_until(lambda: not client.has_blob(job.id, unnamed[0]) and get_payer(activation) == hostile)
+    assert [get_payer(blob) for blob in (update, *old)] == [hostile, hostile, hostile if is_verifier else None]
     assert get_status(lambda: server.client(neighbour).get_blob(job.id, unpaid, max_bytes=999)) == 403
 
 

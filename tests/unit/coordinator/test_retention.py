@@ -9,7 +9,7 @@ from sentinel_market.coordinator.services.blob_kinds import is_microbatch, is_pa
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.codecs.gradients import BLOCK_SIZE, quantize_gradient
 from sentinel_market.train.engine.gradient import MicrobatchOutput
-from sentinel_market.train.engine.payloads import encode_update, save_output
+from sentinel_market.train.engine.payloads import encode_merged, encode_update, save_output
 from sentinel_market.train.engine.step import Update
 
 
@@ -33,3 +33,5 @@ def test_updates_and_checkpoints_are_told_apart() -> None:
     for bits in (2, 32):
         update = encode_update(Update((MicrobatchOutput(losses=ones),), quantize_gradient(ones, bits)))
         assert (is_part_of_checkpoint(update), is_update(update)) == (False, True)
+        merged = encode_merged(quantize_gradient(ones, bits))
+        assert (is_part_of_checkpoint(merged), is_update(merged)) == (True, False)

@@ -1,0 +1,120 @@
+"""The delivery, the retention and the page of a swarm. The test signs every message itself."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any
+
+import pytest
+
+from sentinel_market.protocol.job import RoundsSection
+from sentinel_market.protocol.market import LeaseId
+from sentinel_market.protocol.messages import CutMessage, QualificationMessage, open_envelope
+from sentinel_market.protocol.rounds import ReplicaResult, build_record, build_roster, plan_round
+from sentinel_market.train.config.manifest import CheckpointManifest
+from sentinel_market.utils.blobs import digest_blob
+from tests.integration.coordinator.support import CLAIM, Parties, Server, get_status, tensor_file, wait_until
+from tests.support.jobs_on_chain import send_record
+from tests.support.localnet import Party
+
+pytestmark = pytest.mark.chain
+LOCAL_STEPS = 4
+
+
+class Swarm:
+    """Three replicas of one stage. The workers of slots 0 and 1 are on the roster, and the third is a newcomer."""
+
+    def __init__(self, parties: Parties, server: Server, **rounds: Any) -> None:
+        self.server, self.workers, self.verifier = server, parties.workers, parties.verifiers[0]
+        sections = RoundsSection(steps=LOCAL_STEPS, **rounds)
+        self.job = parties.post_job(replicas=3, steps=48, local_steps=LOCAL_STEPS, rounds=sections)
+        self.client = server.client(self.verifier)
+        self.client.put_job_file(self.job.id, self.job.spec.to_bytes())
+        self.leases = [self.job.claim(worker, slot) for slot, worker in enumerate(self.workers)]
+        state = self.job.read()
+        acceptance = parties.net.reader.market.newest_record(state)
+        self.plan = plan_round(self.job.id, self.job.spec, acceptance, state.newest_record)
+        self.sent: dict[int, str] = {}
+        self.close_round(self.put_manifest()[0])
+
+    def send(self, slot: int, *, blob: str = "", loss: int = 1, **changes: Any) -> str:
+        """Post a worker's update of this round, and return the digest of its blob."""
+        worker, replica = self.workers[slot], self.plan.find_replica(self.leases[slot])
+        blob = blob or self.server.client(worker).put_blob(self.job.id, tensor_file("codes", "losses.steps"))
+        update = self.job.update(self.leases[slot], blob, replica.cursor, loss=loss * 10**6)
+        update = update.model_copy(update={"run": replica.run, "replica": replica.replica} | changes)
+        self.sent[slot] = open_envelope(self.server.post(worker, update)).digest
+        return blob
+
+    def put_manifest(self, *, with_state: bool = False) -> tuple[str, str]:
+        """Upload a merged update and its manifest, and return the digests of the latter and the former."""
+        state = tensor_file("weights", "first_moment", "second_moment", "step")
+        if with_state:
+            self.client.put_blob(self.job.id, state)
+        merged = self.client.put_blob(self.job.id, tensor_file("merged.codes"))
+        manifest = CheckpointManifest(stages=(digest_blob(state),), updates=(merged,))
+        return self.client.put_blob(self.job.id, manifest.to_bytes()), merged
+
+    def close_round(self, checkpoint: str, *merged: int, faulty: Collection[LeaseId] = (), **vote: Any) -> None:
+        """Record the newest updates of the workers in the slots `merged`."""
+        results = [
+            ReplicaResult(
+                plan=self.plan.find_replica(self.leases[slot]), steps=LOCAL_STEPS, newest_updates=(self.sent[slot],)
+            )
+            for slot in merged
+        ]
+        roster = build_roster(self.job.spec, set(self.leases[:2]) - set(faulty), cursors=(0, 0, 0), compute_ms={})
+        record = build_record(
+            self.plan, results, checkpoint=checkpoint, roster=roster, dropped=faulty, faulty=faulty, last=False
+        )
+        self.server.post(self.verifier, self.job.vote(record).model_copy(update=vote))
+        send_record(self.job.read(), record, self.job.parties.verifiers)
+        self.plan = plan_round(self.job.id, self.job.spec, record, self.server.domain.record_digest(record))
+
+    def has(self, *digests: str) -> list[bool]:
+        return [self.client.has_blob(self.job.id, digest) for digest in digests]
+
+    def may_read(self, party: Party, digest: str) -> bool:
+        return get_status(lambda: self.server.client(party).get_blob(self.job.id, digest, max_bytes=4096)) == 200
+
+
+def test_a_record_delivers_the_merged_update_and_one_update_of_each_paid_worker(
+    parties: Parties, server: Server
+) -> None:
+    swarm = Swarm(parties, server, keep_history=True)
+    job, submitter, newcomer = swarm.job, parties.submitter, parties.workers[2]
+    server.post(newcomer, QualificationMessage(job=job.id, worker=swarm.leases[2], claim=CLAIM))
+    cut = CutMessage(job=job.id, parent=swarm.plan.parent, steps=0, feed="f" * 32)
+    assert [get_status(server.post, party, cut) for party in (swarm.verifier, newcomer)] == [200, 403]
+    late = swarm.send(1)
+    paid = swarm.send(0, previous=swarm.sent[1])
+    (manifest, merged), (_, rival) = swarm.put_manifest(), swarm.put_manifest()
+    assert not swarm.may_read(newcomer, merged)
+
+    swarm.close_round(manifest, 0)
+    assert swarm.may_read(newcomer, merged)
+    assert [swarm.may_read(submitter, blob) for blob in (merged, paid, late, rival)] == [True, True, False, False]
+    assert swarm.has(paid, late) == [True, True]
+
+
+def test_workers_updates_go_with_their_round_and_merged_ones_with_a_later_checkpoint(
+    parties: Parties, server: Server
+) -> None:
+    swarm = Swarm(parties, server, checkpoint_steps=8)
+    first, second, third = swarm.put_manifest(), swarm.put_manifest(with_state=True), swarm.put_manifest()
+    pinned = swarm.send(1)
+    swarm.send(0, blob=pinned, run="ee" * 32, cursor=40)
+    swarm.send(0, blob=first[1])
+    late, paid = swarm.send(1), swarm.send(0)
+    swarm.close_round(first[0], 0)
+    again = swarm.send(1)
+
+    wait_until(lambda: swarm.has(late, paid) == [False, False])
+    assert all(swarm.has(again, pinned, *first))
+    assert not swarm.may_read(parties.workers[0], pinned)
+
+    swarm.close_round(second[0], 1)
+    swarm.send(0)
+    swarm.close_round(third[0], 0)
+    wait_until(lambda: not any(swarm.has(again, *first)))
+    assert all(swarm.has(*second, *third))
