@@ -292,7 +292,7 @@ class JobTable:
             )
             with process, JobSession(participant, job.id, spec) as session:
                 data = session.require_blob(spec.data.digest, "the data", max_bytes=spec.data.size)
-                corpus = read_corpus(spec, data)
+                corpus = read_corpus(spec, data, session.fetch_shard)
                 # Keep the data and the job file on disk, to upload them again if the coordinator loses them.
                 session.outbox.add("job", blobs=[data], job_file=spec.to_bytes())
                 del data

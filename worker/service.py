@@ -517,7 +517,7 @@ class Worker:
                 if corpus is None:
                     data = session.require_blob(spec.data.digest, "the data", max_bytes=spec.data.size)
                     # The verifiers have called `require_valid_reference` on these bytes before they accepted the job.
-                    corpus = read_corpus(spec, data)
+                    corpus = read_corpus(spec, data, session.fetch_shard)
                     require_true_lengths(spec, corpus)
                     del data
                     presence.set("working")

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.data.corpus import Sequences
-from sentinel_market.train.engine.batches import Batch, batch_rows, make_batch
+from sentinel_market.train.engine.batches import Batch, make_batch, order_rows
 from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.train.engine.codecs.boundaries import get_codec
 from sentinel_market.train.engine.codecs.gradients import quantize_gradient
@@ -55,6 +55,11 @@ def padding_mask(stage: StageLayout) -> Tensor:
     for spec in stage.specs:
         spec.view(mask).fill_(False)
     return mask
+
+
+def batch_rows(num_rows: int, index: int, config: TrainingConfig) -> list[int]:
+    """Return the rows of the batch with this index, in a corpus without shards."""
+    return order_rows(range(index * config.rows_per_step, (index + 1) * config.rows_per_step), num_rows, config.seed)
 
 
 def load_batch(sequences: Sequences, index: int, config: TrainingConfig) -> Batch:

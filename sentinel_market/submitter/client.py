@@ -117,6 +117,7 @@ class Client:
         self._store = JobStore(self._settings.data_dir)
         self._histories: dict[int, JobHistory] = {}
         self._start_blobs: dict[str, tuple[bytes, ...]] = {}
+        self._shard_uploads: dict[int, transfers.ShardUpload] = {}
         self._awaiting_refund: set[str] = set()
         self._cleanup = ExitStack()
 
@@ -302,6 +303,7 @@ class Client:
         Args:
             quote: The job to post.
             wait: With False, return after the upload. `follow` then reports the acceptance, or raises the refusal.
+                It also uploads the shards of a large corpus, without which the job ends early.
 
         Returns:
             The number of the job, for `follow` and `result`.
@@ -330,7 +332,7 @@ class Client:
         """Report a job's progress until it has ended, and then collect the refund of its unspent budget.
 
         While the job stands still or the network is down, `JobProgress.wait` has the reason. Leaving the loop does not
-        stop the job. If its verifiers refuse it, it is closed.
+        stop the job, unless shards of its data are still to be uploaded. If its verifiers refuse it, it is closed.
 
         Args:
             number: The number of the job.
@@ -354,6 +356,7 @@ class Client:
         samples = SampleReader(self._store.read)
         next_file_check = time.monotonic()
         while True:
+            next_report = time.monotonic() + interval
             try:
                 with self.chain.waiting_at_most(_FOLLOW_RETRY_SECONDS):
                     if time.monotonic() >= next_file_check:
@@ -365,6 +368,7 @@ class Client:
                     statuses = self.coordinator.get_statuses(job.id)
                     history = self.history(number)
                 job, spec = history.job, history.spec
+                self._upload_shards(job, spec, seconds=interval)
                 progress = read_progress(history, statuses, watch.explain(job, spec, statuses))
                 progress = replace(progress, sample=samples.read(history))
                 if is_refused(job, statuses) and job.submitter == self.identity.account:
@@ -383,8 +387,16 @@ class Client:
             yield progress
             if submitter.is_over(job) and not is_loss_pending:
                 break
-            time.sleep(interval)
+            time.sleep(max(0.0, next_report - time.monotonic()))
         self._finish(job, statuses)
+
+    def is_uploading(self, number: int) -> bool:
+        """Return whether a job still needs `follow` to upload shards of its data.
+
+        Args:
+            number: The number of a job that this client has followed.
+        """
+        return number in self._shard_uploads and not self._shard_uploads[number].is_complete
 
     def describe_pending_refunds(self) -> list[str]:
         """Return a sentence for each job that `post` has closed, and whose remaining budget is still in escrow."""
@@ -568,7 +580,8 @@ class Client:
 
     def _await_acceptance(self, number: int) -> None:
         for _ in self.follow(number, interval=self.chain.network.poll_seconds):
-            if number in self._histories and self._histories[number].job.is_accepted:
+            history = self._histories.get(number)
+            if history is not None and history.job.is_accepted and not self.is_uploading(number):
                 return
 
     def _require_balance(self, quote: Quote) -> None:
@@ -617,6 +630,13 @@ class Client:
         if data := self._store.read(spec.data.digest):
             blobs.insert(0, data)
         transfers.upload_files(self.coordinator, job.id, blobs, job_file=job_file)
+
+    def _upload_shards(self, job: Job, spec: JobSpec, *, seconds: float) -> None:
+        """Spend some seconds on the upload of a job's shards, if it has any and was posted on this machine."""
+        if spec.data.shards and job.number not in self._shard_uploads and (data := self._store.read(spec.data.digest)):
+            self._shard_uploads[job.number] = transfers.ShardUpload(spec, data)
+        if job.number in self._shard_uploads and job.submitter == self.identity.account:
+            self._shard_uploads[job.number].advance(self.coordinator, job, seconds=seconds)
 
     def _finish(self, job: Job, statuses: Sequence[SeenStatus]) -> None:
         """Take back the rest of the budget, and raise an error with the cause if steps are missing."""

@@ -21,10 +21,11 @@ from sentinel_market.submitter.records import paid_steps
 from sentinel_market.submitter.updates import UPDATES_FILE, index_updates, recorded_updates
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.config.metrics import find_best
+from sentinel_market.train.config.spec import shard_bytes
 from sentinel_market.train.data.tokenization.template_option import make_saved_template, read_template_option
 from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.engine.completions import Completions
-from sentinel_market.train.engine.inputs import training_config
+from sentinel_market.train.engine.inputs import list_shards, read_corpus, training_config
 from sentinel_market.train.engine.payloads import decode_completions, max_update_bytes
 from sentinel_market.train.engine.stage import StageLayout
 from sentinel_market.train.models.architecture import require_valid_architecture
@@ -230,7 +231,10 @@ def _save_updates(history: JobHistory, folder: Path, receipt: Receipt) -> None:
     spec, rounds = receipt.spec, history.rounds[: len(receipt.records)]
     if spec.start.checkpoint:
         _save_checkpoint(history, folder, 0)
-    write_blob(folder, _download_blob(history, spec.data.digest, max_bytes=spec.data.size, name="the data"))
+    write_blob(folder, data := _download_blob(history, spec.data.digest, max_bytes=spec.data.size, name="the data"))
+    batches = range(max(rounds[-1].record.cursors) * spec.parallelism.replicas)
+    for digest in list_shards(spec, read_corpus(spec, data), batches):
+        write_blob(folder, _download_blob(history, digest, max_bytes=shard_bytes(spec.model.seq_len), name="the data"))
     updates = index_updates(history.read_messages(), rounds, {signer.worker: signer.key for signer in receipt.signers})
     with (folder / UPDATES_FILE).open("wb") as file:
         for stage in range(spec.parallelism.stages):

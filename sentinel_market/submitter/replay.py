@@ -22,6 +22,7 @@ from sentinel_market.submitter.records import RecordedRound, StepId, describe_st
 from sentinel_market.submitter.updates import UPDATES_FILE, index_updates, read_update_file, recorded_updates
 from sentinel_market.train.compute.device import Devices
 from sentinel_market.train.config.manifest import with_manifest
+from sentinel_market.train.config.spec import shard_bytes
 from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.train.engine.codecs.gradients import QuantizedGradient
 from sentinel_market.train.engine.inputs import read_corpus, train_batch, training_config
@@ -111,7 +112,8 @@ class _Replay:
         self.config = training_config(spec)
         self.rounds = receipt.rounds()
         self.failed_audits: list[str] = []
-        self.corpus = read_corpus(spec, read_blob(folder, spec.data.digest, max_bytes=spec.data.size))
+        data = read_blob(folder, spec.data.digest, max_bytes=spec.data.size)
+        self.corpus = read_corpus(spec, data, partial(read_blob, folder, max_bytes=shard_bytes(spec.model.seq_len)))
         keys = {signer.worker: signer.key for signer in receipt.signers}
         self.updates = index_updates(read_update_file(folder / UPDATES_FILE), self.rounds, keys)
         self.models = models

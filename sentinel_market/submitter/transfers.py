@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
@@ -9,9 +11,13 @@ from typing import Final
 from tenacity import Retrying, retry_if_exception, stop_after_attempt, wait_fixed
 
 from sentinel_market.network.transport.client import CoordinatorClient, RequestRefusedError
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.market import Job
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.pull import download_checkpoint
 from sentinel_market.train.config.spec import StartSection
+from sentinel_market.train.data.shards import has_local_shards, open_local_shards
+from sentinel_market.train.engine.inputs import list_shards, read_corpus
 from sentinel_market.train.output.adapter import Adapter
 from sentinel_market.train.output.blobs import decode_checkpoints
 from sentinel_market.utils.blobs import digest_blob
@@ -44,6 +50,50 @@ def upload_with_retries(
         reraise=True,
     )
     retrying(upload_files, coordinator, job_id, blobs, job_file=job_file)
+
+
+class ShardUpload:
+    """Uploads the shards of an accepted job while it trains, in the order in which it reads them.
+
+    Args:
+        data: The file of the job's corpus.
+
+    Attributes:
+        is_complete: Whether the last call of `advance` has left nothing to upload.
+    """
+
+    def __init__(self, spec: JobSpec, data: bytes) -> None:
+        self.is_complete = False
+        self._pending: deque[str] = deque()
+        self._spec = spec
+        self._corpus = read_corpus(spec, data)
+        self._fetch = open_local_shards(self._corpus)
+        self._newest: str | None = None
+
+    def advance(self, coordinator: CoordinatorClient, job: Job, *, seconds: float) -> None:
+        """Upload at least one pending shard, and more for this long. Start over if the coordinator has lost some.
+
+        Raises:
+            CoordinatorUnavailableError: An upload has failed. The next call repeats it.
+        """
+        self.is_complete = job.has_ended or not has_local_shards(self._corpus)
+        if self.is_complete or not job.is_accepted:
+            return
+        if self._newest is None or not coordinator.has_blob(job.id, self._newest):
+            # The replicas' cursors differ by at most one update.
+            margin = self._spec.parallelism.replicas * self._spec.training.local_steps
+            batches = range(max(0, job.recorded_steps - margin), job.terms.steps + margin)
+            self._pending = deque(list_shards(self._spec, self._corpus, batches))
+        deadline = time.monotonic() + seconds
+        while self._pending:
+            if not coordinator.has_blob(job.id, digest := self._pending[0]):
+                if (shard := self._fetch(digest)) is None:
+                    raise ConfigError(f"the shard {digest[:16]} is damaged; a --dry-run of the command rewrites it")
+                coordinator.put_blob(job.id, shard)
+            self._newest = self._pending.popleft()
+            if time.monotonic() >= deadline:
+                break
+        self.is_complete = not self._pending
 
 
 def fetch_start(history: JobHistory) -> tuple[StartSection, tuple[bytes, ...]]:

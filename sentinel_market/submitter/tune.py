@@ -92,6 +92,8 @@ def train_on_network(
             client.result(number, folder, merge=merge)
         except KeyboardInterrupt:
             terminal.print(f"\nJob {number} keeps running in the background.")
+            if client.is_uploading(number):
+                terminal.print("Its data is not all uploaded. Follow it again soon, or it ends early.")
             terminal.print(f"  follow it:      sentinel job watch {number} {key}\n{pull}")
             terminal.print(f"  stop it:        sentinel job close {number} {key}")
             raise

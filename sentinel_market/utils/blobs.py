@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
-from typing import Self
+from typing import Final, Self
 
 from blake3 import blake3
 from pydantic import BaseModel, ConfigDict, ValidationError
 
 from sentinel_market.utils.errors import MalformedError
 
+DIGEST_BYTES: Final = 32
+
 
 def digest_blob(data: bytes) -> str:
     """Return the content address of a blob: its BLAKE3 digest as 64 hex digits."""
     return blake3(data).hexdigest()
+
+
+def split_digests(data: bytes) -> tuple[str, ...]:
+    """Return the hex digits of each of several concatenated digests."""
+    return tuple(data[start : start + DIGEST_BYTES].hex() for start in range(0, len(data), DIGEST_BYTES))
 
 
 class JsonModel(BaseModel):

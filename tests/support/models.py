@@ -270,7 +270,7 @@ def make_job_spec(model: ModelSection, *, stages: int = 1, replicas: int = 1, **
 
 def with_corpus(spec: JobSpec, corpus: Corpus) -> JobSpec:
     """Return the job with this data."""
-    return replace(spec, data=DataSection(digest=corpus.digest, size=len(corpus.to_bytes())))
+    return replace(spec, data=DataSection(digest=corpus.digest, size=len(corpus.to_bytes()), shards=len(corpus.shards)))
 
 
 def pairs() -> Corpus:

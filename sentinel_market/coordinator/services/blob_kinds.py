@@ -15,6 +15,7 @@ from sentinel_market.coordinator.services.jobs import parse_stored_job_file
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import MAX_INDEX_BYTES, EvidenceIndex
 from sentinel_market.train.config.manifest import CheckpointManifest
+from sentinel_market.utils.blobs import DIGEST_BYTES, split_digests
 from sentinel_market.utils.errors import MalformedError
 
 _MICROBATCH_TENSORS: Final = frozenset({"losses", "activation", "input_gradient"})
@@ -56,11 +57,15 @@ def _read_tensor_names(prefix: bytes) -> set[str]:
 
 
 def list_inputs(coordinator: Coordinator, job: Job) -> set[str]:
-    """Return the digests of a job's data and of its starting checkpoint."""
+    """Return the digests of a job's data, of its shards, and of its starting checkpoint."""
     spec = parse_stored_job_file(coordinator.database.jobs.get_file(job.id), job.terms)
     if spec is None:
         return set()
-    return {spec.data.digest} | expand_indexes(coordinator, job.id, filter(None, [spec.start.checkpoint]))
+    inputs = {spec.data.digest}
+    if spec.data.shards and job.is_accepted:  # Before that, a job has not paid for the memory of this list.
+        prefix = coordinator.blobs.store.read_prefix(job.id, spec.data.digest, DIGEST_BYTES * spec.data.shards)
+        inputs.update(split_digests(prefix))
+    return inputs | expand_indexes(coordinator, job.id, filter(None, [spec.start.checkpoint]))
 
 
 def expand_indexes(coordinator: Coordinator, job_id: str, indexes: Iterable[str]) -> set[str]:

@@ -16,6 +16,7 @@ from sentinel_market.protocol.costs.storage import (
     checkpoint_bytes,
     count_records,
     plan_storage,
+    sharded_bytes,
 )
 from sentinel_market.protocol.costs.workload import download_bytes
 from sentinel_market.protocol.job import JobSpec
@@ -82,7 +83,7 @@ def storage_fee(spec: JobSpec, num_verifiers: int, seconds: int, storage_price: 
     """
     byte_seconds = (
         planned_storage_bytes(spec, num_verifiers) * (seconds + KEEP_STEPS_SECONDS)
-        + spec.data.size * KEEP_DATA_SECONDS
+        + (spec.data.size + sharded_bytes(spec)) * KEEP_DATA_SECONDS
         + _KEPT_CHECKPOINTS * checkpoint_bytes(spec) * KEEP_RESULT_SECONDS
     )
     return _divide_up(byte_seconds * storage_price, _GIGABYTE_DAY)

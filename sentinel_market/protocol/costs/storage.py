@@ -18,7 +18,7 @@ from sentinel_market.protocol.messages import MAX_MESSAGE_BYTES
 from sentinel_market.protocol.rounds import max_round_steps, max_unrecorded_steps
 from sentinel_market.train.config.boundaries import boundary_bytes
 from sentinel_market.train.config.objectives import OBJECTIVES
-from sentinel_market.train.config.spec import layers_per_stage, max_text_bytes
+from sentinel_market.train.config.spec import layers_per_stage, max_text_bytes, shard_bytes
 from sentinel_market.utils.errors import Obstacle
 
 MIN_BLOB_BYTES: Final = 4096
@@ -120,12 +120,17 @@ def plan_storage(spec: JobSpec) -> StoragePlan:
     takeover = Usage(_VERIFIER_MESSAGE_BYTES, messages=1) * (2 * _MESSAGES_PER_ROUND)
     takeover += Usage(2 * _step_evidence_bytes(spec) + 2 * checkpoint_bytes(spec), messages=0)
     return StoragePlan(
-        submitter=restored,
+        submitter=restored + Usage(sharded_bytes(spec), messages=0),
         worker=worker,
         workers=workers,
         verifier=Usage(verifier_bytes, messages) + restored,
         takeover=takeover,
     )
+
+
+def sharded_bytes(spec: JobSpec) -> int:
+    """Return the size of all shards of the data. Only the submitter uploads them, after the job's acceptance."""
+    return spec.data.shards * shard_bytes(spec.model.seq_len)
 
 
 def count_kept_steps(spec: JobSpec) -> int:
@@ -186,6 +191,7 @@ def find_storage_excess(spec: JobSpec, num_verifiers: int, caps: StorageCaps) ->
     needs = [
         ("bytes of data", spec.data.size, caps.max_blob_bytes, "less data"),
         ("bytes before its acceptance", inputs, caps.max_unaccepted_job_bytes, "less data"),
+        ("bytes for its submitter", plan.submitter.size, caps.max_job_bytes // (2 * (1 + num_verifiers)), "less data"),
         ("bytes for a stage's checkpoint", _stage_checkpoint_bytes(spec), caps.max_blob_bytes, smaller),
         # This holds the step's gradient, losses, completions and activations, so it bounds each blob of a worker.
         ("bytes for a step's evidence", _step_evidence_bytes(spec), caps.max_blob_bytes, "a smaller --batch-size"),

@@ -33,9 +33,14 @@ def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: i
         "The data has all columns of its rows. The source of your reward functions is public, and runs in a sandbox "
         "on strangers' machines. The price and the time assume that each call takes its whole time limit."
     )
+    shard_note = "Its shards are uploaded while the job trains, so keep this command running."
     return {
         "Model": [copy_note] if needs_copy else [],
-        "Data": [_describe_readers(terms), *([code_note] if spec.has_code else [])],
+        "Data": [
+            _describe_readers(terms),
+            *([code_note] if spec.has_code else []),
+            *([shard_note] if spec.data.shards else []),
+        ],
         "Workers": [*_describe_workers(spec, workload), *_describe_bids(plan.workers)],
         "Class": _describe_class(plan, terms),
         "Memory": [*_describe_memory(spec, workload), *_describe_streaming(spec, workload)],

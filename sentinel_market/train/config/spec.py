@@ -33,6 +33,9 @@ MAX_LAYERS: Final = 1024
 MAX_BATCH_SIZE: Final = 4096
 MAX_WEIGHT_FILES: Final = 256
 WEIGHT_FILE_NAME: Final = r"^[^/\\\x00-\x1f\x7f-\x9f]{1,200}\.safetensors$"
+SHARD_TOKENS: Final = 1 << 16
+"""The positions in a shard of the data. A job cannot choose them, so it cannot make a step's download slow."""
+MAX_SHARDS: Final = 1 << 18
 PPM: Final = 1_000_000
 """Shares of the data are given in parts per million."""
 
@@ -195,12 +198,24 @@ class DataSection:
         mean_length: The mean tokens of the sequences that the steps read, as `planning.lengths` measures them. With 0,
             every sequence counts as full.
         held_out_length: The same for the evaluations.
+        shards: The number of shards with further training rows. The file begins with their digests.
     """
 
     digest: Digest
     size: Annotated[int, Field(ge=1, le=2**36)]
     mean_length: Annotated[int, Field(ge=0, le=131_072)] = 0
     held_out_length: Annotated[int, Field(ge=0, le=131_072, exclude_if=operator.not_)] = 0
+    shards: Annotated[int, Field(ge=0, le=MAX_SHARDS, exclude_if=operator.not_)] = 0
+
+
+def shard_rows(seq_len: int) -> int:
+    """Return the number of sequences in a shard."""
+    return max(1, SHARD_TOKENS // max(1, seq_len))
+
+
+def shard_bytes(seq_len: int) -> int:
+    """Return the size of a shard, which has a token and a target of 4 bytes for each position."""
+    return 8 * seq_len * shard_rows(seq_len)
 
 
 @with_config(STRICT)
@@ -450,6 +465,8 @@ class TrainSpec:
         if training.min_learning_rate > training.learning_rate:
             problems.append(f"min_learning_rate is {training.min_learning_rate}; it must not be above learning_rate")
         problems += self._sampling_contradictions() + self._local_steps_contradictions()
+        if self.data.shards and (OBJECTIVES[training.objective].uses_pairs or training.sampling):
+            problems.append(f"the data has {self.data.shards} shards; {training.objective} cannot read any")
         if OBJECTIVES[training.objective].needs_whole_model:
             objective = f"the objective {training.objective}"
             if self.model.method != "lora":

@@ -9,7 +9,7 @@ Start at `prepare.prepare`, which runs these steps in order:
 5. `splitting`      documents         ->  a training part and a held-out part
 6. `packing`        documents         ->  sequences of equal length
 
-The result is a `corpus.Corpus`, which is all that the engine needs from this package. `report` summarizes the data
-for the user. `errors` distinguishes a dropped row, a skipped file and a refused dataset. For GRPO, `prompts` chooses
-and packs the prompts, and `vocabulary` decodes completions.
+The result is a `corpus.Corpus`. A large dataset passes these steps in blocks, and `shards` writes its rows to disk.
+`report` summarizes the data for the user. `errors` distinguishes a dropped row, a skipped file and a refused dataset.
+For GRPO, `prompts` chooses and packs the prompts, and `vocabulary` decodes completions.
 """

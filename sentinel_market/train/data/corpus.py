@@ -1,6 +1,7 @@
-"""The tokenized dataset of a run as one safetensors file, with a training and a validation split.
+"""The tokenized dataset of a run as one file, with a training and a validation split.
 
-`data.prepare` builds the `Corpus`, and `Corpus.from_bytes` reads it back, possibly on another machine.
+`data.prepare` builds the `Corpus`, and `Corpus.from_bytes` reads it back, possibly on another machine. A large corpus
+has most of its training rows in `data.shards`, which are fetched when a batch needs them.
 
 A sequence may hold several *documents* (tokenized examples), and attention stays inside each of them. The first token
 of each further document has a *document mark*: it is stored as `~id`, which is negative. So `tokens < 0` finds the
@@ -11,9 +12,10 @@ For an objective that samples, each sequence is one prompt, and its only target 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import groupby
 from typing import Final
 
 import blake3
@@ -22,8 +24,10 @@ import safetensors.torch
 import torch
 from torch import Tensor
 
+from sentinel_market.train.config.spec import shard_rows
 from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.rewards.inputs import RewardRow
+from sentinel_market.utils.blobs import DIGEST_BYTES, split_digests
 from sentinel_market.utils.errors import ConfigError
 
 IGNORED: Final = -100
@@ -62,25 +66,61 @@ class Sequences:
         length = int((self.targets[row] != IGNORED).nonzero()[-1]) + 1
         return self.tokens[row, :length].tolist()
 
+    def find_problem(self, seq_len: int, vocab_size: int) -> str:
+        """Return the first problem with untrusted shapes, masks or token ids, or "" if they are valid."""
+        for rows in (self.tokens, self.targets):
+            if rows.dtype != torch.int32 or rows.shape != (*self.tokens.shape[:1], seq_len) or not rows.numel():
+                return f"is {rows.dtype} {list(rows.shape)}, not int32 sequences of {seq_len} tokens"
+        has_target = self.targets != IGNORED
+        if not has_target.any(dim=1).all():
+            return "has a sequence in which every token is masked"
+        for ids in (token_ids(self.tokens), self.targets[has_target]):
+            if ids.min() < 0 or ids.max() >= vocab_size:
+                return f"has tokens outside the model's vocabulary of {vocab_size}"
+        return ""
+
 
 @dataclass(frozen=True)
 class Corpus:
     """The tokenized dataset of a run, addressed by its digest.
 
     Attributes:
+        train: The training rows that are in no shard. They are numbered after those of the shards.
         vocabulary: If the sequences are prompts, the bytes of each token id. See `make_vocabulary`.
         reference_adapter: The trained weights of DPO's reference model (fp32, shape [N]), if it is not the base model.
+        shards: The digests of the shards.
+        read_shard: Returns the rows of the shard with a digest. `engine.inputs.read_corpus` sets it.
     """
 
     train: Sequences
     validation: Sequences
     vocabulary: Texts | None = None
     reference_adapter: Tensor | None = None
+    shards: tuple[str, ...] = ()
+    read_shard: Callable[[str], Sequences] | None = None
 
     @property
     def seq_len(self) -> int:
         """T, the number of positions in each sequence."""
         return self.train.tokens.shape[1]
+
+    @property
+    def num_rows(self) -> int:
+        """The number of training rows, with those of the shards."""
+        return len(self.shards) * shard_rows(self.seq_len) + len(self.train)
+
+    def load(self, rows: list[int]) -> tuple[Sequences, list[int]]:
+        """Return sequences that include these training rows, and their indices there. Raises ShardError."""
+        if self.read_shard is None:
+            return self.train, rows
+        size, last = shard_rows(self.seq_len), len(self.shards)
+        tokens, targets = [], []
+        for index, run in groupby(rows, key=lambda row: min(row // size, last)):
+            part = self.train if index == last else self.read_shard(self.shards[index])
+            offsets = [row - index * size for row in run]
+            tokens.append(part.tokens[offsets])
+            targets.append(part.targets[offsets])
+        return Sequences(torch.cat(tokens), torch.cat(targets)), list(range(len(rows)))
 
     @cached_property
     def digest(self) -> str:
@@ -88,7 +128,7 @@ class Corpus:
         return str(blake3.blake3(self.to_bytes()).hexdigest())
 
     def to_bytes(self) -> bytes:
-        """Return the corpus as a safetensors file."""
+        """Return the file: the digests of the shards, followed by the other fields as safetensors."""
         tensors = {
             "train.tokens": self.train.tokens,
             "train.targets": self.train.targets,
@@ -105,17 +145,19 @@ class Corpus:
         if self.reference_adapter is not None:
             tensors["reference_adapter"] = self.reference_adapter
         # The library refuses tensors that share memory, so each is cloned.
-        return bytes(safetensors.torch.save({name: tensor.contiguous().clone() for name, tensor in tensors.items()}))
+        content = safetensors.torch.save({name: tensor.contiguous().clone() for name, tensor in tensors.items()})
+        return bytes.fromhex("".join(self.shards)) + bytes(content)
 
     @classmethod
-    def from_bytes(cls, data: bytes, *, seq_len: int, vocab_size: int) -> Corpus:
+    def from_bytes(cls, data: bytes, *, seq_len: int, vocab_size: int, num_shards: int = 0) -> Corpus:
         """Read an untrusted file. `engine.inputs.read_corpus` also checks the objective's requirements.
 
         Raises:
             ConfigError: A model of these sizes cannot train on all of it.
         """
+        start = DIGEST_BYTES * num_shards
         try:
-            named = safetensors.torch.load(data)
+            named = safetensors.torch.load(data[start:])
             train, validation = (
                 Sequences(
                     named[f"{part}.tokens"], named[f"{part}.targets"], Texts.from_tensors(named, f"{part}.reward_rows")
@@ -128,10 +170,14 @@ class Corpus:
             forms = {(rows.dtype, rows.shape) for rows in (part.tokens, part.targets)}
             if name == "validation" and forms == {(torch.int32, (0, seq_len))}:
                 continue  # The run has no validation set.
-            if problem := _find_problem(part, seq_len, vocab_size):
+            if problem := part.find_problem(seq_len, vocab_size):
                 raise ConfigError(f"the {name} part of the run's data {problem}; prepare it again")
         return cls(
-            train, validation, Texts.from_tensors(named, "vocabulary"), reference_adapter=named.get("reference_adapter")
+            train,
+            validation,
+            Texts.from_tensors(named, "vocabulary"),
+            reference_adapter=named.get("reference_adapter"),
+            shards=split_digests(data[:start]),
         )
 
 
@@ -171,17 +217,3 @@ def are_pairs(tokens: Tensor, targets: Tensor) -> bool:
     has_target = targets != IGNORED
     both_have_targets = (has_target & ~in_second).any(dim=1) & (has_target & in_second).any(dim=1)
     return bool((both_have_targets & (has_mark.count_nonzero(dim=1) == 1)).all())
-
-
-def _find_problem(part: Sequences, seq_len: int, vocab_size: int) -> str:
-    """Return the first problem with the sequences' shapes, masks or token ids, or "" if they are valid."""
-    for rows in (part.tokens, part.targets):
-        if rows.dtype != torch.int32 or rows.shape != (*part.tokens.shape[:1], seq_len) or not rows.numel():
-            return f"is {rows.dtype} {list(rows.shape)}, not int32 sequences of {seq_len} tokens"
-    has_target = part.targets != IGNORED
-    if not has_target.any(dim=1).all():
-        return "has a sequence in which every token is masked"
-    for ids in (token_ids(part.tokens), part.targets[has_target]):
-        if ids.min() < 0 or ids.max() >= vocab_size:
-            return f"has tokens outside the model's vocabulary of {vocab_size}"
-    return ""

@@ -1,29 +1,34 @@
 """The data pipeline: `prepare` turns a user's files into the token sequences of a run.
 
 It loads, parses and tokenizes the rows, truncates the documents, splits off a validation set, and packs the documents
-into sequences.
+into sequences. It holds a few blocks of rows at a time. The first block decides the sequence length and the validation
+set, and data with more than one block becomes shards.
 """
 
 from __future__ import annotations
 
+import logging
 import random
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import dropwhile, groupby
+from itertools import chain, dropwhile, groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import torch
 
 from sentinel_market.train.config.spec import PPM
-from sentinel_market.train.data.corpus import IGNORED, Corpus
+from sentinel_market.train.data.corpus import IGNORED, Corpus, Sequences
 from sentinel_market.train.data.errors import NoDataError
-from sentinel_market.train.data.loading.sources import Data, get_data_name, open_source
+from sentinel_market.train.data.loading.sources import Data, DataSource, get_data_name, open_source
 from sentinel_market.train.data.packing import pack_documents, pack_pairs, separate_documents
 from sentinel_market.train.data.parsing.columns import ColumnMap
 from sentinel_market.train.data.parsing.reward_rows import as_json
 from sentinel_market.train.data.prompts import PromptTask
 from sentinel_market.train.data.report import DataReport, Span
+from sentinel_market.train.data.shards import write_shards
 from sentinel_market.train.data.splitting import (
     DEFAULT_HELD_OUT_PPM,
     count_tokens,
@@ -44,6 +49,12 @@ from sentinel_market.utils.errors import ConfigError
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
+log = logging.getLogger(__name__)
+
+BLOCK_TOKENS: Final = 1 << 25
+"""A block of rows ends after this many tokens."""
+_MIN_ROW_TOKENS: Final = 64
+"""A shorter row counts as this many, because its Python objects take more memory than its tokens."""
 # A sample of plain text has no prompt of its own, so at most this many first tokens serve as one.
 _TEXT_PROMPT_LEN: Final = 16
 _MAX_SAMPLES: Final = 1000
@@ -122,9 +133,14 @@ def prepare(
     column_map = replace(column_map, has_code=task is not None and task.sampling.has_code)
 
     # Steps 1 to 3: load, parse and tokenize.
-    train_rows, held_out_rows = _read_splits(
-        data, held_out if share is None else None, column_map, encoder=encoder, report=report
+    source = open_source(data)
+    stream = _read_train_files(source, column_map, encoder, report=report)
+    first_block = list(stream) if pairs or task else _take_block(stream)
+    next_row = next(stream, None)
+    held_out_rows = _read_held_out(
+        source, held_out if share is None else None, column_map, encoder=encoder, report=report
     )
+    train_rows, held_out_rows = _apply_split_column(first_block, held_out_rows, report, may_hold_out=share is None)
 
     # Steps 4 and 5: truncate and split.
     name = get_data_name(data)
@@ -136,13 +152,11 @@ def prepare(
         truncate = partial(task.keep_gradable, encoder=encoder, report=report)
     if held_out_rows:
         validation = truncate(report.held_out_from, held_out_rows, seq_len)
-        train, overlap = remove_overlap(truncate(name, train_rows, seq_len), validation)
+        train = _drop_held_out(truncate(name, train_rows, seq_len), validation, report)
         if not train:
             raise ConfigError(
                 f"everything in {name} is also in the held-out data {report.held_out_from}; hold out other data"
             )
-        for group in overlap:
-            report.drop("also in the held-out data", group.location)
     else:
         ppm = DEFAULT_HELD_OUT_PPM if share is None else share
         pieces = [] if pairs or task or not ppm else cut_single_text(train_rows, seq_len, report)
@@ -157,20 +171,37 @@ def prepare(
     pack = pack_documents if packing else separate_documents
     if pairs:
         pack = pack_pairs
+    pack_part = partial(pack, seq_len=seq_len, seed=seed, padding_id=encoder.end_id)
     if task:
         pack_part = partial(task.pack, seq_len=seq_len, seed=seed, columns=report.reward_columns)
-        corpus = Corpus(pack_part(train), pack_part(validation), task.vocabulary)
+
+    def pack_train(groups: list[DocumentGroup]) -> Sequences:
+        sequences = pack_part(groups)
+        report.tokens += count_tokens(groups)
+        report.trained_tokens += int(torch.count_nonzero(sequences.targets != IGNORED))
+        return sequences
+
+    def pack_later_block(block: list[EncodedRow]) -> Sequences:
+        log.info("Tokenizing the data: %s tokens so far.", f"{report.tokens:,}")
+        if any(row.split in (None, "train") for row in first_block):  # Otherwise the column `split` is not used.
+            block = _drop_other_splits(block, report)
+        groups = []
+        with suppress(ConfigError):  # No row of this block is left, which the report shows.
+            groups = _drop_held_out(truncate(name, block, seq_len), validation, report)
+        return pack_train(groups)
+
+    shards: tuple[str, ...] = ()
+    if next_row is None:
+        sequences = pack_train(train)
     else:
-        corpus = Corpus(
-            train=pack(train, seq_len, seed=seed, padding_id=encoder.end_id),
-            validation=pack(validation, seq_len, seed=seed, padding_id=encoder.end_id),
-        )
+        later_blocks = iter(partial(_take_block, chain([next_row], stream)), [])
+        blocks = chain(map(pack_train, [train]), map(pack_later_block, later_blocks))
+        shards, sequences = write_shards(blocks, seq_len, seed=seed)
+    corpus = Corpus(sequences, pack_part(validation), task.vocabulary if task else None, shards=shards)
 
     report.seq_len = seq_len
-    report.sequences = len(corpus.train)
-    report.tokens = count_tokens(train)
+    report.sequences = corpus.num_rows
     report.held_out_tokens = count_tokens(validation)
-    report.trained_tokens = int(torch.count_nonzero(corpus.train.targets != IGNORED))
     report.pairs = pairs
     report.prompts = task is not None
     report.held_out_sequences = len(corpus.validation)
@@ -188,20 +219,33 @@ def prepare(
     )
 
 
-def _read_splits(
-    data: Data, held_out: Data | None, column_map: ColumnMap, *, encoder: Encoder, report: DataReport
-) -> tuple[list[EncodedRow], list[EncodedRow]]:
-    """Return the rows to train on, and the held-out rows that the user or the data names. The latter may be empty.
+def _read_train_files(
+    source: DataSource, column_map: ColumnMap, encoder: Encoder, *, report: DataReport
+) -> Iterator[EncodedRow]:
+    report.left_out += source.left_out
+    yield from encode_files(source.name, source.train, column_map=column_map, encoder=encoder, report=report)
+    if missing := sorted(column_map.companions.keys() - report.used_columns):
+        raise ConfigError(f"no row of {source.name} has a column {missing[0]} that fits this role; correct --map")
+
+
+def _take_block(rows: Iterable[EncodedRow]) -> list[EncodedRow]:
+    block, num_tokens = [], 0
+    for row in rows:
+        block.append(row)
+        num_tokens += max(row.group.num_tokens, _MIN_ROW_TOKENS)
+        if num_tokens >= BLOCK_TOKENS:
+            break
+    return block
+
+
+def _read_held_out(
+    source: DataSource, held_out: Data | None, column_map: ColumnMap, *, encoder: Encoder, report: DataReport
+) -> list[EncodedRow]:
+    """Return the held-out rows that the user or the data names, if any.
 
     With None for `held_out` the user has asked for a share of the training rows, so the data's own split is not used.
     """
     read = partial(encode_files, column_map=column_map, encoder=encoder, report=report)
-    source = open_source(data)
-    report.left_out += source.left_out
-    rows = read(source.name, source.train)
-    if missing := sorted(column_map.companions.keys() - report.used_columns):
-        raise ConfigError(f"no row of {source.name} has a column {missing[0]} that fits this role; correct --map")
-
     # The first of these that has rows is held out: the user's choice, the validation files, the test files.
     held_out_rows: list[EncodedRow] = []
     opened = list(source.train)
@@ -209,7 +253,7 @@ def _read_splits(
     if held_out is not None and get_data_name(held_out):
         held_out_source = open_source(held_out)
         files = held_out_source.validation or held_out_source.test or held_out_source.train
-        held_out_rows = read(held_out_source.name, files)
+        held_out_rows = list(read(held_out_source.name, files))
         report.held_out_from = held_out_source.name
         opened += files
         other_files += held_out_source.train + held_out_source.validation + held_out_source.test
@@ -219,33 +263,45 @@ def _read_splits(
             label = files[0].name + (f" and {len(files) - 1} more" if len(files) > 1 else "")
             opened += files
             try:
-                held_out_rows = read(label, files)
+                held_out_rows = list(read(label, files))
                 report.held_out_from = label
             except NoDataError as error:  # Test files often have no answers.
                 report.left_out.append(str(error))
     opened_paths = {Path(file.name).resolve() for file in opened}
     unopened = {file.name for file in other_files if Path(file.name).resolve() not in opened_paths}
     report.left_out += [f"{name} is neither trained on nor held out" for name in sorted(unopened)]
-    return _apply_split_column(rows, held_out_rows, report, may_hold_out=held_out is not None)
+    return held_out_rows
 
 
 def _apply_split_column(
     rows: list[EncodedRow], held_out_rows: list[EncodedRow], report: DataReport, *, may_hold_out: bool
 ) -> tuple[list[EncodedRow], list[EncodedRow]]:
     """Take the rows that name another split out of training, unless that would leave nothing to train on."""
-    train_rows = [row for row in rows if row.split in (None, "train")]
-    if not train_rows:
+    if not any(row.split in (None, "train") for row in rows):
         report.unused_columns.add("split")
         return rows, held_out_rows
     for split in ("validation", "test"):
-        marked = [row for row in rows if row.split == split]
-        if marked and not held_out_rows and may_hold_out:
-            held_out_rows = marked
+        if may_hold_out and not held_out_rows and (held_out_rows := [row for row in rows if row.split == split]):
             report.held_out_from = f"the rows of the {split} split"
-            continue
-        for row in marked:
-            report.drop(f"the column split says {split}, but that split is not the held-out one", row.group.location)
-    return train_rows, held_out_rows
+            rows = [row for row in rows if row.split != split]
+    return _drop_other_splits(rows, report), held_out_rows
+
+
+def _drop_other_splits(rows: list[EncodedRow], report: DataReport) -> list[EncodedRow]:
+    for row in rows:
+        if row.split not in (None, "train"):
+            reason = f"the column split says {row.split}, but that split is not the held-out one"
+            report.drop(reason, row.group.location)
+    return [row for row in rows if row.split in (None, "train")]
+
+
+def _drop_held_out(
+    groups: list[DocumentGroup], validation: list[DocumentGroup], report: DataReport
+) -> list[DocumentGroup]:
+    kept, overlap = remove_overlap(groups, validation)
+    for group in overlap:
+        report.drop("also in the held-out data", group.location)
+    return kept
 
 
 def _make_preview(group: DocumentGroup, encoder: Encoder, *, pairs: bool) -> tuple[list[Span], list[Span]]:

@@ -6,9 +6,9 @@ step. In shapes, B is the microbatch size, T the sequence length, and D the hidd
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final
 
 import blake3
@@ -112,12 +112,22 @@ def batch_index(cursor: int, replica: int = 0, num_replicas: int = 1, local_step
     return cursor * num_replicas + replica * local_steps
 
 
-def batch_rows(num_rows: int, index: int, config: TrainingConfig) -> list[int]:
-    """Return the rows of the data in the batch with this index. Each row comes once in each epoch."""
-    rows = []
-    for position in range(index * config.rows_per_step, (index + 1) * config.rows_per_step):
+def order_rows(
+    positions: Iterable[int], num_rows: int, seed: int, *, num_shards: int = 0, shard_rows: int = 1
+) -> list[int]:
+    """Return the rows of the data at these positions of a run's order. Each row comes once in each epoch.
+
+    An epoch reads one shard after the other, and then the remaining rows. The shards and their rows are shuffled.
+    """
+    rows, num_sharded = [], num_shards * shard_rows
+    for position in positions:
         epoch, offset = divmod(position, num_rows)
-        rows.append(int(shuffled_rows(config.seed, epoch, num_rows)[offset]))
+        shuffle = partial(shuffled_rows, seed, epoch)
+        if offset < num_sharded:
+            row = shuffle(num_shards)[offset // shard_rows] * shard_rows + shuffle(shard_rows)[offset % shard_rows]
+        else:
+            row = num_sharded + shuffle(num_rows - num_sharded)[offset - num_sharded]
+        rows.append(int(row))
     return rows
 
 
@@ -143,7 +153,7 @@ def count_targets(targets: Tensor, objective: ObjectiveName) -> int:
     return int((targets != IGNORED).sum())
 
 
-@lru_cache(maxsize=4)
+@lru_cache(maxsize=8)
 def shuffled_rows(seed: int, epoch: int, num_rows: int) -> NDArray[np.intp]:
     """Return a permutation from a BLAKE3 stream. A library's random numbers may change with its version."""
     stream = blake3.blake3(f"sentinel-market/order/v1/{seed}/{epoch}".encode()).digest(length=8 * num_rows)

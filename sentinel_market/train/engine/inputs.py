@@ -5,15 +5,17 @@ Training and replay both call these functions, so they use the same settings and
 
 from __future__ import annotations
 
-from dataclasses import fields
+from collections.abc import Iterable
+from dataclasses import fields, replace
 
 import torch
 from blake3 import blake3
 
 from sentinel_market.train.config.objectives import OBJECTIVES
-from sentinel_market.train.config.spec import TrainSpec
+from sentinel_market.train.config.spec import TrainSpec, shard_rows
 from sentinel_market.train.data.corpus import Corpus
-from sentinel_market.train.engine.batches import Batch, LocalSteps, batch_index, batch_rows
+from sentinel_market.train.data.shards import Fetch, make_shard_reader, open_local_shards
+from sentinel_market.train.engine.batches import Batch, LocalSteps, batch_index, order_rows
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.objectives import TRAINING_OBJECTIVES
 from sentinel_market.train.models.layout import flat_size
@@ -26,20 +28,27 @@ def training_config(spec: TrainSpec) -> TrainingConfig:
     return TrainingConfig(**settings, seed=spec.seed, replicas=spec.parallelism.replicas, steps_before=spec.start.steps)
 
 
-def read_corpus(spec: TrainSpec, data: bytes) -> Corpus:
-    """Parse the run's corpus, and validate it against the spec.
+def read_corpus(spec: TrainSpec, data: bytes, fetch: Fetch | None = None) -> Corpus:
+    """Parse the run's corpus, and validate it against the spec. A shard is checked only when it is read.
+
+    Args:
+        fetch: The source of the shards. By default they are those that this machine has prepared.
 
     Raises:
         ConfigError: The bytes are not the data that the spec describes.
     """
     if blake3(data).hexdigest() != spec.data.digest:
         raise ConfigError(f"this is not the data {spec.data.digest[:16]} that the spec names")
-    corpus = Corpus.from_bytes(data, seq_len=spec.model.seq_len, vocab_size=spec.model.vocab_size)
+    seq_len, vocab_size = spec.model.seq_len, spec.model.vocab_size
+    corpus = Corpus.from_bytes(data, seq_len=seq_len, vocab_size=vocab_size, num_shards=spec.data.shards)
     if problem := TRAINING_OBJECTIVES[spec.training.objective].find_data_problem(corpus, spec):
         raise ConfigError(f"the run's data {problem}; prepare it again")
     if spec.training.eval_sequences and not len(corpus.validation):
         raise ConfigError("it asks for a held-out loss, and its data has no held-out part")
-    return corpus
+    if not corpus.shards:
+        return corpus
+    read_shard = make_shard_reader(fetch or open_local_shards(corpus), seq_len=seq_len, vocab_size=vocab_size)
+    return replace(corpus, read_shard=read_shard)
 
 
 def require_valid_reference(spec: TrainSpec, corpus: Corpus) -> None:
@@ -58,20 +67,29 @@ def train_batch(spec: TrainSpec, corpus: Corpus, replica: int, cursor: int, *, m
 
     Args:
         max_steps: Take only this many of an update's local steps.
+
+    Raises:
+        ShardError: A shard with its rows is missing or malformed.
     """
-    # A run that continues earlier ones skips the batches that they have read.
-    first_index = spec.start.sequences // spec.training.batch_size
-    config = training_config(spec)
-    index = first_index + batch_index(cursor, replica, config.replicas, config.local_steps)
+    config, size = training_config(spec), spec.training.rows_per_step
+    index = _first_batch(spec) + batch_index(cursor, replica, config.replicas, config.local_steps)
+    indices = range(index, index + config.local_steps)[:max_steps]
+    part, rows = corpus.load(_order_rows(spec, corpus, range(indices.start * size, indices.stop * size)))
     if config.local_steps > 1:
-        indices = range(index, index + config.local_steps)[:max_steps]
-        tokens, targets = corpus.train.take(
-            [row for at in indices for row in batch_rows(len(corpus.train), at, config)]
-        )
+        tokens, targets = part.take(rows)
         steps = LocalSteps(tokens.int(), targets.int(), position=cursor * config.replicas)
         return Batch((), 0, reference_adapter=corpus.reference_adapter, local_steps=steps)
-    rows = batch_rows(len(corpus.train), index, config)
-    return TRAINING_OBJECTIVES[config.objective].make_batch(corpus, corpus.train, rows, index=index, config=config)
+    return TRAINING_OBJECTIVES[config.objective].make_batch(corpus, part, rows, index=index, config=config)
+
+
+def list_shards(spec: TrainSpec, corpus: Corpus, batches: range) -> list[str]:
+    """Return the shards that these batches of the run read, in the order in which they are first needed."""
+    size = shard_rows(corpus.seq_len)
+    start = (_first_batch(spec) + batches.start) * spec.training.rows_per_step
+    # Two epochs' worth of positions include a whole epoch. A shard's positions are consecutive, so none is skipped.
+    positions = range(start, start + min(len(batches) * spec.training.rows_per_step, 2 * corpus.num_rows))
+    indices = (row // size for row in _order_rows(spec, corpus, [*positions[::size], *positions[-1:]]))
+    return list(dict.fromkeys(corpus.shards[index] for index in indices if index < len(corpus.shards)))
 
 
 def held_out_batch(spec: TrainSpec, corpus: Corpus, part: slice = slice(None)) -> Batch:
@@ -79,3 +97,13 @@ def held_out_batch(spec: TrainSpec, corpus: Corpus, part: slice = slice(None)) -
     rows = list(range(min(len(corpus.validation), spec.training.eval_sequences))[part])
     config = training_config(spec)
     return TRAINING_OBJECTIVES[config.objective].make_batch(corpus, corpus.validation, rows, index=0, config=config)
+
+
+def _first_batch(spec: TrainSpec) -> int:
+    """Return the number of batches that the run skips, because the runs that it continues have read them."""
+    return spec.start.sequences // spec.training.batch_size
+
+
+def _order_rows(spec: TrainSpec, corpus: Corpus, positions: Iterable[int]) -> list[int]:
+    size = shard_rows(corpus.seq_len)
+    return order_rows(positions, corpus.num_rows, spec.seed, num_shards=len(corpus.shards), shard_rows=size)

@@ -17,6 +17,7 @@ from sentinel_market.train.config.fields import get_options, validate_values
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.config.spec import SamplingSection, StartSection, TrainSpec
+from sentinel_market.train.data.shards import has_local_shards
 from sentinel_market.train.engine.inputs import read_corpus
 from sentinel_market.train.output.blobs import read_checkpoint_blobs
 from sentinel_market.train.output.record import BEST_FOLDER, RunSources, read_record
@@ -104,7 +105,7 @@ def prepare_continuation(
     if sampling is not None:
         sampling = _with_rewards(sampling, [grader.reward for grader in graders])
     samples = []
-    if options.metrics:
+    if options.metrics or not has_local_shards(corpus):
         samples = prepare_again(spec, earlier.source, reference_adapter=corpus.reference_adapter).held_out
     request = make_request(spec.model, corpus, earlier.data, options=options, sampling=sampling)
     return PreparedRun(

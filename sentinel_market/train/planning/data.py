@@ -15,6 +15,7 @@ from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.data.loading.sources import Data, get_data_name
 from sentinel_market.train.data.prepare import PreparedData, prepare
 from sentinel_market.train.data.prompts import PromptTask
+from sentinel_market.train.data.shards import make_shard_reader, open_local_shards
 from sentinel_market.train.data.splitting import parse_share
 from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.data.vocabulary import make_vocabulary
@@ -77,9 +78,13 @@ def prepare_data(
     tokenizer_size = max(tokenizer.get_vocab().values()) + 1
     if tokenizer_size > model.vocab_size:
         # Some tokenizers have more tokens than their model and never use them. So it is an error only if the data has
-        # an id that the model lacks, which `Corpus.from_bytes` checks.
+        # an id that the model lacks, which reading it back finds.
+        corpus, sizes = prepared.corpus, {"seq_len": prepared.corpus.seq_len, "vocab_size": model.vocab_size}
+        read_shard = make_shard_reader(open_local_shards(corpus), **sizes)
         try:
-            Corpus.from_bytes(prepared.corpus.to_bytes(), seq_len=prepared.corpus.seq_len, vocab_size=model.vocab_size)
+            Corpus.from_bytes(corpus.to_bytes(), **sizes, num_shards=len(corpus.shards))
+            for digest in corpus.shards:
+                read_shard(digest)
         except ConfigError:
             raise ConfigError(
                 f"the tokenizer of {model.name} has {tokenizer_size} tokens, and the model only {model.vocab_size}; "
@@ -132,14 +137,14 @@ def prepare_again(spec: TrainSpec, source: RunSources, *, reference_adapter: Ten
 
 
 def measure_shape(corpus: Corpus, objective: ObjectiveName) -> DataShape:
-    """Count the sequences and the examples."""
+    """Count the sequences and the examples. With shards, the examples are estimated, and all rows count as full."""
     train = corpus.train
     # In a packed sequence, the first token of each further example is stored as a negative number.
     packed_examples = 0 if OBJECTIVES[objective].uses_pairs else int((train.tokens < 0).sum())
     return DataShape(
-        sequences=len(train),
-        examples=len(train) + packed_examples,
-        mean_length=math.ceil(int(train.lengths().sum()) / len(train)),
+        sequences=corpus.num_rows,
+        examples=(len(train) + packed_examples) * corpus.num_rows // len(train),
+        mean_length=corpus.seq_len if corpus.shards else math.ceil(int(train.lengths().sum()) / len(train)),
         held_out_sequences=len(corpus.validation),
     )
 

@@ -49,6 +49,8 @@ def measure_lengths(spec: TrainSpec, train: Tensor, validation: Tensor) -> DataS
     together = size if training.sampling else training.microbatch_size  # Any prompts of a step can share a pass.
     replicas = range(min(num_replicas, num_batches))
     mean_length = max(measure(batches[replica::num_replicas], together, _WINDOW_STEPS * size) for replica in replicas)
+    if spec.data.shards:  # Nobody can check their lengths in advance.
+        mean_length = spec.model.seq_len
     held_out = validation.numpy()[None, : training.eval_sequences]
     held_out_length = measure(held_out, training.microbatch_size, training.batch_size) if held_out.size else 0
     return replace(spec.data, mean_length=mean_length, held_out_length=held_out_length)

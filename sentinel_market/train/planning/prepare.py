@@ -127,7 +127,7 @@ def make_request(
 ) -> TrainRequest:
     """Return the planner's input for a corpus, whose bytes are `data_file`."""
     shape = measure_shape(corpus, options.objective)
-    data = DataSection(digest=digest_blob(data_file), size=len(data_file))
+    data = DataSection(digest=digest_blob(data_file), size=len(data_file), shards=len(corpus.shards))
     lengths = corpus.train.lengths(), corpus.validation.lengths()
     return TrainRequest(model=model, data=data, shape=shape, options=options, sampling=sampling, lengths=lengths)
 

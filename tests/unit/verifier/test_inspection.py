@@ -9,12 +9,13 @@ import pytest
 import torch
 
 from lab.harness.machines import MACHINES
+from lab.harness.pipeline import batch_rows
 from sentinel_market.node.policy import ModelPolicy
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.compute.device import Devices
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.data.corpus import IGNORED, Corpus, Sequences
-from sentinel_market.train.engine.batches import batch_index, batch_rows
+from sentinel_market.train.engine.batches import batch_index
 from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.utils.errors import ConfigError
 from tests.support.models import make_job_spec, with_corpus

@@ -2,18 +2,22 @@
 
 `loading.sources` calls `read_rows` for each file of the user's data. The file's suffix decides the format. A row is a
 dict from column names to values, which are called *cells*.
+
+Plain text and JSONL are read in chunks of whole lines, and Parquet and Arrow in batches. Other files are read at once.
 """
 
 from __future__ import annotations
 
+import codecs
 import csv
 import gzip
-import io
 import json
 import re
 import zlib
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import contextmanager
+from io import BufferedIOBase
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +27,10 @@ from sentinel_market.utils.text import decode_text
 
 Row = dict[str, Any]
 
-_JSON_SUFFIXES = (".jsonl", ".ndjson", ".json")
+CHUNK_BYTES = 1 << 26
+"""A longer plain text is several rows."""
+_JSONL_SUFFIXES = (".jsonl", ".ndjson")
+_JSON_SUFFIXES = (*_JSONL_SUFFIXES, ".json")
 _CSV_SUFFIXES = (".csv", ".tsv")
 _ARROW_SUFFIXES = (".parquet", ".arrow")
 _GZIP_MAGIC = b"\x1f\x8b"
@@ -45,28 +52,29 @@ def is_table(path: Path) -> bool:
 
 
 def read_rows(path: Path) -> Iterator[Row]:
-    """Yield the rows of a file. A plain text is one row with the column `text`.
+    """Yield the rows of a file. Each chunk of a plain text is one row with the column `text`.
 
     Raises:
         NoDataError: The file is empty or is not text.
         ConfigError: The file is damaged or cannot be read.
     """
     suffix = get_format_suffix(path)
-    if suffix in _ARROW_SUFFIXES:
-        yield from _arrow_rows(path, _read_bytes(path))
-        return
-    text = _decode(path, _read_bytes(path))
-    if suffix in _JSON_SUFFIXES:
-        yield from map(as_row, _json_values(path, text))
-    elif suffix in _CSV_SUFFIXES:
-        yield from _csv_rows(path, text)
-    elif _JSON_ROWS.match(text):
-        raise NoDataError(
-            f"{path} contains JSON but is named like a text file; rename it to .jsonl, or put it in a text column to "
-            "train on the JSON itself"
-        )
-    else:
-        yield {"text": text}
+    with _open(path) as file:
+        if suffix in _ARROW_SUFFIXES:
+            yield from _arrow_rows(path, file)
+            return
+        for first_line, text in _read_chunks(path, file):
+            if suffix in _JSON_SUFFIXES:
+                yield from map(as_row, _json_values(path, text, first_line))
+            elif suffix in _CSV_SUFFIXES:
+                yield from _csv_rows(path, text)
+            elif first_line == 1 and _JSON_ROWS.match(text):
+                raise NoDataError(
+                    f"{path} contains JSON but is named like a text file; rename it to .jsonl, or put it in a text "
+                    "column to train on the JSON itself"
+                )
+            else:
+                yield {"text": text}
 
 
 def as_row(value: Any) -> Row:
@@ -96,52 +104,71 @@ def _without_nulls(value: Any) -> Any:
     return value
 
 
-def _read_bytes(path: Path) -> bytes:
+@contextmanager
+def _open(path: Path) -> Iterator[BufferedIOBase]:
+    """Open a file, with or without gzip. An error while it is read becomes a ConfigError."""
     try:
-        data = path.read_bytes()
-        if data.startswith(_GZIP_MAGIC):
-            data = gzip.decompress(data)
+        with path.open("rb") as stored:
+            file = gzip.GzipFile(fileobj=stored) if _peek(stored).startswith(_GZIP_MAGIC) else stored
+            if _LFS_POINTER.match(_peek(file)):
+                raise ConfigError(f"{path} is only a Git LFS pointer; get the data with `git lfs pull`")
+            yield file
     except (gzip.BadGzipFile, EOFError, zlib.error):
         raise ConfigError(f"{path} is a damaged gzip file; copy or download it again") from None
     except OSError as error:
         raise ConfigError(f"{path} cannot be read ({short_reason(error)}); check its permissions") from None
-    if _LFS_POINTER.match(data):
-        raise ConfigError(f"{path} is only a Git LFS pointer; get the data with `git lfs pull`")
-    return data
 
 
-def _decode(path: Path, data: bytes) -> str:
+def _peek(file: BufferedIOBase) -> bytes:
+    start = file.read(256)
+    file.seek(0)
+    return start
+
+
+def _read_chunks(path: Path, file: BufferedIOBase) -> Iterator[tuple[int, str]]:
+    """Yield the number of each chunk's first line, and its text."""
+    is_utf16 = _peek(file).startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    has_lines = not is_table(path) or get_format_suffix(path) in _JSONL_SUFFIXES
+    first_line, is_empty = 1, True
+    while data := file.read(CHUNK_BYTES if has_lines and not is_utf16 else -1) + file.readline():
+        if (text := _decode(path, data, first_line)) and not text.isspace():
+            is_empty = False
+            yield first_line, text
+        first_line += data.count(b"\n")
+    if is_empty:
+        raise NoDataError(f"{path} is empty; put your texts or examples in it")
+
+
+def _decode(path: Path, data: bytes, first_line: int) -> str:
     # A binary file named like a table is damaged, so the data is refused. Others, such as pictures, are left out.
-    error_class = ConfigError if is_table(path) else NoDataError
+    error_class = ConfigError if is_table(path) or first_line > 1 else NoDataError
     way_out = "use plain text, JSONL or CSV in UTF-8, or Parquet"
     if data.startswith(_DOCUMENT_MAGIC):
         raise error_class(f"{path} is a PDF or RTF document; {way_out}")
     try:
         text = decode_text(data)
     except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
+        line = data.count(b"\n", 0, error.start) + first_line
         raise error_class(f"{path} is not UTF-8 text (line {line}); {way_out}") from None
     if "\0" in text:
         raise error_class(f"{path} has NUL bytes; {way_out}")
-    if not text or text.isspace():
-        raise NoDataError(f"{path} is empty; put your texts or examples in it")
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
-def _json_values(path: Path, text: str) -> Iterator[Any]:
+def _json_values(path: Path, text: str, first_line: int) -> Iterator[Any]:
     """Read one value after the other, so that JSONL and a JSON array both work under either file name."""
     decoder = json.JSONDecoder()
     visible = re.compile(r"[^\s\ufeff]")
     end = 0
     while start := visible.search(text, end):
-        is_first = end == 0
+        is_first = end == 0 and first_line == 1
         try:
             value, end = decoder.raw_decode(text, start.start())
         except (ValueError, RecursionError) as error:
             # The decoder notices an unclosed row of JSONL only on the next line, so the row's start is reported.
             is_json_array = is_first and start[0] == "["
             position = getattr(error, "pos", 0) if is_json_array else start.start()
-            line = text.count("\n", 0, position) + 1
+            line = text.count("\n", 0, position) + first_line
             raise ConfigError(f"line {line} of {path} is not valid JSON; correct or remove it") from None
         # If the whole file is one array, its items are the rows.
         if is_first and isinstance(value, list) and not visible.search(text, end):
@@ -195,18 +222,19 @@ def _is_unquoted_tsv(text: str) -> bool:
     return len(tabs) == 1 and tabs != {0} and bool(_MISQUOTED_CELL.search(text))
 
 
-def _arrow_rows(path: Path, data: bytes) -> Iterator[Row]:
+def _arrow_rows(path: Path, file: BufferedIOBase) -> Iterator[Row]:
     import pyarrow
     import pyarrow.parquet
 
     kind = "Parquet" if get_format_suffix(path) == ".parquet" else "Arrow"
     try:
         if kind == "Parquet":
-            batches = pyarrow.parquet.ParquetFile(io.BytesIO(data)).iter_batches(batch_size=1024)
-        elif data.startswith(b"ARROW1"):
-            batches = pyarrow.ipc.open_file(data).read_all().to_batches()
+            batches = pyarrow.parquet.ParquetFile(file).iter_batches(batch_size=1024)
+        elif _peek(file).startswith(b"ARROW1"):
+            reader = pyarrow.ipc.open_file(file)
+            batches = map(reader.get_batch, range(reader.num_record_batches))
         else:
-            batches = pyarrow.ipc.open_stream(data)
+            batches = pyarrow.ipc.open_stream(file)
         for batch in batches:
             yield from map(ArrowRow, batch.to_pylist())
     except (pyarrow.ArrowException, OSError, ValueError):

@@ -8,7 +8,7 @@ without examples is left out.
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -44,14 +44,14 @@ class EncodedRow:
 
 def encode_files(
     name: str, files: Sequence[DataFile], *, column_map: ColumnMap, encoder: Encoder, report: DataReport
-) -> list[EncodedRow]:
-    """Tokenize all rows of these files, and update the report. `name` is the dataset's name in errors.
+) -> Iterator[EncodedRow]:
+    """Tokenize the rows of these files, and update the report after the last. `name` is the dataset's name in errors.
 
     Raises:
         NoDataError: No row can be used. The report is unchanged then.
         ConfigError: A file is damaged, or a row asks for something that training does not support.
     """
-    rows: list[EncodedRow] = []
+    num_rows = num_texts = num_plain_texts = 0
     left_out: list[NoDataError] = []
     own_report = DataReport()
     has_examples = False
@@ -60,34 +60,36 @@ def encode_files(
             # Beside tables of examples, a plain file is usually a note or a script. Tables are sorted to come first.
             left_out.append(NoDataError(f"{file.name} is a text file next to tables of examples"))
             continue
+        file_report, rows_before, texts_before = DataReport(files=1), num_rows, num_texts
         try:
-            file_rows, file_report = _encode_file(file, column_map, encoder)
+            for row in _encode_file(file, column_map, encoder, report=file_report):
+                num_rows += 1
+                num_texts += row.is_text
+                num_plain_texts += row.is_text and not row.group.documents[0].is_chat
+                yield row
         except NoDataError as error:
             left_out.append(error)
             continue
-        rows += file_rows
         own_report.add(file_report)
-        has_only_texts = bool(file_rows) and all(row.is_text for row in file_rows)
+        has_only_texts = num_rows - rows_before == num_texts - texts_before > 0
         if not file.is_plain_file and not has_only_texts:
             has_examples = True
-    if not rows and own_report.dropped:
+    if not num_rows and own_report.dropped:
         reason = own_report.drops_by_count()[0][0]
         raise NoDataError(f"no row of {name} can be used: {reason}; correct the rows")
-    if not rows:
+    if not num_rows:
         # Prefer a ColumnsError, because its advice helps more than an error about a stray file such as a picture.
         raise max(left_out, key=lambda error: isinstance(error, ColumnsError))
-    num_plain_texts = sum(row.is_text and not row.group.documents[0].is_chat for row in rows)
-    if num_plain_texts and not all(row.is_text for row in rows):
+    if num_plain_texts and num_texts < num_rows:
         own_report.notes["plain text is trained on in full, alongside the examples in the other rows"] = num_plain_texts
     own_report.left_out += map(str, left_out)
     report.add(own_report)
-    return rows
 
 
-def _encode_file(file: DataFile, column_map: ColumnMap, encoder: Encoder) -> tuple[list[EncodedRow], DataReport]:
-    """Return the usable rows of one file, and its report. NoDataError means that it is no file of examples."""
-    rows = []
-    report = DataReport(files=1)
+def _encode_file(
+    file: DataFile, column_map: ColumnMap, encoder: Encoder, *, report: DataReport
+) -> Iterator[EncodedRow]:
+    """Yield the usable rows of one file. NoDataError comes before any row, and means that it is no file of examples."""
     first_row: Row = {}
     has_layout = False
     template_problem = ""
@@ -127,7 +129,7 @@ def _encode_file(file: DataFile, column_map: ColumnMap, encoder: Encoder) -> tup
         stored = file_row.stored if isinstance(file_row, ArrowRow) else file_row
         source = RewardRow(columns=stored, location=f"row {number} of {public_name}")
         group = _with_reward_rows(encoded.group, row, layout, source=source, column_map=column_map, report=report)
-        rows.append(replace(encoded, group=group, is_plain_file=file.is_plain_file))
+        yield replace(encoded, group=group, is_plain_file=file.is_plain_file)
         report.unused_columns |= full_row.keys() & column_map.ignored
         for template in column_map.templates:
             report.notes.update(f"{{{name}}} is empty in {template.flag}" for name in template.find_empty(full_row))
@@ -135,7 +137,6 @@ def _encode_file(file: DataFile, column_map: ColumnMap, encoder: Encoder) -> tup
         raise ColumnsError(escape_controls(template_problem))
     if not has_layout:
         raise make_columns_error(file.name, first_row, column_map)
-    return rows, report
 
 
 def _find_layout(row: Row, column_map: ColumnMap) -> Layout:

@@ -1,0 +1,146 @@
+"""Data that is larger than a block: how it is read, which rows its shards hold, and in which order they are trained."""
+
+from __future__ import annotations
+
+import gzip
+import shutil
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from sentinel_market.train.config.options import TrainOptions
+from sentinel_market.train.config.spec import ModelSection, StartSection, TrainSpec, shard_bytes
+from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
+from sentinel_market.train.data.corpus import IGNORED, Corpus
+from sentinel_market.train.data.loading.files import read_rows
+from sentinel_market.train.data.prepare import prepare
+from sentinel_market.train.data.shards import MissingShardError, ShardError, make_shard_reader, open_local_shards
+from sentinel_market.train.engine.inputs import list_shards, read_corpus, train_batch
+from sentinel_market.train.planning.continuation import EarlierRun, prepare_continuation
+from sentinel_market.train.planning.lengths import require_true_lengths
+from sentinel_market.train.planning.prepare import prepare_run
+from sentinel_market.train.planning.tiny_model import tiny_model
+from sentinel_market.utils.errors import ConfigError, MalformedError, SpecError
+from sentinel_market.utils.files import cache_folder
+from tests.support.models import make_job_spec, with_corpus
+from tests.unit.train.data.support import jsonl, marked_texts, write
+
+TOKENIZER = byte_tokenizer()
+SEQ_LEN = 8
+ROWS = [{"text": f"row {number:03d}"} for number in range(200)]
+
+
+@pytest.fixture(autouse=True)
+def small_sizes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """A block has 50 rows, and a shard 8 sequences."""
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setattr("sentinel_market.train.config.spec.SHARD_TOKENS", 8 * SEQ_LEN)
+    monkeypatch.setattr("sentinel_market.train.data.prepare.BLOCK_TOKENS", 50 * 64)
+    monkeypatch.setattr("sentinel_market.train.data.loading.files.CHUNK_BYTES", 100)
+
+
+def prepare_corpus(model: ModelSection, rows: list[Any] = ROWS, **settings: Any) -> tuple[TrainSpec, Corpus]:
+    corpus = prepare(write("a.jsonl", jsonl(rows)), TOKENIZER, seq_len=SEQ_LEN, max_seq_len=64, **settings).corpus
+    model = replace(model, seq_len=SEQ_LEN, vocab_size=len(TOKENIZER))
+    spec = with_corpus(make_job_spec(model, batch_size=4, eval_sequences=0), corpus)
+    return spec, read_corpus(spec, corpus.to_bytes())
+
+
+def read_texts(corpus: Corpus, rows: range) -> list[str]:
+    return marked_texts(corpus.load(list(rows))[0], TOKENIZER)
+
+
+def test_shards_hold_the_rows_of_one_file_mixed_across_blocks(
+    lora: ModelSection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _, corpus = prepare_corpus(lora, held_out=0)
+    assert prepare_corpus(lora, held_out=0)[1].digest == corpus.digest
+    monkeypatch.setattr("sentinel_market.train.data.prepare.BLOCK_TOKENS", 200 * 64)
+    _, whole = prepare_corpus(lora, held_out=0)
+
+    assert (len(corpus.shards), len(corpus.train), whole.shards) == (24, 8, ())
+    assert read_texts(corpus, range(200)) == marked_texts(whole.train, TOKENIZER)
+    first_shard = read_texts(corpus, range(8))
+    assert first_shard[0] < read_texts(corpus, range(200))[50] < read_texts(corpus, range(200))[150] < first_shard[-1]
+
+
+def test_later_blocks_leave_out_held_out_rows_and_other_splits(lora: ModelSection) -> None:
+    _, corpus = prepare_corpus(lora, [*ROWS, *ROWS[:50], {"text": "test", "split": "test"}], held_out=0.2)
+
+    held_out = marked_texts(corpus.validation, TOKENIZER)
+    assert (len(held_out), corpus.num_rows) == (10, 230)
+    assert set(held_out).isdisjoint(read_texts(corpus, range(230)))
+
+
+def test_an_epoch_reads_each_row_once_and_fetches_each_shard_once_as_listed(lora: ModelSection) -> None:
+    spec, local = prepare_corpus(lora, held_out=0)
+    fetched = []
+    fetch = open_local_shards(local)
+    corpus = read_corpus(spec, local.to_bytes(), lambda digest: fetched.append(digest) or fetch(digest))
+
+    batches = [train_batch(spec, corpus, 0, cursor).microbatches[0].tokens for cursor in range(50)]
+
+    assert len({tuple(row.tolist()) for batch in batches for row in batch}) == 200
+    assert fetched == list_shards(spec, corpus, range(50)) != list(corpus.shards)
+    assert sorted(fetched) == sorted(corpus.shards) == sorted(list_shards(spec, corpus, range(7, 10**9)))
+    assert list_shards(spec, corpus, range(1, 3)) == fetched[:2]
+    assert list_shards(spec, corpus, range(50, 100)) != fetched
+    assert list_shards(replace(spec, start=StartSection(sequences=8)), corpus, range(1)) == fetched[1:2]
+
+
+def test_a_corpus_with_shards_is_priced_as_full_rows_and_serves_only_next_token_prediction(lora: ModelSection) -> None:
+    spec, corpus = prepare_corpus(lora, held_out=0)
+    with pytest.raises(ConfigError, match="states 7"):
+        require_true_lengths(replace(spec, data=replace(spec.data, mean_length=7)), corpus)
+    with pytest.raises(SpecError, match="24 shards"):
+        replace(spec, training=replace(spec.training, objective="dpo")).checked()
+
+
+def test_a_continuation_writes_deleted_shards_again() -> None:
+    run = prepare_run(str(tiny_model()), write("a.jsonl", jsonl(ROWS)), TrainOptions(seq_len=SEQ_LEN))
+    spec = replace(make_job_spec(run.request.model).train_spec, data=run.request.data)
+    shutil.rmtree(cache_folder() / "shards")
+    with pytest.raises(MissingShardError):
+        train_batch(spec, read_corpus(spec, run.data), 0, 0)
+
+    earlier = EarlierRun(spec=spec, source=run.source, data=run.data, start=StartSection(), blobs=())
+    assert prepare_continuation(earlier, {}).request.shape.sequences == run.report.sequences
+
+    assert train_batch(spec, read_corpus(spec, run.data), 0, 0).num_targets
+
+
+def too_large() -> bytes:
+    raise MalformedError("too large")
+
+
+@pytest.mark.parametrize(
+    ("fetch", "problem"),
+    [
+        (too_large, "more than 512"),
+        (lambda: bytes(448), "448 bytes"),
+        (lambda: np.full(128, 10, "<i4").tobytes(), "outside the model's vocabulary"),
+        (lambda: np.tile(np.repeat([1, IGNORED], 8), 8).astype("<i4").tobytes(), "masked"),
+    ],
+)
+def test_a_hostile_shard_is_refused(fetch: Any, problem: str) -> None:
+    assert shard_bytes(SEQ_LEN) == 512
+    with pytest.raises(ShardError, match=problem):
+        make_shard_reader(lambda _: fetch(), seq_len=SEQ_LEN, vocab_size=10)("0" * 64)
+
+
+def test_a_file_is_read_in_chunks_of_whole_lines() -> None:
+    rows: Iterator[Any] = read_rows(Path(write("a.jsonl.gz", gzip.compress(jsonl(ROWS).encode() + b"\xff"))))
+    assert [next(rows) for _ in range(190)] == ROWS[:190]
+    with pytest.raises(ConfigError, match="line 201"):
+        list(rows)
+    with pytest.raises(ConfigError, match="line 201"):
+        list(read_rows(Path(write("a.jsonl", jsonl(ROWS) + "{"))))
+
+    text = "caf\u00e9 au lait\n" * 30
+    chunks = [row["text"] for row in read_rows(Path(write("a.txt", text)))]
+    assert (len(chunks), "".join(chunks)) == (4, text)
+    assert list(read_rows(Path(write("b.txt", text.encode("utf-16"))))) == [{"text": text}]
