@@ -12,6 +12,7 @@ Start at `loop.JobVerifier.run`, which is the loop for one job. `service.serve` 
 | the optimizer is replayed | `replica.ReplicaTracker.check_next_step` |
 | a silent, slow or departed worker is found | `timeouts` |
 | a wait is traced to the coordinator's storage | `obstacles.StorageCheck` |
+| a shard of the data is awaited, or ends the job | `shards.ShardCheck` |
 | the steps to pay and the workers to drop are chosen | `decision.decide_round_ends` |
 | the other verifiers' audits are awaited, and their findings weighed | `peers.Peers` |
 | the round record is signed and sent | `votes`; then contracts/Market.sol pays |

@@ -29,6 +29,7 @@ from sentinel_market.node.session import JobSession, require_job_file
 from sentinel_market.node.snapshot import poll_job
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.status import RENEWALS_PER_CONTACT_PERIOD, SeenStatus, State
+from sentinel_market.train.config.spec import shard_bytes
 from sentinel_market.train.engine.inputs import read_corpus
 from sentinel_market.utils.errors import (
     ConfigError,
@@ -50,6 +51,7 @@ from verifier.checker import StepChecker
 from verifier.loop import JobVerifier
 from verifier.qualification import Qualifications
 from verifier.replica import JobContext
+from verifier.swarm import fetch_spooled
 from verifier.votes import IdleJobVoter
 
 log = logging.getLogger(__name__)
@@ -292,7 +294,8 @@ class JobTable:
             )
             with process, JobSession(participant, job.id, spec) as session:
                 data = session.require_blob(spec.data.digest, "the data", max_bytes=spec.data.size)
-                corpus = read_corpus(spec, data, session.fetch_shard)
+                fetch_shard = partial(fetch_spooled, session, max_bytes=shard_bytes(spec.model.seq_len))
+                corpus = read_corpus(spec, data, fetch_shard)
                 # Keep the data and the job file on disk, to upload them again if the coordinator loses them.
                 session.outbox.add("job", blobs=[data], job_file=spec.to_bytes())
                 del data

@@ -27,6 +27,7 @@ from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import DIVERGED_REASON
 from sentinel_market.protocol.rounds import ReplicaPlan, ReplicaResult
 from sentinel_market.protocol.status import Awaited
+from sentinel_market.train.data.shards import ShardError
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.blobs import digest_blob
@@ -47,6 +48,7 @@ from verifier.obstacles import StorageCheck
 from verifier.peers import Peers
 from verifier.replica import JobContext, ReplicaTracker, SoloTracker, StepStatus
 from verifier.reporter import Reporter
+from verifier.shards import QUALIFYING_BATCHES, ShardCheck
 from verifier.swarm import SwarmTracker, clear_spool
 from verifier.timeouts import LATE_TWICE, LOST_CONTACT, STAYED, Deadline, WorkerClocks, find_liable
 from verifier.votes import RecordSender, publish_vote
@@ -79,6 +81,7 @@ class _Round:
         is_cut: Whether the threshold's cut was known before the trackers last read the feed.
         manifests: The manifest of the saved checkpoint after each of the results that were due.
         has_diverged: Whether the optimizer step on the merged update has given NaN or Inf.
+        shard_failure: The error of a shard that an awaited step needs, once the job no longer waits for it.
     """
 
     snapshot: JobSnapshot
@@ -97,6 +100,7 @@ class _Round:
     is_cut: bool = False
     manifests: dict[tuple[ReplicaResult, ...], bytes] = field(default_factory=dict)
     has_diverged: bool = False
+    shard_failure: str | None = None
 
     @property
     def late(self) -> set[LeaseId]:
@@ -121,7 +125,7 @@ class _Round:
                 return tracker.failure
         if not self.can_compute:
             return f"a verifier cannot replay its steps: {self.process_failures[-1]}"
-        return DIVERGED_REASON if self.has_diverged else None
+        return DIVERGED_REASON if self.has_diverged else self.shard_failure
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -154,6 +158,7 @@ class JobVerifier:
         self._reporter = Reporter(context.session, context.qualifications)
         self._checkpoints = CheckpointManager(context.session, context.stages)
         self._storage = StorageCheck(context, self._checkpoints)
+        self._shards = ShardCheck(context)
         self._evaluator = HeldOutEvaluator(context, self._checkpoints)
         self._peers = Peers(context)
         self._newcomers = Newcomers(context)
@@ -194,6 +199,7 @@ class JobVerifier:
         try:
             # Each record on the chain begins a new round, from the record's checkpoint.
             current = self._sync_round(snapshot)
+            self._read_shards(current, snapshot)
             self._clocks.observe(snapshot.job, is_watching=self._is_watching(snapshot))
             self._publish_status(current, snapshot)
             if self._evaluator.is_behind:  # Otherwise evaluations wait until there is no step to check.
@@ -230,6 +236,11 @@ class JobVerifier:
                 return False
             self._clocks.observe(snapshot.job, is_watching=False)
             self._obstacle = str(error) if isinstance(error, JobUnavailableError) else None
+            self._warnings.warn(error)
+            session.wait()
+        except ShardError as error:
+            self._clocks.observe(snapshot.job, is_watching=False)
+            self._context.presence.set("queued", str(error))
             self._warnings.warn(error)
             session.wait()
         except ProcessFailedError as error:
@@ -279,6 +290,7 @@ class JobVerifier:
             clear_spool(session)
         session.outbox.release(obsolete_labels)  # This also deletes the files that an earlier process has left.
         self._context.checker.begin_round(len(plan.replicas))
+        self._shards.begin_round()
         self._clocks.witnessed.clear()
         self._busy_at = self._clock.now()
         # No other worker can have a step audited.
@@ -306,12 +318,23 @@ class JobVerifier:
             return SwarmTracker(self._context, current.snapshot, replica, weights=current.weights)
         return SoloTracker(self._context, current.snapshot, replica, start=current.start)
 
+    def _read_shards(self, current: _Round, snapshot: JobSnapshot) -> None:
+        """Read the data of all awaited steps, or note why that fails. Raises MissingShardError while it may come."""
+        failure = None
+        if self._newcomers.list_awaited(snapshot):
+            failure = self._shards.find_failure(QUALIFYING_BATCHES, snapshot.job)
+        for tracker in current.trackers:
+            tracker.lacks_data = False
+            if tracker.is_open and (own := self._shards.find_failure(self._shards.list_batches(tracker), snapshot.job)):
+                tracker.lacks_data, failure = True, failure or own
+        current.shard_failure = failure
+
     def _check_next_steps(self, current: _Round, snapshot: JobSnapshot) -> bool:
         """Check the next step of each replica, where it has arrived. Return whether anything has changed."""
         if not current.can_compute or self._may_defer_steps(current, snapshot):
             return False
         self._check_storage(current, snapshot)
-        newcomers = self._newcomers.check(snapshot)
+        newcomers = [] if current.shard_failure else self._newcomers.check(snapshot)
         self._clocks.excuse(newcomers)
         is_cut = self._spec.is_swarm and find_cut(self._session, snapshot) is not None
         has_progressed = bool(newcomers) or is_cut != current.is_cut
@@ -351,8 +374,14 @@ class JobVerifier:
         waits = [wait for wait in self._list_waits(current, snapshot) if wait.is_liable]
         keys = {snapshot.leases[wait.worker].key for wait in waits}
         is_reported = any(seen.key in keys and seen.status.reason for seen in self._context.presence.statuses)
-        is_overdue = any(wait.is_overdue for wait in waits) or bool(current.late & current.late_before)
-        if self._storage.find_obstacle(snapshot, is_overdue=is_overdue, is_reported=is_reported):
+        overdue = {wait.worker for wait in waits if wait.is_overdue} | (current.late & current.late_before)
+        batches = [
+            self._shards.list_batches(tracker) for tracker in current.trackers if tracker.awaited_worker in overdue
+        ]
+        if not overdue.isdisjoint(self._newcomers.list_awaited(snapshot)):
+            batches.append(QUALIFYING_BATCHES)
+        has_lost_shard = self._shards.find_lost(batches)
+        if self._storage.find_obstacle(snapshot, is_overdue=bool(overdue), is_reported=is_reported) or has_lost_shard:
             self._clocks.excuse(snapshot.leases)
             current.late_before.clear()
 

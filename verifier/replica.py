@@ -89,6 +89,7 @@ class ReplicaTracker(ABC):
         compute_ms: The milliseconds that each worker states for its newest accepted step.
         fault: The refused step, or None.
         failure: The job's own failure: here too, the next step gives NaN or Inf, is too slow, or a reward fails.
+        lacks_data: Whether a shard of the next step is missing or malformed. See `verifier.shards`.
     """
 
     def __init__(
@@ -101,6 +102,7 @@ class ReplicaTracker(ABC):
         self.compute_ms: dict[LeaseId, int] = {}
         self.fault: StageFault | None = None
         self.failure: str | None = None
+        self.lacks_data = False
         self._tried: tuple[int, int] | None = None
         self._context = context
         self.members = [snapshot.leases[member] for member in plan.members]
@@ -123,7 +125,8 @@ class ReplicaTracker(ABC):
     @property
     def is_open(self) -> bool:
         """Whether a further step could be accepted in this round."""
-        return self.steps < self.replica_plan.steps and self.fault is None and self.failure is None
+        is_stopped = self.fault is not None or self.failure is not None or self.lacks_data
+        return self.steps < self.replica_plan.steps and not is_stopped
 
     @property
     def awaited_worker(self) -> LeaseId | None:

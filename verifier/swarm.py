@@ -43,6 +43,17 @@ def clear_spool(session: JobSession) -> None:
     shutil.rmtree(_find_spool(session), ignore_errors=True)
 
 
+def fetch_spooled(session: JobSession, digest: str, *, max_bytes: int) -> bytes | None:
+    """Like `JobSession.fetch_blob`, but keep the blob on the disk for the rest of the round."""
+    spool = _find_spool(session)
+    if (blob := read_blob(spool, digest)) is None and (
+        blob := session.fetch_blob(digest, max_bytes=max_bytes)
+    ) is not None:
+        spool.mkdir(parents=True, exist_ok=True, mode=0o700)
+        store_blob(spool, blob)
+    return blob
+
+
 def _find_spool(session: JobSession) -> Path:
     return session.participant.directory / session.job_id / "updates"
 
@@ -58,8 +69,6 @@ class Inbox(StepSource):
         self._expected = self._missing = list_messages(len(plan.members), self._config.num_microbatches)
         self._arrived: dict[ExpectedMessage, SignedPart] = {}
         self._oversized: set[ExpectedMessage] = set()
-        self._spool = _find_spool(context.session)
-        self._spool.mkdir(parents=True, exist_ok=True, mode=0o700)
 
     @property
     def awaited_stage(self) -> int | None:
@@ -97,9 +106,7 @@ class Inbox(StepSource):
         return signed if signed is not None and self._rank(signed) < self._find_last_rank() else None
 
     def fetch(self, digest: str, max_bytes: int) -> bytes | None:
-        if (blob := read_blob(self._spool, digest)) is None and (blob := super().fetch(digest, max_bytes)) is not None:
-            store_blob(self._spool, blob)
-        return blob
+        return fetch_spooled(self._session, digest, max_bytes=max_bytes)
 
     def read_update(self, stage: int) -> QuantizedGradient:
         """Return a stage's update, once the step is accepted. Raises CoordinatorUnavailableError."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import logging
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, NoReturn
 
 import torch
@@ -28,7 +29,8 @@ from sentinel_market.protocol.messages import (
     encode_metrics,
 )
 from sentinel_market.train.config.boundaries import Direction
-from sentinel_market.train.data.corpus import Corpus
+from sentinel_market.train.data.corpus import Corpus, Sequences
+from sentinel_market.train.data.shards import ShardError
 from sentinel_market.train.engine.batches import Batch
 from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.train.engine.codecs.gradients import QuantizedGradient
@@ -93,6 +95,7 @@ class TrainingRun:
         # This is the time for which the current step has waited for the neighbouring stages.
         self._waited_seconds = 0.0
         self._download_error: str | None = None
+        self._warnings = WarningLog(log)
 
     def train(self, state: Checkpoint | None = None) -> None:
         """Train from the round's checkpoint until the run is over.
@@ -107,6 +110,7 @@ class TrainingRun:
         spec = self._session.spec
         model = self._model
         config = self._config
+        corpus = replace(self._corpus, read_shard=self._await_shard)
         # Each update names the digest of the one before it, so the updates form a hash chain.
         previous_digest = self._replica.previous[model.stage]
         with suppress(RunEndedError):
@@ -114,7 +118,7 @@ class TrainingRun:
             while True:
                 # The batch follows from the job and the cursor alone, so the verifiers build the same one.
                 self._wait_until_step_is_due()
-                batch = train_batch(spec, self._corpus, self._replica.replica, self._cursor)
+                batch = train_batch(spec, corpus, self._replica.replica, self._cursor)
 
                 # After a restart, the steps that are in the feed are replayed, and not computed again.
                 if published := self._read_own_update(batch):
@@ -200,25 +204,34 @@ class TrainingRun:
     def _load_checkpoint(self) -> Checkpoint:
         """Return this stage's weights and optimizer state at the start of the round. Try while the run lasts."""
         participant = self._session.participant
-        warnings = WarningLog(log)
-
-        def wait(error: RecoverableError) -> None:
-            warnings.warn(error)
-            self._download_error = str(error)
-            self._wait()
-            self._download_error = None
 
         def after_step() -> None:
             self._pay_tracker.excuse_catching_up()
             self._require_running()
 
-        source = CheckpointSource(participant.coordinator, self._round.job, self._session.spec, wait=wait)
+        source = CheckpointSource(participant.coordinator, self._round.job, self._session.spec, wait=self._wait_after)
         while True:
             try:
                 records = participant.chain.market.iter_records(self._job)
                 return source.rebuild(self._model, records, after_step=after_step)
             except RecoverableError as error:
-                wait(error)
+                self._wait_after(error)
+
+    def _await_shard(self, digest: str) -> Sequences:
+        """Return a shard. Try while the run lasts: verifiers that meet the same error wait too, or end the job."""
+        assert self._corpus.read_shard is not None
+        while True:
+            try:
+                return self._corpus.read_shard(digest)
+            except (ShardError, CoordinatorUnavailableError) as error:
+                self._wait_after(error)
+
+    def _wait_after(self, error: Exception) -> None:
+        """Publish the error of a download, and wait before the next try."""
+        self._warnings.warn(error)
+        self._download_error = str(error)
+        self._wait()
+        self._download_error = None
 
     def _read_own_update(self, batch: Batch) -> tuple[str, QuantizedGradient] | None:
         """Return the digest and the gradient of this step's update, if the feed has it already."""

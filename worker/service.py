@@ -42,7 +42,9 @@ from sentinel_market.protocol.messages import (
     stage_topic,
 )
 from sentinel_market.protocol.waits import verifier_silence
+from sentinel_market.train.config.spec import shard_bytes
 from sentinel_market.train.data.corpus import Corpus
+from sentinel_market.train.data.shards import ShardError
 from sentinel_market.train.engine.inputs import read_corpus, training_config
 from sentinel_market.train.planning.lengths import require_true_lengths
 from sentinel_market.utils.amounts import brief_amount, show_amount
@@ -517,7 +519,8 @@ class Worker:
                 if corpus is None:
                     data = session.require_blob(spec.data.digest, "the data", max_bytes=spec.data.size)
                     # The verifiers have called `require_valid_reference` on these bytes before they accepted the job.
-                    corpus = read_corpus(spec, data, session.fetch_shard)
+                    fetch_shard = partial(session.fetch_blob, max_bytes=shard_bytes(spec.model.seq_len))
+                    corpus = read_corpus(spec, data, fetch_shard)
                     require_true_lengths(spec, corpus)
                     del data
                     presence.set("working")
@@ -535,7 +538,7 @@ class Worker:
                     )
                     run.train(state)
                     continue
-            except CoordinatorUnavailableError as error:
+            except (CoordinatorUnavailableError, ShardError) as error:
                 warnings.warn(error)
                 lease_manager.report_obstacle(str(error))
             except ProcessFailedError as error:

@@ -6,6 +6,7 @@ They depend on what fits the machine's memory, so they need torch, and raise Con
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from typing import Final
 
@@ -23,7 +24,7 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import MAX_AUDIT_SECONDS, STALL_TIMEOUT_SECONDS
 from sentinel_market.protocol.listing import ListedRole, Machine
 from sentinel_market.protocol.rounds import max_stall_seconds
-from sentinel_market.train.config.spec import TrainSpec
+from sentinel_market.train.config.spec import TrainSpec, shard_bytes, shard_rows
 from sentinel_market.train.engine.placement import MemoryPlan, list_memory_plans
 from sentinel_market.train.planning.fitting import fit_workload
 from sentinel_market.utils.errors import Obstacle
@@ -113,6 +114,9 @@ def is_fast_enough(spec: JobSpec, machine: Machine) -> bool:
     """
     workload, training, rounds = workload_on(spec, machine), spec.training, spec.rounds
     step_seconds = workload.step_seconds(training.batch_size, training.bits)
+    if spec.data.shards:
+        num_shards = math.ceil(training.batch_size / shard_rows(spec.model.seq_len))
+        step_seconds += 8 * num_shards * shard_bytes(spec.model.seq_len) / downlink(machine)
     catch_up_seconds = workload.longest_catch_up_seconds(
         training, checkpoint_steps=rounds.checkpoint_steps, round_steps=rounds.steps
     )

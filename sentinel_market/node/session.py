@@ -24,7 +24,6 @@ from sentinel_market.node.snapshot import JobSnapshot, poll_job
 from sentinel_market.protocol.job import JobSpec, require_current_version
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import Message, Signed, TensorMessage, sign_message
-from sentinel_market.train.config.spec import shard_bytes
 from sentinel_market.utils.errors import (
     CoordinatorUnavailableError,
     RecoverableError,
@@ -167,10 +166,6 @@ class JobSession:
         if (data := self.fetch_blob(digest, max_bytes=max_bytes)) is None:
             raise CoordinatorUnavailableError(f"the coordinator lacks {description} of job {self.snapshot.job.number}")
         return data
-
-    def fetch_shard(self, digest: str) -> bytes | None:
-        """Like `fetch_blob`, for a shard of the job's data."""
-        return self.fetch_blob(digest, max_bytes=shard_bytes(self.spec.model.seq_len))
 
     def _open_feed(self, topic: str | None) -> Feed:
         feed = Feed(self.participant.coordinator, self.job_id, topic)

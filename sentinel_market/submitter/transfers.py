@@ -16,7 +16,7 @@ from sentinel_market.protocol.market import Job
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.pull import download_checkpoint
 from sentinel_market.train.config.spec import StartSection
-from sentinel_market.train.data.shards import has_local_shards, open_local_shards
+from sentinel_market.train.data.shards import ShardError, has_local_shards, open_local_shards
 from sentinel_market.train.engine.inputs import list_shards, read_corpus
 from sentinel_market.train.output.adapter import Adapter
 from sentinel_market.train.output.blobs import decode_checkpoints
@@ -83,12 +83,13 @@ class ShardUpload:
             # The replicas' cursors differ by at most one update.
             margin = self._spec.parallelism.replicas * self._spec.training.local_steps
             batches = range(max(0, job.recorded_steps - margin), job.terms.steps + margin)
-            self._pending = deque(list_shards(self._spec, self._corpus, batches))
+            first = list_shards(self._spec, self._corpus, range(1))  # A swarm's newcomers qualify on this batch.
+            self._pending = deque(first + list_shards(self._spec, self._corpus, batches))
         deadline = time.monotonic() + seconds
         while self._pending:
             if not coordinator.has_blob(job.id, digest := self._pending[0]):
                 if (shard := self._fetch(digest)) is None:
-                    raise ConfigError(f"the shard {digest[:16]} is damaged; a --dry-run of the command rewrites it")
+                    raise ShardError(digest, "is damaged on this machine; the same `tune` with --dry-run rewrites it")
                 coordinator.put_blob(job.id, shard)
             self._newest = self._pending.popleft()
             if time.monotonic() >= deadline:

@@ -15,7 +15,7 @@ import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, TypeVar
@@ -46,14 +46,14 @@ from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.protocol.status import State
 from sentinel_market.train.config.manifest import CheckpointManifest
-from sentinel_market.train.config.spec import ComputeClass, ModelSection
+from sentinel_market.train.config.spec import ComputeClass, ModelSection, shard_bytes
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.batches import Batch
 from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.train.engine.completions import Completions
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput
-from sentinel_market.train.engine.inputs import train_batch, training_config
+from sentinel_market.train.engine.inputs import read_corpus, train_batch, training_config
 from sentinel_market.train.engine.metrics import step_metrics
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.payloads import encode_update, save_output
@@ -76,6 +76,7 @@ from verifier.checker import StepChecker
 from verifier.loop import JobVerifier
 from verifier.qualification import Qualifications
 from verifier.replica import JobContext
+from verifier.swarm import fetch_spooled
 from verifier.votes import IdleJobVoter
 
 M = TypeVar("M", bound=Message)
@@ -210,7 +211,7 @@ class Verifier:
         self.context = JobContext(
             session=self.session,
             presence=self.presence,
-            corpus=job.corpus,
+            corpus=job.open_corpus(partial(fetch_spooled, self.session)),
             process=SimpleNamespace(stages=self.stages, describe_mismatch=lambda: "Compare the machines."),
             checker=StepChecker(job.spec, self.stages, qualifications, participant.directory / JOB / "audits"),
             qualifications=qualifications,
@@ -314,6 +315,13 @@ class ScriptedJob:
         self.worker_reasons: dict[LeaseId, str] = {}
         self._stages = self.build_stages()
         self._runs: dict[str, _Run] = {}
+
+    def open_corpus(self, fetch_blob: Callable[..., bytes | None]) -> Corpus:
+        """Return the data as a participant has it, who downloads its shards with this function."""
+        if not self.corpus.shards:
+            return self.corpus
+        fetch = partial(fetch_blob, max_bytes=shard_bytes(self.corpus.seq_len))
+        return read_corpus(self.spec, self.corpus.to_bytes(), fetch)
 
     def build_stages(self) -> list[LocalStage]:
         return [LocalStage(self.spec, stage) for stage in range(self.spec.parallelism.stages)]

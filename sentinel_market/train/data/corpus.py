@@ -111,8 +111,9 @@ class Corpus:
 
     def load(self, rows: list[int]) -> tuple[Sequences, list[int]]:
         """Return sequences that include these training rows, and their indices there. Raises ShardError."""
-        if self.read_shard is None:
+        if not self.shards:
             return self.train, rows
+        assert self.read_shard is not None
         size, last = shard_rows(self.seq_len), len(self.shards)
         tokens, targets = [], []
         for index, run in groupby(rows, key=lambda row: min(row // size, last)):

@@ -31,9 +31,15 @@ _CACHED_SHARDS: Final = 16
 class ShardError(ConfigError):
     """A shard of the run's data cannot be used."""
 
+    def __init__(self, digest: str, problem: str) -> None:
+        super().__init__(f"the shard {digest[:16]} of the data {problem}")
+
 
 class MissingShardError(ShardError):
     """A shard is absent. On a network, its upload may still come."""
+
+    def __init__(self, digest: str) -> None:
+        super().__init__(digest, "is missing")
 
 
 def write_shards(blocks: Iterable[Sequences], seq_len: int, *, seed: int) -> tuple[tuple[str, ...], Sequences]:
@@ -92,18 +98,18 @@ def make_shard_reader(fetch: Fetch, *, seq_len: int, vocab_size: int) -> Callabl
 
     @lru_cache(maxsize=_CACHED_SHARDS)
     def read(digest: str) -> Sequences:
-        name, size = f"the shard {digest[:16]} of the data", shard_bytes(seq_len)
+        size = shard_bytes(seq_len)
         try:
             data = fetch(digest)
         except MalformedError:
-            raise ShardError(f"{name} has more than {size:,} bytes") from None
+            raise ShardError(digest, f"has more than {size:,} bytes") from None
         if data is None:
-            raise MissingShardError(f"{name} is missing")
+            raise MissingShardError(digest)
         if len(data) != size:
-            raise ShardError(f"{name} has {len(data):,} bytes, and not {size:,}")
+            raise ShardError(digest, f"has {len(data):,} bytes, and not {size:,}")
         shard = _decode(data, seq_len)
         if problem := shard.find_problem(seq_len, vocab_size):
-            raise ShardError(f"{name} {problem}")
+            raise ShardError(digest, problem)
         return shard
 
     return read

@@ -84,6 +84,8 @@ def train_batch(spec: TrainSpec, corpus: Corpus, replica: int, cursor: int, *, m
 
 def list_shards(spec: TrainSpec, corpus: Corpus, batches: range) -> list[str]:
     """Return the shards that these batches of the run read, in the order in which they are first needed."""
+    if not corpus.shards:
+        return []
     size = shard_rows(corpus.seq_len)
     start = (_first_batch(spec) + batches.start) * spec.training.rows_per_step
     # Two epochs' worth of positions include a whole epoch. A shard's positions are consecutive, so none is skipped.

@@ -19,6 +19,7 @@ from lab.harness.machines import TEST_RULES
 from sentinel_market.cli.main import cli
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.node.policy import JobPolicy
+from sentinel_market.protocol.costs.storage import sharded_bytes
 from sentinel_market.protocol.listing import ListedRole
 from sentinel_market.protocol.market import GAP, NO_CHECKPOINT, RoundRecord
 from sentinel_market.protocol.status import Status
@@ -27,12 +28,15 @@ from sentinel_market.submitter.books import acceptance_fees
 from sentinel_market.submitter.quoting.quote import EarlierJob
 from sentinel_market.submitter.quoting.request import NetworkRules
 from sentinel_market.submitter.receipt import read_receipt
+from sentinel_market.submitter.replay import replay_result
 from sentinel_market.train.config.spec import StartSection
+from sentinel_market.train.engine.inputs import read_corpus
 from sentinel_market.train.evaluation.progress import describe_changes
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ChainUnavailableError, ConfigError, CoordinatorUnavailableError, FatalError
+from sentinel_market.utils.files import cache_folder
 from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.text import short_address
 from tests.support.coordinator import RunningCoordinator
@@ -375,3 +379,35 @@ def test_a_follower_reads_of_a_stall_and_its_end_even_without_the_coordinator(
     record_nothing()
     assert "no longer stalled" in " ".join(describe_changes(stalled, next(follower), with_step=False))
     sentinel("job", "close", "1", "--yes")
+
+
+@pytest.mark.soak
+@pytest.mark.live
+def test_a_swarm_trains_on_shards_that_are_uploaded_after_its_acceptance(
+    sam: Submitter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sentinel_market.train.config.spec.SHARD_TOKENS", 1024)
+    monkeypatch.setattr("sentinel_market.train.data.prepare.BLOCK_TOKENS", 8192)
+    write_rows(Path("rows.jsonl"), [{"text": f"This is row {number}. " * 10} for number in range(1000)])
+    sam.coordinator.stop()
+    sam.coordinator.settings = replace(sam.coordinator.settings, max_unaccepted_job_bytes=200_000)
+    sam.coordinator.start()
+    sam.publish(sam.verifier, "verifier")
+    for worker in (sam.worker, sam.market.party()):
+        sam.publish(worker, "worker")
+    options = {"steps": 8, "replicas": 2, "local_steps": 2, "seq_len": 64, "batch_size": 16, "audit": "all"}
+    quote = sam.quote(Options(**options, keep_history=True))
+    assert sharded_bytes(quote.spec) > 1_000_000
+
+    sam.market.start_verifier(sam.verifier)
+    number = sam.client.post(quote)
+    job_id = sam.client.history(number).job.id
+    shards = read_corpus(quote.spec, quote.data).shards
+    assert 8 <= sum(sam.client.coordinator.has_blob(job_id, digest) for digest in shards) < 20
+    for _ in range(2):
+        sam.market.start_worker()
+    list(sam.client.follow(number, interval=0.5))
+
+    assert sam.client.result(number, "model", with_updates=True).steps == 8
+    shutil.rmtree(cache_folder() / "shards")
+    assert replay_result(Path("model")).problems == ()

@@ -96,7 +96,7 @@ def test_a_verifier_keeps_no_update_in_memory_and_none_of_an_earlier_round_on_di
     job.worker_states.pop(LeaseId(4, 1))
     job.wait_for_record()
 
-    assert not any(spool.iterdir())
+    assert not any(spool.glob("*"))
 
 
 @pytest.mark.parametrize("options", [{"stages": 2}, {"local_steps": 2}])

@@ -87,7 +87,7 @@ class Holder:
         parts = {
             "lease_manager": self.lease_manager,
             "trainer": self.stage,
-            "corpus": self.job.corpus,
+            "corpus": self.job.open_corpus(self.session.fetch_blob),
             "pay_tracker": self.pay,
         }
         TrainingRun(self.session, self.session.snapshot, **parts).train()
