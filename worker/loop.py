@@ -138,7 +138,7 @@ class TrainingRun:
                             batch,
                             config=config,
                             link=link,
-                            after_local_step=self._require_running,
+                            after_local_step=lambda _: self._require_running(),
                         )
                     state = self._apply(state, update.gradient)
                 except (NonFiniteError, RewardError) as error:

@@ -32,7 +32,7 @@ from sentinel_market.train.engine.swarm import train_round
 
 REPLICAS: Final = 4
 BATCH_SIZE: Final = 4
-SECTION: Final = small_llama(dim=64, num_layers=2, num_heads=2, num_kv_heads=2, ffn_dim=176, seq_len=48)
+SECTION: Final = small_llama(dim=48, num_layers=1, num_heads=2, num_kv_heads=2, ffn_dim=128, seq_len=48)
 
 
 @cache

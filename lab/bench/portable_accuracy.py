@@ -15,14 +15,14 @@ from torch import Tensor
 from torch.nn import functional
 
 from lab.harness.arithmetic import coarse_rounding, rounded_products
-from lab.harness.pipeline import load_batch
+from lab.harness.pipeline import load_batch, train_step
 from lab.harness.workloads import Workload, gsm8k_workload
 from sentinel_market.train.compute.classes import apply_settings
 from sentinel_market.train.data.corpus import IGNORED, position_ids, token_ids
 from sentinel_market.train.engine.batches import Batch, Microbatch, count_targets
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.engine.step import compute_gradient, train_step
+from sentinel_market.train.engine.step import compute_gradient
 from sentinel_market.train.models.architecture import get_layers
 from sentinel_market.train.output.weights import trained_tensors, write_adapter
 from sentinel_market.utils.memory import reuse_freed_memory

@@ -24,6 +24,7 @@ from sentinel_market.train.engine.step import (
     compute_gradient,
     evaluate,
     forward_stage,
+    train_pipeline_step,
     with_activations,
     with_output_gradients,
 )
@@ -66,6 +67,14 @@ def load_batch(sequences: Sequences, index: int, config: TrainingConfig) -> Batc
     """Return the batch with this index in the shuffled order, for an objective that does not sample."""
     rows = batch_rows(len(sequences), index, config)
     return make_batch(sequences, rows, config.microbatch_size, objective=config.objective)
+
+
+def train_step(
+    model: Stage, checkpoint: Checkpoint, batch: Batch, *, config: TrainingConfig, position: int
+) -> tuple[Checkpoint, Update]:
+    """Run one step of a model that has a single stage, and return the new checkpoint and the update."""
+    (state,), update = train_pipeline_step([model], [checkpoint], batch, config=config, position=position)
+    return state, update
 
 
 def compute_claims(

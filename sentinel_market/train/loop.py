@@ -8,10 +8,11 @@ import json
 import logging
 import shutil
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Any, Final
 
@@ -140,12 +141,15 @@ class LocalRun:
 
     Args:
         runs_folder: The folder in which runs save their checkpoints.
+        show: It gets the progress after each local step, because `train` yields only between a swarm's rounds.
 
     Raises:
         ConfigError: Another process has the same run in progress, or the model does not fit in the free memory.
     """
 
-    def __init__(self, plan: LocalPlan, runs_folder: Path) -> None:
+    def __init__(
+        self, plan: LocalPlan, runs_folder: Path, show: Callable[[TrainProgress], None] = lambda _: None
+    ) -> None:
         self._saved = _find_saved_run(plan, runs_folder)
         with ExitStack() as cleanup:
             _lock_folder(self._saved.folder.parent, cleanup)
@@ -160,6 +164,8 @@ class LocalRun:
             self._cleanup = cleanup.pop_all()
         self._save_at = time.monotonic() + _SAVE_SECONDS
         self._sample: SampledGroup | None = None
+        self._show = show
+        self._pace = PaceEstimator()
         self._has_diverged = self._reward_failed = False
 
     @property
@@ -194,10 +200,9 @@ class LocalRun:
         self._free_model()
 
     def _train_steps(self) -> Iterator[TrainProgress]:
-        pace = PaceEstimator()
         if self._is_evaluation_due():
             self._evaluate(self._trained.to_blobs())
-        yield pace.add_time_left(self._read_progress())
+        yield self._pace.add_time_left(self._read_progress())
         while not self.is_finished:
             try:
                 self._train_step()
@@ -210,7 +215,7 @@ class LocalRun:
             is_evaluated = self._is_evaluation_due()
             if is_evaluated or time.monotonic() >= self._save_at:
                 self._save(is_evaluated=is_evaluated)
-            yield pace.add_time_left(self._read_progress())
+            yield self._pace.add_time_left(self._read_progress())
 
     def _is_evaluation_due(self) -> bool:
         interval, before = self.spec.training.eval_steps, _count_steps(self.spec, len(self._trained.metrics) - 1)
@@ -286,7 +291,8 @@ class LocalRun:
         settings: dict[str, Any] = {"config": config, "position": self.steps, "grade": self._grade}
         with class_settings(spec.compute_class.threads):
             if spec.is_swarm:
-                result = train_round(self._stages, trained.checkpoints, batches, **settings)
+                show = partial(self._show_local_step, count(spec.start.steps + self.steps + 1))
+                result = train_round(self._stages, trained.checkpoints, batches, after_local_step=show, **settings)
                 checkpoints, updates = result.checkpoints, result.updates
                 merged = [digest_blob(encode_merged(update)) for update in result.merged]
             else:
@@ -303,6 +309,9 @@ class LocalRun:
         if sampling and batch.prompts and update.completions and is_sample_due(self.spec, self.steps, last_step):
             step = self.spec.start.steps + self.steps
             self._sample = choose_group(batch.prompts, update.completions, sampling, step=step)
+
+    def _show_local_step(self, numbers: Iterator[int], loss: float) -> None:
+        self._show(self._pace.add_time_left(replace(self._read_progress(), step=next(numbers), loss=loss)))
 
     def _evaluate(self, blobs: Sequence[bytes]) -> None:
         """Evaluate the newest checkpoint, which has these blobs, on the held-out data."""

@@ -139,13 +139,14 @@ def train(
         DivergedError: Training gave NaN or Inf.
         RewardError: A reward function has failed.
     """
+    printer = ProgressPrinter(terminal)
     with (
         closing(CurveReporter(report_to, plan.spec, run_name=folder.name)) as curves,
-        closing(LocalRun(plan, settings.runs_dir)) as run,
+        closing(LocalRun(plan, settings.runs_dir, printer.show)) as run,
     ):
         RunStore(settings.data_dir).save(run.spec, plan.source, plan.data)
         try:
-            with ProgressPrinter(terminal) as printer:
+            with printer:
                 reported = 0
                 for progress in run.train():
                     printer.show(progress)

@@ -1,8 +1,8 @@
 """One training step from top to bottom, and the evaluation on held-out data.
 
-`train_step` is `compute_update` followed by the optimizer. A replay on another machine calls `compute_update` too,
-so both run the same operations. The batches and outputs of these functions hold the tensors between pipeline stages
-as codes; see `codecs.boundaries`.
+A step is `compute_update` followed by the optimizer. That applies the quantized gradient, so everybody who reads the
+update reaches the same state. A replay on another machine calls `compute_update` too, so both run the same operations.
+The batches and outputs of these functions hold the tensors between pipeline stages as codes; see `codecs.boundaries`.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from statistics import fmean
 
 import torch
@@ -31,6 +32,9 @@ from sentinel_market.train.engine.pipeline import (
     run_schedule,
 )
 from sentinel_market.train.engine.stage import Stage
+
+StepCallback = Callable[[float], None]
+"""A function that gets the loss after each local step. It may raise to cancel the update."""
 
 
 @dataclass(frozen=True)
@@ -72,7 +76,7 @@ def compute_update(
     config: TrainingConfig,
     link: PipelineLink | None = None,
     grade: Grade = grade_completions,
-    after_local_step: Callable[[], None] = lambda: None,
+    after_local_step: StepCallback = lambda _: None,
 ) -> Update:
     """Run a step forward and backward, and return its outputs with the clipped and quantized gradient.
 
@@ -80,7 +84,6 @@ def compute_update(
         weights: fp32, shape [N].
         link: The source of a pipeline stage's incoming tensors. Without one, the batch must hold their codes.
         grade: The source of the scores in a step that samples. By default Python rewards run in the sandbox.
-        after_local_step: If the batch has local steps, it is called after each, and may raise to cancel.
 
     Raises:
         NonFiniteError: An output or the gradient contains NaN or Inf.
@@ -97,13 +100,13 @@ def compute_update(
 
 
 def _run_local_steps(
-    model: Stage, weights: Tensor, steps: LocalSteps, config: TrainingConfig, after_step: Callable[[], None]
+    model: Stage, weights: Tensor, steps: LocalSteps, config: TrainingConfig, after_step: StepCallback
 ) -> Update:
     losses, norms = [], []
     for batch, lr in zip(steps.batches(config), steps.learning_rates(config), strict=True):
         losses.append(mean_loss(_run_loaded(model, batch, config, link=None)))
         norms.append(model.step_locally(lr, config))
-        after_step()
+        after_step(losses[-1])
     change = quantize_gradient(model.compute_change(weights), config.bits)
     return Update((), change, grad_norm=fmean(norms), step_losses=torch.tensor(losses))
 
@@ -146,32 +149,6 @@ def _load(model: Stage, weights: Tensor, batch: Batch) -> None:
         model.load_reference(batch.reference_adapter)
 
 
-def train_step(
-    model: Stage,
-    checkpoint: Checkpoint,
-    batch: Batch,
-    *,
-    config: TrainingConfig,
-    position: int,
-    link: PipelineLink | None = None,
-    grade: Grade = grade_completions,
-) -> tuple[Checkpoint, Update]:
-    """Run one training step, and return the new checkpoint and the update.
-
-    The optimizer applies the quantized gradient, so that everybody who reads the update reaches the same state.
-
-    Args:
-        position: The step's place in the learning rate schedule.
-        link, grade: As in `compute_update`.
-
-    Raises:
-        NonFiniteError: Training has diverged.
-    """
-    update = compute_update(model, checkpoint.weights, batch, config=config, link=link, grade=grade)
-    assert update.gradient is not None
-    return apply_gradient(model, checkpoint, update.gradient, config=config, position=position), update
-
-
 def train_pipeline_step(
     stages: Sequence[Stage],
     checkpoints: Sequence[Checkpoint],
@@ -202,6 +179,7 @@ def compute_pipeline_updates(
     *,
     config: TrainingConfig,
     grade: Grade = grade_completions,
+    after_local_step: StepCallback = lambda _: None,
 ) -> list[Update]:
     """Run a batch through all stages in this process, and return the update of each. Raises NonFiniteError."""
     # First run forward to get the input of each stage.
@@ -211,12 +189,13 @@ def compute_pipeline_updates(
         stage_batches.append(with_activations(batch, activations))
 
     # Then go from the last stage to the first. Each needs the gradient that the stage after it sends back.
+    compute = partial(compute_update, config=config, grade=grade, after_local_step=after_local_step)
     updates: list[Update] = []
     for model in reversed(stages):
         stage_batch = stage_batches[model.stage]
         if not model.is_last:
             stage_batch = with_output_gradients(stage_batch, updates[0].outputs)
-        updates.insert(0, compute_update(model, weights[model.stage], stage_batch, config=config, grade=grade))
+        updates.insert(0, compute(model, weights[model.stage], stage_batch))
     return updates
 
 

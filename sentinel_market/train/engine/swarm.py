@@ -13,7 +13,7 @@ from sentinel_market.train.engine.completions import Grade, grade_completions
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.merge import Contribution, apply_merged, merge_updates
 from sentinel_market.train.engine.stage import Stage
-from sentinel_market.train.engine.step import Update, compute_pipeline_updates, join_stage_updates
+from sentinel_market.train.engine.step import StepCallback, Update, compute_pipeline_updates, join_stage_updates
 
 
 @dataclass(frozen=True)
@@ -39,6 +39,7 @@ def train_round(
     config: TrainingConfig,
     position: int,
     grade: Grade = grade_completions,
+    after_local_step: StepCallback = lambda _: None,
 ) -> TrainedRound:
     """Compute the update of each replica in turn, merge them, and take the optimizer step.
 
@@ -53,7 +54,9 @@ def train_round(
     contributions: list[list[Contribution]] = [[] for _ in stages]
     joined = []
     for batch in batches:
-        updates = compute_pipeline_updates(stages, weights, batch, config=config, grade=grade)
+        updates = compute_pipeline_updates(
+            stages, weights, batch, config=config, grade=grade, after_local_step=after_local_step
+        )
         for own, update in zip(contributions, updates, strict=True):
             own.append(Contribution.for_batch(batch, partial(_require_gradient, update.gradient), config))
         joined.append(replace(join_stage_updates(updates), gradient=None))

@@ -137,6 +137,8 @@ def _settings(record: RunRecord) -> dict[str, object]:
         rows["steps of earlier runs"] = spec.start.steps
     rows["steps"] = f"{record.steps} of {spec.training.steps}"
     rows["pairs in a step" if uses_pairs else "sequences in a step"] = spec.training.batch_size
+    if spec.is_swarm:
+        rows |= {"replicas": spec.parallelism.replicas, "local steps": spec.training.local_steps}
     if sampling := spec.training.sampling:
         rows["rewards"] = ", ".join(_as_code(str(reward)) for reward in sampling.rewards)
         rows["sampling"] = (

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from itertools import pairwise
 
+from lab.harness.pipeline import train_step
 from lab.harness.prompts import digits_corpus
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId, RoundRecord
@@ -15,7 +16,7 @@ from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.completions import Grade, grade_completions
 from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.engine.step import train_pipeline_step, train_step
+from sentinel_market.train.engine.step import train_pipeline_step
 from sentinel_market.train.engine.swarm import train_round
 from sentinel_market.verification.claims import StepClaim
 from tests.support.localnet import Party

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import shlex
 import signal
 import sys
@@ -23,11 +24,13 @@ from sentinel_market.train.engine.step import HeldOutMetrics
 from sentinel_market.train.engine.streaming import StreamedStage
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.train.evaluation.generation import TextGenerator
+from sentinel_market.train.evaluation.progress import TrainProgress
+from sentinel_market.train.evaluation.trackers import CurveReporter
 from sentinel_market.train.output.record import BEST_FOLDER, RunRecord, read_record
 from sentinel_market.train.output.verify import find_changes
 from sentinel_market.train.planning import hyperparameters
 from sentinel_market.train.planning.local import LocalPlan
-from sentinel_market.train.terminal import Terminal
+from sentinel_market.train.terminal import ProgressPrinter, Terminal
 from sentinel_market.utils.errors import ConfigError, DivergedError
 from sentinel_market.utils.settings import load_settings
 from tests.support.command_line import CommandLine
@@ -187,6 +190,51 @@ def test_a_stopped_command_writes_a_result_that_continues_to_the_same_bits(
     assert (result["steps_before"], result["steps"]) == (3, 3)
     finished = read_record(Path("my model-2"))
     assert finished.merged and finished.checkpoint == read_record(Path("whole")).checkpoint
+
+
+@pytest.mark.parametrize(("local_steps", "shown"), [(1, [0, 2, 4, 5]), (2, list(range(11)))])
+def test_a_swarm_shows_its_steps_and_logs_its_rounds(
+    local_steps: int, shown: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    progress: list[TrainProgress] = []
+    tracked: dict[tuple[str, int], float] = {}
+    monkeypatch.setattr(ProgressPrinter, "show", lambda _, value: progress.append(value))
+    monkeypatch.setattr(CurveReporter, "report", lambda _, points: tracked.update(points))
+    planned = plan(replicas=2, local_steps=local_steps, steps=5 * local_steps, batch_size=1)
+    tune.train(planned, Path("model"), load_settings(), terminal=Terminal(), report_to=["tensorboard"])
+
+    assert list(dict.fromkeys(value.step for value in progress)) == shown
+    assert all(value.loss for value in progress[1:])
+    rows = csv.DictReader(Path("model/loss.csv").read_text().splitlines())
+    losses = {int(row["step"]): float(row["train/loss"]) for row in rows if row["train/loss"]}
+    assert list(losses) == [2 * local_steps, 4 * local_steps, 5 * local_steps]
+    assert losses == pytest.approx({step: value for (name, step), value in tracked.items() if name == "train/loss"})
+    assert f"| replicas | 2 |\n| local steps | {local_steps} |" in Path("model/README.md").read_text()
+    assert find_changes(Path("model")) == []
+
+
+@pytest.mark.parametrize("local_steps", [pytest.param(1, marks=pytest.mark.soak), 2])
+def test_a_stopped_swarm_resumes_and_continues_to_the_same_bits(
+    local_steps: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    options = {"replicas": 2, "local_steps": local_steps, "steps": 4 * local_steps, "batch_size": 1}
+    whole = train(plan(**options), "whole")
+
+    def stop_in_round_2(_: ProgressPrinter, progress: TrainProgress) -> None:
+        if progress.step >= 3 * local_steps - 1:
+            raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(ProgressPrinter, "show", stop_in_round_2)
+        train(plan(**options), "stopped")
+    assert read_record(Path("stopped")).steps == 2 * local_steps
+
+    again = plan(**options)
+    assert again.warnings and train(again, "resumed").files == whole.files
+    continuation = tune.plan_continuation(
+        tune.read_checkpoint("stopped", load_settings(), best=False), {}, load_settings()
+    )
+    assert train(continuation, "continued").end == whole.end
 
 
 def test_a_raw_job_without_held_out_data_trains_and_answers_in_its_format(sentinel: CommandLine) -> None:

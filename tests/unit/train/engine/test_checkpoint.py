@@ -9,10 +9,10 @@ import pytest
 import safetensors.torch
 import torch
 
+from lab.harness.pipeline import train_step
 from sentinel_market.train.config.spec import GradientBits, ModelSection
 from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.train.engine.codecs.gradients import QuantizedGradient, quantize_gradient
-from sentinel_market.train.engine.step import train_step
 from sentinel_market.train.engine.tensors import NonFiniteError, save_tensors
 from sentinel_market.utils.errors import MalformedError
 from tests.unit.support import HonestReplica

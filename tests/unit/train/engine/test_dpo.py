@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from lab.bench.peft_loop import lora_config
-from lab.harness.pipeline import Lie, compute_claims, load_batch
+from lab.harness.pipeline import Lie, compute_claims, load_batch, train_step
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.config.spec import DataSection, ModelSection
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
@@ -22,7 +22,7 @@ from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.inputs import read_corpus, training_config
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.objectives.dpo import Dpo
-from sentinel_market.train.engine.step import compute_gradient, evaluate, mean_loss, train_step
+from sentinel_market.train.engine.step import compute_gradient, evaluate, mean_loss
 from sentinel_market.train.engine.streaming import StreamedStage
 from sentinel_market.utils.errors import ConfigError, MalformedError, SpecError
 from sentinel_market.verification.audit import audit_claim

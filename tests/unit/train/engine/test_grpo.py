@@ -15,6 +15,7 @@ from torch import Tensor
 from lab.attacks.completions import SAMPLING_ATTACKS
 from lab.bench.grpo_loss import compare_with_trl
 from lab.harness.machines import MACHINES
+from lab.harness.pipeline import train_step
 from lab.harness.prompts import DIGITS_SAMPLING, SEVEN, digits_corpus
 from sentinel_market.coordinator.services.blob_kinds import is_update
 from sentinel_market.node.estimates import verifier_seconds, worker_seconds
@@ -30,7 +31,7 @@ from sentinel_market.train.engine.inputs import held_out_batch, read_corpus, tra
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.objectives.grpo import compute_advantages, make_policy_batch
 from sentinel_market.train.engine.payloads import decode_gradient, decode_update, encode_update
-from sentinel_market.train.engine.step import Update, compute_gradient, compute_update, evaluate, train_step
+from sentinel_market.train.engine.step import Update, compute_gradient, compute_update, evaluate
 from sentinel_market.train.engine.tensors import NonFiniteError, load_tensors, save_tensors
 from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.utils.errors import ConfigError, MalformedError, RewardError, SpecError

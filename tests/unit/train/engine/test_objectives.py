@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 import torch
 
+from lab.harness.pipeline import train_step
 from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus
 from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.train.config.spec import ModelSection
@@ -15,7 +16,7 @@ from sentinel_market.train.engine.codecs.gradients import quantize_gradient
 from sentinel_market.train.engine.inputs import read_corpus, train_batch, training_config
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.objectives import TRAINING_OBJECTIVES
-from sentinel_market.train.engine.step import compute_update, evaluate, train_step
+from sentinel_market.train.engine.step import compute_update, evaluate
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import StepClaim
 from sentinel_market.verification.rules import find_broken_rule

@@ -9,12 +9,12 @@ import pytest
 import torch
 
 from lab.bench.peft_loop import PeftLoop
-from lab.harness.pipeline import evaluate_loss, load_batch
+from lab.harness.pipeline import evaluate_loss, load_batch, train_step
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.engine.batches import batch_index, make_batch
 from sentinel_market.train.engine.gradient import gradient_norm
 from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.engine.step import compute_gradient, mean_loss, train_step
+from sentinel_market.train.engine.step import compute_gradient, mean_loss
 from sentinel_market.train.engine.tensors import NonFiniteError
 from tests.support.models import is_mapped_from_store, load_test_model
 from tests.unit.support import HonestReplica, corpus, make_config
