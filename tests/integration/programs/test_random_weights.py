@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.messages import HeldOutLossMessage
 from tests.integration.programs.checks import assert_complete, dropped_accounts
 from tests.support.market import Market, make_spec
@@ -22,7 +21,7 @@ def test_two_stages_and_two_replicas_learn_from_random_weights(market: Market, t
     folder.mkdir()
     (folder / "config.json").write_text(json.dumps(CONFIGS["llama-3.2"] | {"tie_word_embeddings": False}))
     model = load_test_model(folder, method="full")
-    spec = make_spec(model, steps=24, stages=2, replicas=2, bits=4, learning_rate=0.01, rounds=RoundsSection(steps=4))
+    spec = make_spec(model, steps=16, stages=2, replicas=2, bits=4, learning_rate=0.01)
     verifier = market.start_verifier().party
     for slot in range(4):
         market.start_worker(slot=slot)
@@ -32,7 +31,7 @@ def test_two_stages_and_two_replicas_learn_from_random_weights(market: Market, t
 
     assert_complete(market, spec, records)
     assert not dropped_accounts(market, records)
-    assert max(len(record.work) for record in records) == 4
-    market.wait_until(lambda: 24 in [signed.message.steps for signed in market.messages(job_id, HeldOutLossMessage)])
+    assert [len(record.work) for record in records if record.work] == [4] * 8  # So these are a local run's rounds.
+    market.wait_until(lambda: 16 in [signed.message.steps for signed in market.messages(job_id, HeldOutLossMessage)])
     nats = {signed.message.steps: signed.message.loss / 1e6 for signed in market.messages(job_id, HeldOutLossMessage)}
-    assert nats[24] < nats[0] - 1
+    assert nats[16] < nats[0] - 1

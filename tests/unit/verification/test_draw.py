@@ -15,8 +15,8 @@ from tests.support.models import make_job_spec
 MODEL = ModelSection(name="any")
 
 
-@pytest.mark.parametrize(("steps", "replicas", "audits"), [(2000, 1, 20), (32_000, 16, 20), (40, 1, 10), (640, 16, 10)])
-def test_each_slot_gets_twenty_audits_but_at_most_a_quarter_of_its_steps(
+@pytest.mark.parametrize(("steps", "replicas", "audits"), [(2000, 1, 20), (32_000, 16, 20), (40, 1, 10), (640, 16, 20)])
+def test_each_slot_gets_twenty_audits_but_a_single_replica_at_most_a_quarter_of_its_steps(
     steps: int, replicas: int, audits: int
 ) -> None:
     rate = audit_rate(make_job_spec(MODEL, steps=steps, replicas=replicas))

@@ -115,6 +115,7 @@ def test_an_update_that_disagrees_with_the_others_is_audited_in_the_first_round(
 
     assert "agreement" in job.findings[0].details
     assert (job.dropped, job.records[-1].cursors, job.last_vote.audited) == ({THIRD}, (1, 1, 0, 1), ())
+    assert recorded_state(job) == train_locally(job, [[(0, 0), (1, 0), (3, 0)]])
 
 
 def test_a_false_alarm_costs_an_audit_and_is_published(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
