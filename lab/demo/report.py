@@ -29,7 +29,7 @@ def write_report(history: JobHistory, path: Path) -> None:
     """Write the report of a job. The caller has refreshed its history."""
     job = history.job
     title = escape(f"Job {job.number}: {history.spec.name}")
-    warnings = [steps.describe(job.number, job.terms.replicas) for steps in history.unaudited]
+    warnings = [steps.describe(job.number, history.spec) for steps in history.unaudited]
     if history.diverged:
         warnings.append("Training gave NaN or Inf, so the job ended early.")
     parts = [
@@ -94,7 +94,7 @@ def _render_findings(history: JobHistory) -> str:
     rows = [
         (
             _describe_worker(history, finding.accused),
-            describe_steps([(finding.replica, finding.cursor)], history.job.terms.replicas),
+            describe_steps([(finding.replica, finding.cursor)], history.spec),
             f"{finding.cause}: {finding.details}" if finding.details else finding.cause,
             finding.reason,
         )

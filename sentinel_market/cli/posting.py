@@ -48,7 +48,7 @@ def find_checkpoint(context: CommandContext, job: str, *, key: str, best: bool) 
     with unlocked_client(context, key) as client:
         history = client.history(int(job))
         for steps in history.unaudited:
-            open_terminal(context).print_paragraph(steps.describe(history.job.number, history.job.terms.replicas))
+            open_terminal(context).print_paragraph(steps.describe(history.job.number, history.spec))
         return client.fetch_checkpoint(int(job))
 
 

@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal
 
 from pydantic import ConfigDict, Field
 
-from sentinel_market.protocol.market import Job, Uint32
+from sentinel_market.protocol.market import Job, LeaseId, Uint32
 from sentinel_market.protocol.messages import PrintableText
 from sentinel_market.utils.blobs import JsonModel
 
@@ -47,7 +47,11 @@ class Event:
 
 @dataclass(frozen=True, kw_only=True)
 class Round:
-    """A round record without its lists of workers. `number` is 0 for the acceptance."""
+    """The summary of a round record. `number` is 0 for the acceptance.
+
+    Attributes:
+        updates: The digest of each paid replica's newest update in its last stage, which states the loss.
+    """
 
     number: int
     time: int
@@ -55,6 +59,9 @@ class Round:
     digest: str
     parent: str
     cursors: tuple[int, ...]
+    roster: tuple[LeaseId, ...] = ()
+    faulty: tuple[LeaseId, ...] = ()
+    updates: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -63,7 +63,7 @@ def max_record_seconds(spec: JobSpec, contact_seconds: int) -> int:
     """Return the longest normal time between two records: a round, a step up to its worker's drop, and the audits."""
     rounds, shape = spec.rounds, spec.parallelism
     if spec.is_swarm:
-        training = rounds.seconds + rounds.step_seconds
+        training = rounds.seconds + spec.update_seconds
         num_audits = _AWAITED_AUDITS + shape.stages * math.ceil(1 + audit_rate(spec) * shape.replicas)
     else:
         training = min(rounds.seconds, rounds.steps * rounds.step_seconds) + rounds.step_seconds
@@ -125,10 +125,6 @@ class RoundPlan:
         """The steps that all replicas have done before this round."""
         return sum(self.cursors)
 
-    def position(self, replica: ReplicaPlan, cursor: int) -> int:
-        """Return the steps of all replicas that are in the weights from which a replica computes an update."""
-        return self.recorded_steps + cursor - replica.cursor
-
     def find_replica(self, worker: LeaseId) -> ReplicaPlan | None:
         """Return the replica in which a lease works, or None if it has to wait."""
         return next((replica for replica in self.replicas if worker in replica.members), None)
@@ -145,15 +141,10 @@ def plan_round(job_id: str, spec: JobSpec, record: RoundRecord | None, record_di
         return RoundPlan(job=job_id, parent=job_id, checkpoint=None, cursors=(0,) * num_replicas, replicas=())
     _require_fits(spec, record)
 
-    pipelines = [record.roster[start : start + num_stages] for start in range(0, len(record.roster), num_stages)]
-    working = [] if record.last else [replica for replica, pipeline in enumerate(pipelines) if GAP not in pipeline]
     remaining = spec.training.steps - sum(record.cursors)
-    local_steps = spec.training.local_steps
-    # The last updates go to the replicas that have read the fewest batches.
-    working = sorted(sorted(working, key=record.cursors.__getitem__)[: remaining // local_steps])
     replicas = []
-    for replica in working:
-        members = pipelines[replica]
+    for replica in [] if record.last else choose_replicas(spec, record.roster, record.cursors):
+        members = record.roster[replica * num_stages : (replica + 1) * num_stages]
         continues_run = not spec.is_swarm and tuple(work.worker for work in record.work) == members
         if continues_run:
             previous = tuple(work.newest_update for work in record.work)
@@ -168,7 +159,7 @@ def plan_round(job_id: str, spec: JobSpec, record: RoundRecord | None, record_di
                 previous=previous,
                 cursor=record.cursors[replica],
                 steps=min(remaining, max_round_steps(spec)),
-                local_steps=local_steps,
+                local_steps=spec.training.local_steps,
             )
         )
     return RoundPlan(
@@ -181,9 +172,23 @@ def plan_round(job_id: str, spec: JobSpec, record: RoundRecord | None, record_di
     )
 
 
+def choose_replicas(spec: JobSpec, roster: Sequence[LeaseId], cursors: Sequence[int]) -> list[int]:
+    """Return the replicas that work after a record. The last updates go to those that have read the fewest batches."""
+    num_stages = spec.parallelism.stages
+    staffed = [index for index in range(len(cursors)) if GAP not in roster[index * num_stages :][:num_stages]]
+    num_updates = (spec.training.steps - sum(cursors)) // spec.training.local_steps
+    return sorted(sorted(staffed, key=cursors.__getitem__)[:num_updates])
+
+
 def count_paid_steps(record: RoundRecord, num_stages: int) -> int:
     """Return the steps that a record adds. Its `work` counts each of them once for each stage."""
     return sum(work.steps for work in record.work) // num_stages
+
+
+def number_steps(spec: JobSpec, replica: int, cursor: int) -> range:
+    """Return the numbers by which users know the steps of an update. They count from 1, in the order of the batches."""
+    first = cursor * spec.parallelism.replicas + replica * spec.training.local_steps + 1
+    return range(first, first + spec.training.local_steps)
 
 
 def _make_run_id(job_id: str, record_digest: str, members: Sequence[LeaseId]) -> str:

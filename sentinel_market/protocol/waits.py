@@ -62,6 +62,8 @@ def is_stalled(job: Job, spec: JobSpec | None, *, recorded_at: int, halt: int, c
         return False
     since = recorded_at if has_begun else max(holder.claimed_at for holder in job.holders.values())
     limit = max_record_seconds(spec, contact_seconds) if has_begun and spec is not None else STALL_TIMEOUT_SECONDS
+    if not has_begun and spec is not None and spec.is_swarm:  # It also waits for all replicas to qualify.
+        limit += max(spec.rounds.seconds, spec.rounds.timeout_seconds)
     return job.time + halt - since > limit
 
 
@@ -91,7 +93,7 @@ def explain_wait(
     elif spec is None:
         reasons = ["The job waits for a valid job file from its submitter."]
     else:
-        step_seconds = _SLOW_STEP_FACTOR * planned_step_seconds(spec)
+        step_seconds = _SLOW_STEP_FACTOR * planned_step_seconds(spec) * spec.training.local_steps
         reasons = [describe_wait(job, statuses, contact_seconds=contact_seconds, step_seconds=step_seconds)]
         verifiers = verifier_statuses(job, statuses).values()
         unable = [seen for seen in verifiers if seen.status.reason and seen.status.state in ("accepted", "working")]
@@ -131,6 +133,13 @@ def describe_wait(
     if len(serving) - len(unready) < job.terms.threshold:
         return _describe_unready(unready)
     awaited = [entry for seen in serving.values() for entry in seen.status.awaited]
+    if job.terms.replicas > 1:
+        if job.rounds <= 1:
+            return "Waiting for the workers to qualify. The first round starts when all have, or at the job's timeout."
+        # A newcomer catches up beside the rounds. So a worker without pay is named only if no replica works without it.
+        paid = {worker for worker, lease in job.holders.items() if lease.earned}
+        if len({worker.slot % job.terms.stages for worker in paid}) == job.terms.stages:
+            awaited = [entry for entry in awaited if entry.worker in paid]
     for entry in sorted(awaited, key=lambda entry: entry.seconds_left):
         if line := _describe_awaited(job, entry, statuses, contact_seconds, step_seconds):
             return line
@@ -268,11 +277,14 @@ def _describe_awaited(
         activity = f"says: {_reason(seen)}"
     elif seen is not None and seen.status.state == "preparing":
         activity = f"has been loading the model and the data {_for(awaited.seconds)}"
+    elif job.terms.replicas > 1 and not lease.earned:
+        activity = f"has been catching up or computing its first update {_for(awaited.seconds)}"
     else:
         activity = f"has sent nothing {_for(awaited.seconds)}"
+    cut = " If another replica delivers, the round ends at its cut." if job.terms.replicas > 1 and lease.earned else ""
     return (
         f"Waiting for worker {short_address(lease.worker)} in slot {slot}, which {activity}. "
-        f"Unless it answers, it is dropped {_within(awaited.seconds_left)}, and its slot is offered again."
+        f"Unless it answers, it is dropped {_within(awaited.seconds_left)}, and its slot is offered again.{cut}"
     )
 
 

@@ -30,7 +30,14 @@ from sentinel_market.protocol.messages import (
     find_agreed_points,
 )
 from sentinel_market.protocol.rounds import ReplicaPlan, RoundPlan, max_unrecorded_steps, plan_round
-from sentinel_market.submitter.records import RecordedRound, StepId, UnauditedSteps, find_unaudited, metrics_by_position
+from sentinel_market.submitter.records import (
+    RecordedRound,
+    StepId,
+    UnauditedSteps,
+    find_unaudited,
+    read_metrics,
+    read_recorded_metrics,
+)
 from sentinel_market.train.config.metrics import HeldOutPoint, StepMetrics
 from sentinel_market.utils.errors import ChainUnavailableError, CoordinatorUnavailableError
 from sentinel_market.verification.cases import Case, collect_cases
@@ -59,10 +66,11 @@ class RecordedVote:
 
 
 class _RecordedRun(NamedTuple):
-    """The worker of each stage of a run, and the cursors of its recorded steps."""
+    """The worker of each stage of a run, the cursors of its recorded steps, and the number of rounds before it."""
 
     members: Sequence[LeaseId]
     cursors: range
+    rounds_before: int
 
 
 class JobHistory:
@@ -78,8 +86,8 @@ class JobHistory:
         rounds: The rounds that have a record, oldest first.
         leases: Every lease so far, with the worker's account and signing key.
         cases: The reports against the job's workers, with their rulings and slashes.
-        metrics: The loss or reward and the other metrics that the workers state, by the step's position in the
-            learning rate schedule. The newest steps may not be recorded yet.
+        metrics: The loss or reward and the other metrics that the workers state, by position. A single
+            replica's newest steps may not be recorded yet. A swarm has the mean of each round's merged updates.
     """
 
     def __init__(
@@ -110,6 +118,7 @@ class JobHistory:
         self._runs: dict[str, _RecordedRun] = {}
         self._open_plan: RoundPlan | None = None
         self._stated: dict[tuple[str, int], dict[int, StepMetrics]] = {}  # by (run, cursor), and by stage
+        self._round_metrics: list[dict[int, StepMetrics]] = []  # of the first rounds, until a late message changes them
         self._held_out: dict[tuple[str, int], HeldOutLossMessage] = {}  # by (verifier, steps)
         self._findings: dict[tuple[str, LeaseId], FindingMessage] = {}  # by (verifier, accused)
         self._votes: dict[tuple[int, str], RecordedVote] = {}  # by (record number, verifier)
@@ -130,7 +139,9 @@ class JobHistory:
         except CoordinatorUnavailableError:
             self._read_chain()
             raise
-        self.metrics = metrics_by_position([*self._recorded_steps(len(self.rounds)), *self._open_steps()], self._stated)
+        self.metrics = self.metrics_until(len(self.rounds))
+        for replica, cursors in self._open_steps() if self.job.terms.replicas == 1 else ():
+            self.metrics |= read_metrics(replica, cursors, self._stated)
 
     def read_messages(self) -> Iterator[Signed[Message]]:
         """Read the whole feed again, without checking who signed. Raises CoordinatorUnavailableError."""
@@ -161,7 +172,8 @@ class JobHistory:
     def steps_seen(self) -> int:
         """The recorded steps, and those that workers have published since."""
         recorded = sum(self.rounds[-1].record.cursors) if self.rounds else 0
-        return min(self.job.terms.steps, recorded + sum(len(cursors) for _, _, cursors in self._open_steps()))
+        published = sum(cursors.stop - cursors.start for _, cursors in self._open_steps())
+        return min(self.job.terms.steps, recorded + published)
 
     @property
     def held_out(self) -> list[HeldOutPoint]:
@@ -215,7 +227,9 @@ class JobHistory:
 
     def metrics_until(self, record: int) -> dict[int, StepMetrics]:
         """Return the metrics of the steps in the first `record` records."""
-        return metrics_by_position(self._recorded_steps(record), self._stated)
+        for round_ in self.rounds[len(self._round_metrics) :]:
+            self._round_metrics.append(read_recorded_metrics(round_, self._stated))
+        return dict(item for metrics in self._round_metrics[:record] for item in metrics.items())
 
     def unaudited_until(self, record: int) -> list[UnauditedSteps]:
         """Return the unaudited steps of workers that failed an audit, within the first `record` records."""
@@ -241,21 +255,15 @@ class JobHistory:
                 return vote.reasons[index].rstrip(".")
         return ""
 
-    def _recorded_steps(self, record: int) -> Iterator[tuple[RoundPlan, ReplicaPlan, range]]:
-        """Yield the cursors that each replica has done in each of the first `record` rounds, with their plans."""
-        for round_ in self.rounds[:record]:
-            for replica in round_.plan.replicas:
-                yield round_.plan, replica, round_.cursors(replica)
-
-    def _open_steps(self) -> Iterator[tuple[RoundPlan, ReplicaPlan, range]]:
+    def _open_steps(self) -> Iterator[tuple[ReplicaPlan, range]]:
         """Yield the cursors that each replica has published in the open round, up to the first gap."""
         if self._open_plan is None or self.job.has_ended:
             return
         for replica in self._open_plan.replicas:
             cursor = replica.cursor
             while len(replica.members) - 1 in self._stated.get((replica.run, cursor), ()):
-                cursor += 1
-            yield self._open_plan, replica, range(replica.cursor, cursor)
+                cursor += replica.local_steps
+            yield replica, range(replica.cursor, cursor, replica.local_steps)
 
     def _read_chain(self) -> None:
         job = self.chain.market.get_job(self.job.id)
@@ -309,8 +317,9 @@ class JobHistory:
         if round_.record.checkpoint != NO_CHECKPOINT:
             self._checkpoints.add((sum(round_.record.cursors), round_.record.checkpoint))
         for replica in round_.plan.replicas:
-            first = self._runs[replica.run].cursors.start if replica.run in self._runs else replica.cursor
-            self._runs[replica.run] = _RecordedRun(replica.members, range(first, round_.cursors(replica).stop))
+            cursors = round_.cursors(replica)
+            run = self._runs.get(replica.run, _RecordedRun(replica.members, cursors, round_.number - 1))
+            self._runs[replica.run] = run._replace(cursors=range(run.cursors.start, cursors.stop, cursors.step))
         for verifier in list(self._waiting_votes):
             for vote in self._waiting_votes.pop(verifier):
                 self._add_vote(verifier, vote)
@@ -369,6 +378,8 @@ class JobHistory:
         if lease is not None and lease.key == signer and update.worker in members:
             stages = self._stated.setdefault((update.run, update.cursor), {})
             stages.setdefault(members.index(update.worker), update.read_metrics())
+            if update.run in self._runs:
+                del self._round_metrics[self._runs[update.run].rounds_before :]
 
     def _find_members(self, run: str, cursor: int) -> Sequence[LeaseId]:
         """Return the worker of each stage of a step, or none if it is not recorded and cannot be recorded soon."""
@@ -377,7 +388,7 @@ class JobHistory:
         for replica in self._open_plan.replicas if self._open_plan else ():
             # A single replica runs up to `max_unrecorded_steps` ahead of its newest record. That record may be one that
             # this history has not read yet, so twice as many steps are allowed.
-            max_ahead = 2 * max_unrecorded_steps(self.spec) if self.job.terms.replicas == 1 else replica.steps
+            max_ahead = 2 * max_unrecorded_steps(self.spec) if self.job.terms.replicas == 1 else 1
             if replica.run == run and 0 <= cursor - replica.cursor < max_ahead:
                 return replica.members
         return ()

@@ -24,11 +24,10 @@ _CAUSES: Final = {
 
 def describe_incidents(history: JobHistory) -> list[str]:
     """Return one line for each event so far. Their wording is stable, so a caller can skip old ones."""
-    replicas = history.job.terms.replicas
     notes = []
     for finding in history.findings:
         name = _name_worker(history, finding.accused)
-        step = describe_steps([(finding.replica, finding.cursor)], replicas).capitalize()
+        step = describe_steps([(finding.replica, finding.cursor)], history.spec).capitalize()
         details = f" ({finding.details})" if finding.details else ""
         notes.append(f"{step}: {_CAUSES[finding.cause].format(worker=name)}{details}.")
         notes.append(f"{step}: a verifier refused the result of {name} ({finding.reason}).")
@@ -43,12 +42,25 @@ def describe_incidents(history: JobHistory) -> list[str]:
             if num_voided := _count_voided_steps(history, record, worker):
                 steps = "1 earlier step is" if num_voided == 1 else f"{num_voided} earlier steps are"
                 notes.append(f"Record {number}: {steps} discarded with the refused one, and not paid.")
+    notes += _describe_first_cut(history)
     for case in history.cases:
         lines = _describe_case(case, _name_worker(history, case.report.accused))
         notes += [f"Case {case.id[:8]}: {line}." for line in lines]
     if not history.is_training:
-        notes += [steps.describe(history.job.number, replicas) for steps in history.unaudited]
+        notes += [steps.describe(history.job.number, history.spec) for steps in history.unaudited]
     return list(dict.fromkeys(notes))
+
+
+def _describe_first_cut(history: JobHistory) -> list[str]:
+    """Return a line for the first round of a swarm that has not waited for all replicas. There may be thousands."""
+    for round_ in history.rounds if history.job.terms.replicas > 1 else ():
+        num_merged, num_planned = len(round_.record.work) // history.job.terms.stages, len(round_.plan.replicas)
+        if 0 < num_merged < num_planned and not round_.record.faulty:
+            return [
+                f"Record {round_.number}: only {num_merged} of {num_planned} replicas delivered in time. A late update "
+                "is not paid, and its batches are read again. The job's page shows later cases."
+            ]
+    return []
 
 
 def _describe_case(case: Case, worker: str) -> list[str]:

@@ -116,10 +116,9 @@ def _make_receipt(history: JobHistory, record: int) -> Receipt:
 def _make_run_record(history: JobHistory, receipt: Receipt, source: RunSources) -> RunRecord:
     """Return the trainer's record of a receipt's checkpoint, still without files."""
     metrics, steps = history.metrics_until(len(receipt.records)), sum(receipt.records[-1].cursors)
-    # If the coordinator has lost messages, the known steps may begin late or end early. Replicas that work side by
-    # side share a position, so the last position is up to `replicas` below `steps`.
-    is_last_known = bool(metrics) and max(metrics) + history.job.terms.replicas >= steps
-    first, last = metrics.get(0, {}), metrics[max(metrics)] if is_last_known else {}
+    first_steps = next((sum(record.cursors) for record in receipt.records if record.work), 0)
+    # If the coordinator has lost messages, the known steps may begin late or end early.
+    first, last = metrics.get(first_steps - 1 if receipt.spec.is_swarm else 0, {}), metrics.get(steps - 1, {})
     return RunRecord(
         spec=receipt.spec.train_spec,
         source=source,
@@ -189,15 +188,19 @@ def download_checkpoint(history: JobHistory, record: int) -> Iterator[bytes]:
     spec, num_stages = history.spec, history.spec.parallelism.stages
     require_valid_architecture(spec.model)
     source = CheckpointSource(history.coordinator, history.job.id, spec)
+    checkpoint = history.records[record - 1].checkpoint if record else spec.start.checkpoint
+    # A swarm's manifest also names its merged updates, and so may the one from which any job starts.
+    has_updates = not record or (spec.is_swarm and any(history.records[record - 1].cursors))
     digests = []
-    for stage in range(num_stages):
-        try:
+    try:
+        updates = source.read_manifest(checkpoint).updates if has_updates else ()
+        for stage in range(num_stages):
             blob = source.rebuild(_Layout(spec, stage), reversed(history.records[:record])).to_bytes()
-        except BlobMissingError:
-            raise _missing(history, f"the checkpoint of record {record}") from None
-        digests.append(digest_blob(blob))
-        yield blob
-    yield CheckpointManifest(stages=tuple(digests)).to_bytes()
+            digests.append(digest_blob(blob))
+            yield blob
+    except BlobMissingError:
+        raise _missing(history, f"the checkpoint of record {record}") from None
+    yield CheckpointManifest(stages=tuple(digests), updates=updates).to_bytes()
 
 
 def download_completions(history: JobHistory, update: UpdateMessage) -> Completions | None:

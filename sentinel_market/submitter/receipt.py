@@ -73,7 +73,7 @@ class Receipt(BaseModel):
 
     def warnings(self) -> tuple[str, ...]:
         """Return a warning for each worker whose unaudited steps are in the model."""
-        return tuple(steps.describe(self.job_number, self.spec.parallelism.replicas) for steps in self.unaudited)
+        return tuple(steps.describe(self.job_number, self.spec) for steps in self.unaudited)
 
     def rounds(self) -> list[RecordedRound]:
         """Return each record with its plan. Raises MalformedError if a record does not fit the job."""

@@ -1,7 +1,7 @@
 """Pure functions over a job's round records and its verifiers' messages.
 
-A position is a step's index in the learning rate schedule. Cursors and positions count from 0, whereas records and
-steps count from 1 in messages to the user.
+A position is the number of steps before a step. A swarm's round has one set of metrics, at the position of its last
+step. Cursors and positions count from 0, whereas records and steps count from 1 in messages to the user.
 """
 
 from __future__ import annotations
@@ -11,13 +11,16 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId, RoundRecord
-from sentinel_market.protocol.rounds import ReplicaPlan, RoundPlan
+from sentinel_market.protocol.rounds import ReplicaPlan, RoundPlan, number_steps
 from sentinel_market.train.config.metrics import StepMetrics, average_metrics
 from sentinel_market.utils.text import short_address
 
 StepId = tuple[int, int]
-"""The name of a step: the index of its replica, and its cursor."""
+"""The name of an update: the index of its replica, and its cursor."""
+StatedMetrics = Mapping[tuple[str, int], Mapping[int, StepMetrics]]
+"""The metrics in workers' updates, by run and cursor, and then by stage."""
 _MAX_LISTED_RANGES = 12
 
 
@@ -54,11 +57,16 @@ class UnauditedSteps:
     steps: tuple[StepId, ...]
     record: int
 
-    def describe(self, job_number: int, num_replicas: int) -> str:
-        """Return the warning for the submitter, with the commands that continue from a clean checkpoint."""
+    def describe(self, job_number: int, spec: JobSpec) -> str:
+        """Return the warning for the submitter. A swarm's is short, because few of its updates are ever audited."""
+        if spec.is_swarm:
+            return (
+                f"Worker {short_address(self.account)} failed an audit. Too few verifiers audited {len(self.steps)} of "
+                f"its merged updates, from record {self.record + 1} on, so the model may hold false ones."
+            )
         return (
             f"Worker {short_address(self.account)} failed an audit, and too few verifiers audited its recorded "
-            f"{describe_steps(self.steps, num_replicas)}. So the model may hold false steps. To continue from the last "
+            f"{describe_steps(self.steps, spec)}. So the model may hold false steps. To continue from the last "
             f"checkpoint before them, run `sentinel job pull {job_number} FOLDER --record {self.record}`, "
             "then `sentinel job continue FOLDER`. Without --keep-history, that checkpoint may be deleted by now."
         )
@@ -88,21 +96,19 @@ def find_unaudited(
     ]
 
 
-def metrics_by_position(
-    steps: Iterable[tuple[RoundPlan, ReplicaPlan, range]], stated: Mapping[tuple[str, int], Mapping[int, StepMetrics]]
-) -> dict[int, StepMetrics]:
-    """Return the metrics at each position, averaged over the replicas.
+def read_recorded_metrics(round_: RecordedRound, stated: StatedMetrics) -> dict[int, StepMetrics]:
+    """Return the known metrics of a round by position. In a swarm, they are the mean of the merged updates."""
+    replicas = [read_metrics(replica, round_.cursors(replica), stated) for replica in round_.plan.replicas]
+    if len(round_.plan.cursors) == 1:
+        return replicas[0] if replicas else {}
+    merged = [metrics for updates in replicas for metrics in updates.values()]
+    return {sum(round_.record.cursors) - 1: average_metrics(merged)} if merged else {}
 
-    Args:
-        steps: The cursors that count, for each replica of each round.
-        stated: The known metrics, by run (the id of a replica's series of steps) and cursor, and then by stage.
-    """
-    by_position = defaultdict(list)
-    for plan, replica, cursors in steps:
-        for cursor in cursors:
-            if metrics := _join_stages(stated.get((replica.run, cursor), {}), len(replica.members)):
-                by_position[plan.position(replica, cursor)].append(metrics)
-    return {position: average_metrics(by_position[position]) for position in sorted(by_position)}
+
+def read_metrics(replica: ReplicaPlan, cursors: range, stated: StatedMetrics) -> dict[int, StepMetrics]:
+    """Return the known metrics of a replica's updates, by cursor."""
+    joined = {cursor: _join_stages(stated.get((replica.run, cursor), {}), len(replica.members)) for cursor in cursors}
+    return {cursor: metrics for cursor, metrics in joined.items() if metrics}
 
 
 def _join_stages(stages: Mapping[int, StepMetrics], num_stages: int) -> StepMetrics:
@@ -122,24 +128,13 @@ def paid_steps(records: Iterable[RoundRecord]) -> dict[LeaseId, int]:
     return dict(steps)
 
 
-def describe_steps(steps: Collection[StepId], num_replicas: int) -> str:
-    """Return words such as "steps 2-5, 8". With several replicas, each counts its own steps."""
-    ranges = _consecutive_ranges(steps)
-    words = []
-    for replica, cursors in ranges[:_MAX_LISTED_RANGES]:
-        numbers = f"{cursors.start + 1}-{cursors.stop}" if len(cursors) > 1 else str(cursors.stop)
-        words.append(f"{numbers} of replica {replica}" if num_replicas > 1 else numbers)
-    noun = "step" if len(steps) == 1 else "steps"
-    more = f" and others, {len(steps)} in all" if len(ranges) > _MAX_LISTED_RANGES else ""
-    return f"{noun} {', '.join(words)}{more}"
-
-
-def _consecutive_ranges(steps: Collection[StepId]) -> list[tuple[int, range]]:
-    """Group steps into ranges of cursors, each with its replica."""
-    ranges: list[tuple[int, range]] = []
-    for replica, cursor in sorted(steps):
-        if ranges and ranges[-1][0] == replica and ranges[-1][1].stop == cursor:
-            ranges[-1] = (replica, range(ranges[-1][1].start, cursor + 1))
-        else:
-            ranges.append((replica, range(cursor, cursor + 1)))
-    return ranges
+def describe_steps(updates: Collection[StepId], spec: JobSpec) -> str:
+    """Return words such as "steps 2-5, 8" for the steps of some updates."""
+    ranges: list[range] = []
+    for numbers in sorted((number_steps(spec, *update) for update in updates), key=lambda numbers: numbers.start):
+        start = ranges.pop().start if ranges and ranges[-1].stop == numbers.start else numbers.start
+        ranges.append(range(start, numbers.stop))
+    words = [f"{span[0]}-{span[-1]}" if len(span) > 1 else str(span[0]) for span in ranges[:_MAX_LISTED_RANGES]]
+    num_steps = sum(map(len, ranges))
+    more = f" and others, {num_steps} in all" if len(ranges) > _MAX_LISTED_RANGES else ""
+    return f"{'step' if num_steps == 1 else 'steps'} {', '.join(words)}{more}"

@@ -172,8 +172,8 @@ class _Replay:
         claim = StepClaim(checkpoint.weights, batch, update)
         require_signed_claim(model, claim, message.claim, config=self.config, class_id=self.spec.compute_class.id)
         if reason := self._find_defect(model, claim):
-            name = describe_steps([step], self.spec.parallelism.replicas)
-            self.failed_audits.append(f"{name} fails its audit: {reason}")
+            name = describe_steps([step], self.spec)
+            self.failed_audits.append(f"the update of {name} fails its audit: {reason}")
 
     def _find_defect(self, model: Stage, claim: StepClaim) -> str | None:
         """Audit a step, grade it again in the sandbox, and return how it differs, or None."""

@@ -122,7 +122,7 @@ def fetch_adapter(history: JobHistory) -> Adapter:
         raise ConfigError(f"job {job.number} has no checkpoint yet; wait with `sentinel job watch {job.number}`")
     *blobs, _ = download_checkpoint(history, history.checkpoint_records[-1])
     weights = [checkpoint.weights for checkpoint in decode_checkpoints(model, blobs)]
-    warnings = [steps.describe(job.number, job.terms.replicas) for steps in history.unaudited]
+    warnings = [steps.describe(job.number, history.spec) for steps in history.unaudited]
     if job.recorded_steps < job.terms.steps:
         warnings.append(f"Job {job.number} has completed only {job.recorded_steps} of its {job.terms.steps} steps.")
     return replace(

@@ -86,7 +86,7 @@ def verify_result(
         origin = "the checkpoint at the start" if receipt.spec.start.checkpoint else "the base"
         sentences.append(f"Every checkpoint follows to the bit from {origin} and the signed updates.")
         if replayed.audited:
-            steps = describe_steps(replayed.audited, receipt.spec.parallelism.replicas)
+            steps = describe_steps(replayed.audited, receipt.spec)
             sentences.append(f"This machine has audited {steps}, and got the same bits.")
     if problems:
         return ResultCheck(problems=tuple(problems))

@@ -439,7 +439,7 @@ class ScriptedJob:
         for stage in self._stages:
             stage.lie = (lies or {}).get(stage.stage)
         for _ in range(steps):
-            _ScriptedStep(self, own, run, change).publish(self._stages, plan.position(own, run.cursor))
+            _ScriptedStep(self, own, run, change).publish(self._stages, plan.recorded_steps + run.cursor - own.cursor)
             run.cursor += own.local_steps
         if settle:
             self.settle()

@@ -6,7 +6,7 @@ The web page shows the results, and `services/retention.py` uses the evaluations
 from __future__ import annotations
 
 import statistics
-from collections import defaultdict
+from collections.abc import Sequence
 from itertools import accumulate
 from typing import Final, Literal
 
@@ -14,6 +14,7 @@ from sqlalchemy import ColumnElement, func, select
 
 from sentinel_market.coordinator.database.engine import DatabaseEngine
 from sentinel_market.coordinator.database.tables import JOBS, MESSAGES
+from sentinel_market.protocol.history import Round
 from sentinel_market.protocol.market import Job, Report
 from sentinel_market.protocol.messages import (
     Envelope,
@@ -28,6 +29,7 @@ from sentinel_market.protocol.messages import (
 )
 from sentinel_market.train.config.metrics import HeldOutPoint
 
+MAX_CURVE_UPDATES: Final = 4096
 _MAX_ROWS_PER_POINT: Final = 64
 _MAX_VOTES: Final = 300
 _MAX_VOTE_BYTES: Final = 2 << 20
@@ -42,39 +44,37 @@ class ProgressRepository:
     def list_training_curve(
         self, job_id: str, metric: Literal["loss", "reward"], max_points: int
     ) -> list[tuple[int, float]]:
-        """Return the training loss or reward, downsampled to evenly spaced points.
+        """Return a single replica's training loss or reward, downsampled to evenly spaced points.
 
-        A point is the number of steps of all replicas so far, and their mean value in millionths. If a step was done
-        twice, the later value counts.
+        A point is a number of steps, and the last one's value in millionths. If a step was done twice, the later value
+        counts.
         """
         has_value = (MESSAGES.c.job == job_id, MESSAGES.c.kind == "update", MESSAGES.c[metric].is_not(None))
-        values_by_cursor: defaultdict[int, dict[int, int]] = defaultdict(dict)
         with self._engine.begin() as connection:
-            highest = select(func.max(MESSAGES.c.cursor), func.max(MESSAGES.c.replica)).where(*has_value)
-            newest_cursor, last_replica = (value or 0 for value in connection.execute(highest).one())
-            # With many replicas, fewer points fit into the rows that are read. Half are kept for repeated steps.
-            max_rows = _MAX_ROWS_PER_POINT * max_points
-            num_points = max(1, min(max_points, max_rows // (2 * (last_replica + 1))))
-            stride = newest_cursor // num_points + 1
-            sampled_cursors = [*range(0, newest_cursor, stride), newest_cursor]
+            newest_cursor = connection.scalar(select(func.max(MESSAGES.c.cursor)).where(*has_value)) or 0
+            sampled_cursors = [*range(0, newest_cursor, newest_cursor // max_points + 1), newest_cursor]
             query = (
-                select(MESSAGES.c.cursor, MESSAGES.c.replica, MESSAGES.c[metric])
+                select(MESSAGES.c.cursor, MESSAGES.c[metric])
                 .where(*has_value, MESSAGES.c.cursor.in_(sampled_cursors))
                 .order_by(MESSAGES.c.cursor, MESSAGES.c.replica, MESSAGES.c.position)
-                .limit(max_rows)
+                .limit(_MAX_ROWS_PER_POINT * max_points)
             )
-            for cursor, replica, value in connection.execute(query):
-                values_by_cursor[cursor][replica] = value
+            return list({cursor + 1: value for cursor, value in connection.execute(query)}.items())
 
-        points = []
-        steps = 0
-        previous_cursor = -1
-        for cursor, value_by_replica in values_by_cursor.items():
-            # Each replica with a value at this cursor has also done the steps since the previous sampled cursor.
-            steps += (cursor - previous_cursor) * len(value_by_replica)
-            previous_cursor = cursor
-            points.append((steps, statistics.fmean(value_by_replica.values())))
-        return points
+    def list_merged_curve(
+        self, job_id: str, metric: Literal["loss", "reward"], rounds: Sequence[Round]
+    ) -> list[tuple[int, float]]:
+        """Return a point for each of a swarm's rounds: the steps after it, and the mean of the updates that it pays."""
+        digests = [digest for entry in rounds for digest in entry.updates][-MAX_CURVE_UPDATES:]
+        query = select(MESSAGES.c.digest, MESSAGES.c[metric]).where(
+            MESSAGES.c.job == job_id, MESSAGES.c.digest.in_(digests)
+        )
+        stated = {digest: value for digest, value in self._engine.fetch(query) if value is not None}
+        return [
+            (entry.steps, statistics.fmean(values))
+            for entry in rounds
+            if (values := [stated[digest] for digest in entry.updates if digest in stated])
+        ]
 
     def list_held_out_points(self, job: Job, limit: int) -> list[HeldOutPoint]:
         """Return the evaluations on which a threshold of verifiers agree, from at most `limit` messages of each."""
@@ -125,14 +125,14 @@ class ProgressRepository:
         query = select(MESSAGES.c.text).where(MESSAGES.c.job.in_(jobs), MESSAGES.c.kind == "report")
         return [ReportMessage.model_validate_json(text).report for text in self._engine.fetch_column(query)]
 
-    def get_newest_cursors(self, job_id: str, *, since: int) -> dict[tuple[str, int], int]:
-        """Return the cursor of the newest update, by worker's key and replica. Cursors before `since` are left out."""
+    def get_newest_cursors(self, job_id: str, *, since: int) -> dict[str, int]:
+        """Return the cursor of the newest update, by worker's key. Cursors before `since` are left out."""
         query = (
-            select(MESSAGES.c.party, MESSAGES.c.replica, func.max(MESSAGES.c.cursor))
+            select(MESSAGES.c.party, func.max(MESSAGES.c.cursor))
             .where(MESSAGES.c.job == job_id, MESSAGES.c.kind == "update", MESSAGES.c.cursor >= since)
-            .group_by(MESSAGES.c.party, MESSAGES.c.replica)
+            .group_by(MESSAGES.c.party)
         )
-        return {(key, replica): cursor for key, replica, cursor in self._engine.fetch(query)}
+        return {row[0]: row[1] for row in self._engine.fetch(query)}
 
     def _list_messages(
         self, job_id: str, kind: str, limit: int, *conditions: ColumnElement[bool]

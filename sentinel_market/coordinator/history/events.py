@@ -105,6 +105,7 @@ def _interpret_round(
     steps_before = 0 if previous is None else previous.steps
     # The contract checks the work of a record, but not its cursors.
     steps = max(0, min(sum(record.cursors) - steps_before, sum(work.steps for work in record.work)))
+    num_stages = max(1, len(record.roster) // max(1, len(record.cursors)))
     past.newest_round = Round(
         number=0 if previous is None else previous.number + 1,
         time=time,
@@ -112,6 +113,9 @@ def _interpret_round(
         digest=log.args["digest"].hex(),
         parent=record.parent,
         cursors=record.cursors,
+        roster=record.roster,
+        faulty=record.faulty,
+        updates=tuple(work.newest_update for work in record.work[num_stages - 1 :: num_stages]),
     )
     yield {
         "kind": "accepted" if record.parent == record.job else "round",

@@ -32,6 +32,7 @@ from sentinel_market.utils.amounts import show_amount
 from sentinel_market.verification.cases import Case, collect_cases
 
 _JOB: Final = TypeAdapter(Job)
+_ROUND: Final = TypeAdapter(Round)
 _SLASH: Final = TypeAdapter(Slash)
 _PAID_ROLES: Final = get_args(PaidRole)
 _ROLES: Final = {"posted": "submitter", "claimed": "worker", **{role: role for role in _PAID_ROLES}}
@@ -114,6 +115,13 @@ class History:
         """Return a job's newest rounds."""
         with self._engine.begin() as connection:
             return read_rounds(connection, job_id, limit)
+
+    def sample_rounds(self, job_id: str, *, limit: int) -> list[Round]:
+        """Return up to `limit` evenly spaced rounds of a job, with the newest one."""
+        ids = self._engine.fetch_column(select(INDEX_EVENTS.c.id).filter_by(job=job_id, kind="round"))
+        sampled = sorted(ids, reverse=True)[:: len(ids) // limit + 1]
+        query = select(INDEX_EVENTS.c.details).where(INDEX_EVENTS.c.id.in_(sampled)).order_by(INDEX_EVENTS.c.id.desc())
+        return [_ROUND.validate_json(details) for details in self._engine.fetch_column(query)]
 
     def get_worker(self, job_id: str, lease: LeaseId) -> str | None:
         """Return the account that has claimed a lease, or None if there is no such claim."""

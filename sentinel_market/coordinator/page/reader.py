@@ -14,6 +14,7 @@ from typing import Final, Literal
 from fastapi import HTTPException
 
 from sentinel_market.coordinator.database.database import Database
+from sentinel_market.coordinator.database.progress import MAX_CURVE_UPDATES
 from sentinel_market.coordinator.history.queries import History, JobCase
 from sentinel_market.coordinator.page.views.account import (
     AccountView,
@@ -97,7 +98,6 @@ class ViewReader:
         job = indexed or self._get_job(number)
         spec = self._history.get_spec(job.id)
         record = None if indexed else self._chain.market.newest_record(job)
-        recorded_cursor = min(record.cursors, default=0) if record is not None else 0
         held_out = self._database.progress.list_held_out_points(job, 10 * _MAX_POINTS)
         stride = len(held_out) // _MAX_POINTS + 1
         # Keep evenly spaced points, and always the last one.
@@ -108,13 +108,22 @@ class ViewReader:
         parties += [event.account for event in events if event.account is not None]
         parties += [slot.newest.worker for slot in job.slots if slot.newest is not None]
         metric: Literal["loss", "reward"] = "loss" if spec is None else spec.training.main_metric
+        cursors = {}
+        if job.terms.replicas > 1:
+            sampled = self._history.sample_rounds(
+                job.id, limit=min(_MAX_POINTS, MAX_CURVE_UPDATES // job.terms.replicas)
+            )
+            curve = self._database.progress.list_merged_curve(job.id, metric, sampled[::-1])
+        else:
+            curve = self._database.progress.list_training_curve(job.id, metric, _MAX_POINTS)
+            # A cursor counts the batches before a step, so the last recorded step has `recorded_steps - 1`.
+            cursors = self._database.progress.get_newest_cursors(job.id, since=job.recorded_steps - 1)
         progress = FeedProgress(
             record=record,
             wait=self._explain_wait(job, spec),
-            # A cursor counts a replica's batches, so the last recorded step has `recorded_cursor - 1`.
-            cursors=self._database.progress.get_newest_cursors(job.id, since=recorded_cursor - 1),
+            cursors=cursors,
             metric=metric,
-            training_curve=self._database.progress.list_training_curve(job.id, metric, _MAX_POINTS),
+            training_curve=curve,
             held_out_curve=[(point.steps, point.value) for point in thinned if point.value is not None],
             accusations=accusations,
             rounds=self._history.list_rounds(job.id, limit=_MAX_ROUNDS)[::-1],
@@ -185,7 +194,9 @@ class ViewReader:
     def _build_case_view(self, accusation: Accusation, job: Job) -> CaseView:
         judges = [] if accusation.case is None else [ruling.verifier for ruling in accusation.case.rulings]
         names = self._find_names([accusation.worker, accusation.reporter, *judges])
-        return build_case_view(accusation, job, self._chain.deployment, names=names)
+        return build_case_view(
+            accusation, job, self._chain.deployment, spec=self._history.get_spec(job.id), names=names
+        )
 
     def _find_names(self, accounts: Iterable[str]) -> dict[str, str]:
         """Return the name in the newest listing of each account that has one."""

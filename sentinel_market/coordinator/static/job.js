@@ -32,6 +32,7 @@ import {
   table,
 } from "./components.js";
 import { screenChart, tensorName } from "./screen.js";
+import { isSwarm, swarmCard } from "./swarm.js";
 
 const SHOWN_EVENTS = 8;
 
@@ -51,8 +52,8 @@ export function renderJob([job], choices) {
   const main = [
     curveCard(job),
     distanceCard(job, choices),
-    auditsCard(job),
-    workersCard(job),
+    isSwarm(job) ? job.findings.length > 0 && card("Findings", {}, findingsTable(job.findings)) : auditsCard(job),
+    !isSwarm(job) && workersCard(job),
     eventsCard(job, choices),
   ];
   const side = [modelCard(job), throughputCard(job), settingsCard(job), termsCard(job)];
@@ -68,6 +69,7 @@ export function renderJob([job], choices) {
         timeFigure(job),
         [job.is_refunded ? "Refunded" : "In escrow", job.money_left, `${summary.spent} spent of ${summary.budget}`],
       ),
+      isSwarm(job) && swarmCard(job),
       element(
         "div",
         { class: "columns" },
@@ -108,9 +110,12 @@ function curveCard(job) {
   const name = job.metric;
   if (!job.training_curve.length && !job.held_out_curve.length)
     return card(capitalize(name), {}, emptyState(`The ${name} curve appears with the first step.`));
+  const source = isSwarm(job)
+    ? `The training ${name} is the mean of the updates that a round has merged.`
+    : `Workers report the training ${name} before it is verified.`;
   return card(
     capitalize(name),
-    { hint: `Workers report the training ${name} before it is verified. Verifiers measure the validation ${name}.` },
+    { hint: `${source} Verifiers measure the validation ${name}.` },
     chart(`The training and validation ${name} by step`, {
       formatValue: formatMetric,
       series: [
@@ -130,7 +135,7 @@ function distanceCard(job, choices) {
     job.distances[0];
   const hint = [
     "Steps outside the thresholds are audited. A verifier has none while it warms up.",
-    job.grid.length > 1 && "Each point is the most unusual replica at that step.",
+    isSwarm(job) && "Each point is the most unusual merged replica of its round.",
   ];
   return card(
     "EMA distance",
@@ -139,13 +144,10 @@ function distanceCard(job, choices) {
   );
 }
 
-function auditsCard({ audits, findings, grid, summary }) {
-  const cell = ([replica, step, isAudited]) =>
-    element("span", {
-      class: isAudited && "audited",
-      title: `Step ${formatCount(step)}${grid.length > 1 ? ` of replica ${replica}` : ""}`,
-    });
-  const numAudited = audits.filter(([, , isAudited]) => isAudited).length;
+function auditsCard({ audits, findings, summary }) {
+  const cell = ([step, isAudited]) =>
+    element("span", { class: isAudited && "audited", title: `Step ${formatCount(step)}` });
+  const numAudited = audits.filter(([, isAudited]) => isAudited).length;
   const scope = `${audits.length < summary.recorded_steps ? "the last " : ""}${plural(audits.length, "paid step")}`;
   const hint = `${numAudited} of ${scope} were replayed in every stage, and matched bit for bit.`;
   const strip = [
@@ -186,23 +188,17 @@ function findingsTable(findings) {
   });
 }
 
-function workersCard({ grid }) {
-  const isPipeline = grid[0].length > 1;
-  const slotCell = (slot, index) =>
+function workersCard({ grid: [slots] }) {
+  const slotCell = (slot, stage) =>
     element(
       "div",
       { class: `slot ${slot.state}` },
-      element("div", { class: "slot-head" }, `${isPipeline ? "Stage" : "Replica"} ${index}`, badge(slot.state)),
+      element("div", { class: "slot-head" }, `Stage ${stage}`, badge(slot.state)),
       slot.worker ? accountLink(slot.worker) : element("span", {}, "No worker"),
       note(slot.step !== null && `Step ${formatCount(slot.step)} · `, `${slot.price} per step`),
     );
-  const replicaRow = (slots, replica) => [
-    grid.length > 1 && element("h3", {}, `Replica ${replica}`),
-    element("div", { class: "slots" }, slots.map(slotCell)),
-  ];
-  const hint = `${plural(grid[0].length, "pipeline stage")} × ${plural(grid.length, "data-parallel replica")}`;
-  const rows = isPipeline ? grid.map(replicaRow) : element("div", { class: "slots" }, grid.flat().map(slotCell));
-  return card("Workers", { hint: grid.flat().length > 1 && hint }, rows);
+  const hint = slots.length > 1 && plural(slots.length, "pipeline stage");
+  return card("Workers", { hint }, element("div", { class: "slots" }, slots.map(slotCell)));
 }
 
 function eventsCard({ events }, choices) {

@@ -171,7 +171,7 @@ def test_the_job_shows_its_losses_its_workers_and_what_it_waits_for(slashed: Sla
 
 def test_the_job_shows_the_audits_and_distances_of_recorded_rounds_and_its_events(slashed: SlashedJob) -> None:
     view, spec = get_json(slashed.server, f"jobs/{slashed.number}"), slashed.job.spec
-    assert view["audits"] == [[0, 1, False], [0, 2, True]]
+    assert view["audits"] == [[1, False], [2, True]]
     (distance,) = view["distances"]
     assert (distance["screen"]["points"], distance["rejected"]) == ([[2, 1.0, None, None]], [[4, 9.1, 0.5, 1.2]])
 

@@ -14,6 +14,7 @@ from sentinel_market.protocol.rounds import ReplicaResult, build_record, build_r
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.utils.blobs import digest_blob
 from tests.integration.coordinator.support import CLAIM, Parties, Server, get_status, tensor_file, wait_until
+from tests.integration.coordinator.test_page import get_json
 from tests.support.jobs_on_chain import send_record
 from tests.support.localnet import Party
 
@@ -118,3 +119,26 @@ def test_workers_updates_go_with_their_round_and_merged_ones_with_a_later_checkp
     swarm.close_round(third[0], 0)
     wait_until(lambda: not any(swarm.has(again, *first)))
     assert all(swarm.has(*second, *third))
+
+
+def test_the_page_has_the_loss_of_the_merged_updates_and_each_workers_outcome(parties: Parties, server: Server) -> None:
+    swarm = Swarm(parties, server)
+    for slot, loss in ((0, 90), (0, 5), (1, 3)):
+        swarm.send(slot, loss=loss)
+    swarm.close_round(swarm.put_manifest()[0], 0, 1, audited=((0, 0), (1, 0)), flagged=(1,))
+    for loss, faulty in ((2, []), (1, [swarm.leases[1]])):
+        swarm.send(0, loss=loss)
+        swarm.send(1, loss=90)
+        swarm.close_round(swarm.put_manifest()[0], 0, faulty=faulty)
+    server.post(swarm.verifier, swarm.job.finding(swarm.leases[1]).model_copy(update={"replica": 1, "cursor": 4}))
+    swarm.send(0, loss=90)
+
+    view = get_json(server, f"jobs/{swarm.job.read().number}")
+    assert view["training_curve"] == [[8, 4.0], [12, 2.0], [16, 1.0]]
+    assert [(entry["steps"], entry["outcomes"]) for entry in view["swarm_rounds"]] == [
+        (8, {"0": "audited", "1": "flagged"}),
+        (12, {"0": "merged", "1": "late"}),
+        (16, {"0": "merged", "1": "rejected"}),
+    ]
+    assert [(slot["slot"], slot["state"]) for (slot,) in view["grid"][1:]] == [(1, "vacant"), (2, "joining")]
+    assert [finding["step"] for finding in view["findings"]] == [17]

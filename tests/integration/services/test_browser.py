@@ -29,16 +29,18 @@ from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import NO_CHECKPOINT, LeaseId, RoundRecord
-from sentinel_market.protocol.messages import ReportMessage, sign_message
+from sentinel_market.protocol.messages import Message, ReportMessage, VoteMessage, sign_message
+from sentinel_market.protocol.rounds import ReplicaResult, advance_cursors, build_record, build_roster, plan_round
 from sentinel_market.protocol.status import Status
 from sentinel_market.train.compute.classes import portable_class
 from sentinel_market.train.config.spec import ComputeClass, ModelSection
 from tests.integration.programs.misbehavior import hanging_trainer, lying_trainer
 from tests.support.coordinator import RunningCoordinator
-from tests.support.jobs_on_chain import accept_job, make_report, send_record
+from tests.support.jobs_on_chain import accept_job, make_report, send_record, slash
 from tests.support.localnet import UNIT, Party, run_localnet
-from tests.support.market import Market, make_spec, run_market
+from tests.support.market import STAKE, Market, make_spec, run_market
 from tests.support.models import load_test_model, write_model
+from tests.unit.coordinator.support import make_update
 
 pytestmark = [pytest.mark.browser, pytest.mark.timeout(900)]
 
@@ -255,4 +257,46 @@ def test_a_stall_and_a_drop_are_shown(market: Market, browser: Browser) -> None:
     browser.run("search", worker.account)
     browser.run("waitForText", "Recent drops", "No longer stored")
     browser.run("checkLayout", "account-dropped")
+    browser.run("assertNoProblems")
+
+
+def test_a_swarm_shows_the_outcome_of_each_slot(market: Market, browser: Browser) -> None:
+    verifier, judge, cheat, worker = market.verifier(), market.verifier(), market.party(), market.net.party(32 * STAKE)
+    spec = make_spec(LARGE_MODEL, steps=100, stages=4, replicas=8)
+    job_id = market.post(spec, [verifier])
+    record = accept_job(job_id, [verifier])
+    holders = {
+        party.chain.market.claim_slot(job_id, slot, party.account): party
+        for slot, party in enumerate([worker] * 9 + [cheat] + [worker] * 22)
+    }
+    blob, accused, admitted = market.client.put_blob(job_id, b"blob"), LeaseId(9, 1), set(list(holders)[:-1])
+
+    def post(party: Party, message: Message) -> str:
+        signed = sign_message(party.key, message)
+        market.client.post_message(job_id, signed.envelope)
+        return signed.digest
+
+    for number in range(7):
+        plan, results = plan_round(job_id, spec, record, market.job(job_id).newest_record), []
+        faulty = [accused] if number == 5 else []
+        admitted -= set(faulty)
+        for replica in plan.replicas:
+            fields = {"job": job_id, "worker": replica.members[-1], "blob": blob}
+            digest = post(
+                worker, make_update(replica.cursor, 9_000_000 // number, replica.replica).model_copy(update=fields)
+            )
+            if admitted.issuperset(replica.members) and (number, replica.replica) != (3, 4):
+                results.append(ReplicaResult(plan=replica, steps=1, newest_updates=(digest,) * 4))
+        roster = build_roster(spec, admitted, cursors=advance_cursors(plan, results), compute_ms={})
+        record = build_record(plan, results, checkpoint=blob, roster=roster, dropped=faulty, faulty=faulty, last=False)
+        audits = {"audited": ((0, plan.cursors[0]),), "flagged": (1,) if number == 2 else ()}
+        post(verifier, VoteMessage(job=job_id, record=record, signature="0" * 130, reasons=(), **audits))
+        send_record(market.job(job_id), record, [verifier])
+    slash(make_report(job_id, verifier, accused), verifier, [judge])
+    with market.connect(verifier) as client:
+        client.put_status(job_id, Status(role="verifier", account=verifier.account, state="working"))
+
+    browser.run("open", f"{market.coordinator.url}/#/job/1")
+    browser.run("waitForText", "8 replicas", "Catching up", "Its replica was late", "Flagged", "Rejected and slashed")
+    browser.run("checkLayout", "job-swarm", 2)
     browser.run("assertNoProblems")

@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from dataclasses import dataclass, replace
 from pathlib import Path
 from unittest.mock import Mock
@@ -29,11 +30,15 @@ from sentinel_market.submitter.quoting.quote import EarlierJob
 from sentinel_market.submitter.quoting.request import NetworkRules
 from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.submitter.replay import replay_result
+from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.config.spec import StartSection
 from sentinel_market.train.engine.inputs import read_corpus
 from sentinel_market.train.evaluation.progress import describe_changes
+from sentinel_market.train.loop import LocalRun
+from sentinel_market.train.output.blobs import read_checkpoint_blobs
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.planning.tiny_model import tiny_model
+from sentinel_market.train.tune import plan_run
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ChainUnavailableError, ConfigError, CoordinatorUnavailableError, FatalError
 from sentinel_market.utils.files import cache_folder
@@ -411,3 +416,41 @@ def test_a_swarm_trains_on_shards_that_are_uploaded_after_its_acceptance(
     assert sam.client.result(number, "model", with_updates=True).steps == 8
     shutil.rmtree(cache_folder() / "shards")
     assert replay_result(Path("model")).problems == ()
+
+
+@pytest.mark.soak
+@pytest.mark.live
+@pytest.mark.timeout(600)
+def test_a_swarm_with_local_steps_gives_the_result_of_its_local_run_and_is_continued(sam: Submitter) -> None:
+    sam.publish(second := sam.market.party(), "worker")
+    shape = {"replicas": 2, "local_steps": 2, "steps": 10}
+    quote = sam.quote(Options(**shape, keep_history=True, checkpoint_steps=100, round_seconds=300))
+    sam.market.start_verifier(sam.verifier)
+    for party in (sam.worker, second):
+        sam.market.start_worker(party)
+    reports = list(sam.client.follow(sam.post(quote), interval=0.5))
+    assert (reports[-1].step, reports[-1].notes) == (10, ())
+    record = sam.client.result(1, "model", with_updates=True)
+
+    plan = plan_run(tiny_model(), "rows.jsonl", TrainOptions(**shape), load_settings())
+    with closing(LocalRun(replace(plan, spec=record.spec), load_settings().runs_dir)) as run:
+        list(run.train())
+        local = run.write_result(Path("local"))
+    assert (record.end, record.held_out_loss) == (local.end, pytest.approx(local.held_out_loss, abs=1e-5))
+    assert (record.first_loss, record.last_loss) == pytest.approx((local.first_loss, local.last_loss), abs=1e-5)
+    assert sam.client.history(1).metrics == {at: pytest.approx(values, abs=1e-5) for at, values in run.metrics.items()}
+    assert {name for name in local.files if record.files.get(name) != local.files[name]} <= {"README.md", "loss.csv"}
+    assert "audited steps 1-10," in sentinel("model", "verify", "model", "--chain", "--replay", "--audit", "5")
+
+    # This checkpoint was never uploaded.
+    sentinel("job", "pull", "1", "earlier", "--record", "3")
+    sentinel("model", "verify", "earlier", "--chain")
+    assert read_record(Path("earlier")).steps == 4
+    sentinel("job", "continue", "earlier", "--yes", "--out", "continued")
+    sentinel("job", "pull", "2", "again", "--with-updates")
+    sentinel("model", "verify", "again", "--chain", "--replay")
+    stages = [
+        read_checkpoint_blobs(Path(name), record.spec, read_record(Path(name)).checkpoint)[0]
+        for name in ("model", "continued")
+    ]
+    assert stages[0] == stages[1]

@@ -10,6 +10,7 @@ import pytest
 from torch import Tensor
 
 from lab.demo.report import write_report
+from sentinel_market.node.evidence import judge_folder, pull_evidence
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.status import Status
 from sentinel_market.submitter.history import JobHistory
@@ -19,6 +20,7 @@ from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.submitter.replay import replay_result
 from sentinel_market.submitter.updates import UPDATES_FILE
 from sentinel_market.submitter.verify import verify_result
+from sentinel_market.train.compute.device import Devices
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.output.blobs import read_checkpoint_blobs
@@ -46,6 +48,13 @@ class LateCheat(StageTrainer):
 
     def compute_gradient(self, config: TrainingConfig) -> Tensor:
         return super().compute_gradient(config) * (1000 if self.cursor == 5 else 1)
+
+
+class LocalStepsCheat(StageTrainer):
+    """It halves the change of its weights from its second round on."""
+
+    def compute_change(self, weights: Tensor) -> Tensor:
+        return super().compute_change(weights) * (0.5 if self.cursor else 1)
 
 
 @pytest.fixture
@@ -117,7 +126,7 @@ def test_a_job_is_pulled_replayed_audited_and_continued(market: Market, base: Mo
 def test_two_stages_with_two_replicas_are_replayed_but_not_audited(
     market: Market, base: ModelSection, localnet, tmp_path: Path
 ) -> None:
-    spec = make_spec(base, steps=15, stages=2, replicas=2, rounds=RoundsSection(steps=2))
+    spec = make_spec(base, steps=15, stages=2, replicas=2, rounds=RoundsSection(steps=1, keep_history=True))
     verifier = market.party()
     job_id = market.post(spec, [verifier])
     accept_job(job_id, [verifier])
@@ -155,7 +164,7 @@ def test_the_submitters_audit_finds_a_false_step_that_was_recorded(
     pull_result(follow(market, job_id), tmp_path / "result", source=RunSources(model=base.name), with_updates=True)
     assert verify_result(tmp_path / "result", market.chain, replay=True).problems == ()
     (problem,) = verify_result(tmp_path / "result", market.chain, num_audits=3).problems
-    assert problem.startswith("step 3 fails its audit")
+    assert problem.startswith("the update of step 3 fails its audit")
 
 
 @pytest.mark.usefixtures("no_audit_before_records")
@@ -187,9 +196,9 @@ def test_the_unaudited_steps_of_a_refuted_worker_are_named(market: Market, base:
         assert words in notes
 
     source = RunSources(model=base.name)
-    assert pull_result(history, tmp_path / "last", source=source).warnings == (unaudited.describe(1, 1),)
-    assert "**Warning.** " + unaudited.describe(1, 1) in (tmp_path / "last" / "README.md").read_text()
-    assert unaudited.describe(1, 1) in verify_result(tmp_path / "last", market.chain).sentences
+    assert pull_result(history, tmp_path / "last", source=source).warnings == (unaudited.describe(1, history.spec),)
+    assert "**Warning.** " + unaudited.describe(1, history.spec) in (tmp_path / "last" / "README.md").read_text()
+    assert unaudited.describe(1, history.spec) in verify_result(tmp_path / "last", market.chain).sentences
     pull_result(history, tmp_path / "clean", source=source, record=unaudited.record)
     assert (read_receipt(tmp_path / "clean").unaudited, read_record(tmp_path / "clean").steps) == ((), 0)
     assert verify_result(tmp_path / "clean", market.chain).confirmed_by_chain
@@ -200,3 +209,22 @@ def test_the_unaudited_steps_of_a_refuted_worker_are_named(market: Market, base:
     page = (tmp_path / "report.html").read_text()
     for words in ("slashed and banned", "the gradient has the norm", "upheld", "--record 2", "0.10 TEST"):
         assert words in page
+
+
+@pytest.mark.soak
+def test_the_case_of_a_swarms_cheat_is_replayed_and_its_result_needs_no_history(
+    market: Market, base: ModelSection, tmp_path: Path
+) -> None:
+    rounds = RoundsSection(steps=2, checkpoint_steps=6)
+    verifier, _ = market.start_verifier(), market.start_worker()
+    market.start_worker(trainer=LocalStepsCheat)
+    spec = make_spec(base, steps=12, replicas=2, local_steps=2, audit="all", rounds=rounds)
+    history = follow(market, market.post(spec, [verifier.party]))
+    assert list(history.losses) == [3, 5, 7, 9, 11]
+    assert describe_incidents(history)[1].startswith(("Steps 5-6: a verifier refused", "Steps 7-8: a verifier refused"))
+
+    (case,) = market.wait_until(lambda: market.cases(history.job.id))
+    pull_evidence(market.chain, verifier.participant.coordinator, case.report, tmp_path / "evidence")
+    assert judge_folder(tmp_path / "evidence", Devices("cpu")).outcome == "upheld"
+    pull_result(history, tmp_path / "result", source=RunSources(model=base.name))
+    assert verify_result(tmp_path / "result", market.chain).confirmed_by_chain

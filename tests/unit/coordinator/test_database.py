@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import closing
-from itertools import product
 from pathlib import Path
 
 import pytest
@@ -60,21 +59,10 @@ def store_updates(database: Database, updates: Iterable[UpdateMessage]) -> None:
         database.messages.append(sign_message(key, update), Party(Role.WORKER, key.address), plenty, topic="")
 
 
-def test_the_loss_curve_of_many_replicas_reaches_the_last_step(database: Database) -> None:
-    steps = product(range(3), range(80))
-    store_updates(database, [make_update(cursor, 100 - cursor, replica) for cursor, replica in steps])
-    assert database.progress.list_training_curve(DIGEST, "loss", max_points=3)[-1] == (240, 98)
-
-
-def test_a_long_loss_curve_is_thinned_and_counts_the_steps_of_all_replicas(database: Database) -> None:
-    steps = product(range(30), range(2))
-    store_updates(database, [make_update(cursor, 100 - cursor + 2 * replica, replica) for cursor, replica in steps])
-    assert database.progress.list_training_curve(DIGEST, "loss", max_points=3) == [
-        (2, 101),
-        (22, 91),
-        (42, 81),
-        (60, 72),
-    ]
+def test_a_long_loss_curve_is_thinned_and_reaches_the_last_step(database: Database) -> None:
+    store_updates(database, [make_update(cursor, 100 - cursor) for cursor in range(30)])
+    curve = database.progress.list_training_curve(DIGEST, "loss", max_points=3)
+    assert curve == [(1, 100), (11, 90), (21, 80), (30, 71)]
 
 
 def test_the_reward_curve_has_any_sign_and_skips_a_step_without_a_reward(database: Database) -> None:

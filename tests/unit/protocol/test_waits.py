@@ -147,3 +147,21 @@ def test_a_verifier_that_cannot_send_is_named_if_no_other_can_or_the_job_is_stal
     assert explain(job, unable, verifier_status("working", 1), seconds=1) == Wait()
     assert "no gas" in str(explain(job, unable, verifier_status("working", 1), seconds=1000).text)
     assert "no gas" in str(explain(job, unable, verifier_status("working", 1, reason="down"), seconds=1).text)
+
+
+def test_a_swarm_waits_for_its_first_roster_and_for_a_straggler_but_not_for_a_newcomer() -> None:
+    job = accepted_job([0, 1], replicas=2)
+    assert "qualify" in describe(job, verifier_status("working"))
+    job = replace(job, rounds=3)
+    assert "catching up" in describe(job, awaiting(100), worker_status("working"))
+    paid = replace(job.slots[0], newest=replace(job.holders[FIRST], earned=1))
+    job = replace(job, slots=(paid, job.slots[1]))
+    assert "cut" in describe(job, awaiting(100), worker_status("working"))
+    assert not describe(job, awaiting(100, LeaseId(1, 1)), worker_status("working", 1))
+
+
+def test_local_steps_are_no_stall() -> None:
+    spec = replace(make_spec(replicas=2), rounds=SPEC.rounds)
+    spec = replace(spec, training=replace(spec.training, local_steps=10))
+    job = accepted_job([0, 1], replicas=2, rounds=2)
+    assert explain(job, verifier_status("working"), seconds=spec.update_seconds, spec=spec) == Wait()

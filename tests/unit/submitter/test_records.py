@@ -1,23 +1,30 @@
-"""The metrics of a job's steps, from those that each stage of each replica states."""
+"""The metrics of a swarm's rounds, from those that each stage of each replica states, and the names of its steps."""
 
 from __future__ import annotations
 
-from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.rounds import ReplicaPlan, RoundPlan
-from sentinel_market.submitter.records import metrics_by_position
+from dataclasses import replace
+
+from sentinel_market.protocol.rounds import plan_round
+from sentinel_market.submitter.records import RecordedRound, describe_steps, read_recorded_metrics
+from tests.unit.protocol.support import JOB, first_leases, make_record, make_spec
+
+_SPEC = make_spec(stages=2, replicas=3)
+SPEC = replace(_SPEC, training=replace(_SPEC.training, local_steps=4))
 
 
-def test_norms_join_over_all_stages_and_metrics_average_over_the_replicas_that_have_them() -> None:
-    members = (LeaseId(0, 1), LeaseId(1, 1))
-    replicas = tuple(
-        ReplicaPlan(replica=index, run=run, members=members, previous=(), cursor=0, steps=2)
-        for index, run in enumerate("ab")
-    )
-    plan = RoundPlan(job="", parent="", checkpoint=None, cursors=(0, 0), replicas=replicas)
+def test_a_round_has_the_mean_of_its_merged_updates_at_its_last_step() -> None:
+    roster = first_leases(*range(6))
+    plan = plan_round(JOB, SPEC, make_record(roster, (4, 4, 0)), JOB)
+    first, second, late = (replica.run for replica in plan.replicas)
     stated = {
-        ("a", 0): {0: {"grad_norm": 3.0, "loss": 99.0}, 1: {"grad_norm": 4.0, "loss": 1.0}},
-        ("b", 0): {1: {"grad_norm": 40.0, "loss": 2.0}},
-        ("a", 1): {0: {"grad_norm": 3.0}},
+        (first, 4): {0: {"grad_norm": 3.0, "loss": 99.0}, 1: {"grad_norm": 4.0, "loss": 1.0}},
+        (second, 4): {1: {"grad_norm": 40.0, "loss": 2.0}},
+        (late, 0): {1: {"loss": 99.0}},
     }
-    steps = [(plan, replica, range(2)) for replica in replicas]
-    assert metrics_by_position(steps, stated) == {0: {"loss": 1.5, "grad_norm": 5.0}}
+    round_ = RecordedRound(4, plan, make_record(roster, (8, 8, 0)))
+    assert read_recorded_metrics(round_, stated) == {15: {"loss": 1.5, "grad_norm": 5.0}}
+
+
+def test_steps_are_numbered_in_the_order_of_their_batches() -> None:
+    assert describe_steps([(0, 4), (2, 0), (0, 0)], SPEC) == "steps 1-4, 9-16"
+    assert describe_steps([(0, 4)], make_spec()) == "step 5"

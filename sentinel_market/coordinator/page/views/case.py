@@ -10,8 +10,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from sentinel_market.network.chain.deployment import Deployment
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, LeaseId, Slash
 from sentinel_market.protocol.messages import FindingMessage, ScreenHistory
+from sentinel_market.protocol.rounds import number_steps
 from sentinel_market.train.config.spec import PPM
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.verification.cases import Case
@@ -54,10 +56,12 @@ class Accusation:
         """The outcome of its case, or "not reported"."""
         return "not reported" if self.case is None else self.case.outcome
 
-    @property
-    def step(self) -> int | None:
-        """The refused step of its replica, counted from 1."""
-        return None if self.finding is None else self.finding.cursor + 1
+    def find_step(self, spec: JobSpec | None) -> int | None:
+        """Return the number of the refused update's first step."""
+        if self.finding is None:
+            return None
+        cursor = self.finding.cursor
+        return cursor + 1 if spec is None else number_steps(spec, self.finding.replica, cursor).start
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -140,9 +144,11 @@ def case_matches_finding(case: Case, finding: FindingMessage, verifier: str) -> 
     return (report.accused, report.reporter, report.evidence) == (finding.accused, verifier, finding.evidence)
 
 
-def build_case_view(accusation: Accusation, job: Job, deployment: Deployment, *, names: dict[str, str]) -> CaseView:
+def build_case_view(
+    accusation: Accusation, job: Job, deployment: Deployment, *, spec: JobSpec | None, names: dict[str, str]
+) -> CaseView:
     """Return the view of an accusation."""
-    finding, case = accusation.finding, accusation.case
+    finding, case, step = accusation.finding, accusation.case, accusation.find_step(spec)
     rulings = [
         RulingView(verifier=ruling.verifier, outcome=ruling.outcome, reason=ruling.reason, result=ruling.result)
         for ruling in (() if case is None else case.rulings)
@@ -155,10 +161,12 @@ def build_case_view(accusation: Accusation, job: Job, deployment: Deployment, *,
         worker=accusation.worker,
         reporter=accusation.reporter,
         stage=accusation.accused.slot % job.terms.stages,
-        step=accusation.step,
-        headline=_describe_outcome(accusation, job),
+        step=step,
+        headline=_describe_outcome(accusation, job, step),
         screening=no_finding if finding is None else _CAUSE_DESCRIPTIONS[finding.cause],
-        screen=None if finding is None or finding.screen is None else build_screen_view(finding.screen),
+        screen=None
+        if finding is None or finding.screen is None
+        else build_screen_view(finding.screen, job.terms.replicas),
         details="" if finding is None else finding.details,
         audit=_describe_audit(finding),
         reason="" if finding is None else finding.reason,
@@ -170,8 +178,8 @@ def build_case_view(accusation: Accusation, job: Job, deployment: Deployment, *,
     )
 
 
-def _describe_outcome(accusation: Accusation, job: Job) -> str:
-    step_name = "a step" if accusation.step is None else f"step {accusation.step:,}"
+def _describe_outcome(accusation: Accusation, job: Job, step: int | None) -> str:
+    step_name = "a step" if step is None else f"step {step:,}"
     step_of_job = f"{step_name} of job {job.number}"
     case = accusation.case
     if case is None:
@@ -187,10 +195,10 @@ def _describe_outcome(accusation: Accusation, job: Job) -> str:
     return f"A worker was reported for {step_of_job}, {ending}."
 
 
-def build_screen_view(history: ScreenHistory) -> ScreenView:
-    """Return the data for a plot, with steps that count from 1."""
+def build_screen_view(history: ScreenHistory, num_replicas: int) -> ScreenView:
+    """Return the data for a plot, with steps that count from 1. A swarm's round is at its first step."""
     points = [
-        (cursor + 1, value / PPM, _scale_threshold(lower), _scale_threshold(upper))
+        (cursor * num_replicas + 1, value / PPM, _scale_threshold(lower), _scale_threshold(upper))
         for cursor, value, lower, upper in history.points
     ]
     return ScreenView(

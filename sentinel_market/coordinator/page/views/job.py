@@ -13,10 +13,12 @@ from sentinel_market.coordinator.page.views.case import Accusation
 from sentinel_market.coordinator.page.views.rounds import (
     DistanceView,
     EventView,
+    SwarmRoundView,
     count_step_tokens,
     describe_events,
     list_audits,
     list_distances,
+    list_swarm_rounds,
     match_votes,
     measure_throughput,
 )
@@ -64,12 +66,13 @@ class SlotView:
 
     Attributes:
         state: "training", "waiting" (for another stage, or with the whole job), "joining" (claimed, but not in the
-            roster yet), "vacant" or "ended".
+            roster yet, as while a swarm's newcomer catches up), "vacant" or "ended".
         worker: The account that holds the slot, or that held it last in a job that has ended.
         price: The pay for one step.
-        step: The newest step that the worker has sent, counted from 1.
+        step: The newest step that the worker has sent, counted from 1. A swarm has none.
     """
 
+    slot: int
     state: str
     worker: str | None
     price: str
@@ -98,10 +101,12 @@ class JobDetailView:
         settings: Pairs of a title and a value, like `terms`.
         grid: The slots, with a row for each replica and a column for each stage.
         metric: The metric of both curves: the loss in nats, or in GRPO the mean reward.
-        training_curve: Pairs of a step and a value, like `held_out_curve`.
+        training_curve: Pairs of a step and a value, like `held_out_curve`. A swarm has the mean of the updates
+            that each round has merged.
         tokens_per_second: The throughput of the last few rounds, over all replicas.
         throughput: Pairs of a round's last step and its tokens per second.
-        audits: The newest paid steps, each as its replica, its number, and whether it was audited in every stage.
+        audits: A single replica's newest paid steps, each as its number, and whether it was audited in every stage.
+        swarm_rounds: A swarm's newest rounds, oldest first.
         pull_command: The shell command that downloads the model.
         names: The names that owners have chosen, by account.
     """
@@ -126,7 +131,8 @@ class JobDetailView:
     held_out_curve: list[tuple[int, float]]
     tokens_per_second: float | None
     throughput: list[tuple[int, float]]
-    audits: list[tuple[int, int, bool]]
+    audits: list[tuple[int, bool]]
+    swarm_rounds: list[SwarmRoundView]
     distances: list[DistanceView]
     findings: list[AccusationSummary]
     events: list[EventView]
@@ -139,7 +145,7 @@ class FeedProgress:
     """A job's progress, from its newest round record and its feed.
 
     Attributes:
-        cursors: For a worker's key and a replica, the number of batches read before its newest step.
+        cursors: For the key of a single replica's worker, the number of batches read before its newest step.
         training_curve: Pairs of a step and the `metric` in millionths.
         rounds: The newest rounds, oldest first.
         events: The newest events, newest first.
@@ -147,7 +153,7 @@ class FeedProgress:
 
     record: RoundRecord | None
     wait: Wait
-    cursors: Mapping[tuple[str, int], int]
+    cursors: Mapping[str, int]
     metric: Literal["loss", "reward"]
     training_curve: Sequence[tuple[int, float]]
     held_out_curve: Sequence[tuple[int, float]]
@@ -185,6 +191,7 @@ def build_job_view(job: Job, spec: JobSpec | None, progress: FeedProgress, *, fe
     summary = summarize_job(job, spec, progress.wait, fee_bps=fee_bps)
     voted = match_votes(progress.rounds, progress.votes)
     throughput, tokens_per_second = ([], None) if spec is None else measure_throughput(spec, progress.rounds)
+    slashed = {accusation.accused for accusation in progress.accusations if accusation.status == "slashed"}
     seconds_left = None
     if summary.state == "training" and spec is not None and tokens_per_second:
         seconds_left = round((job.terms.steps - job.recorded_steps) * count_step_tokens(spec) / tokens_per_second)
@@ -209,8 +216,9 @@ def build_job_view(job: Job, spec: JobSpec | None, progress: FeedProgress, *, fe
         held_out_curve=list(progress.held_out_curve),
         tokens_per_second=tokens_per_second,
         throughput=throughput,
-        audits=list_audits(voted),
-        distances=list_distances(voted, progress.accusations),
+        audits=list_audits(voted) if job.terms.replicas == 1 else [],
+        swarm_rounds=list_swarm_rounds(spec, voted, slashed) if spec is not None and spec.is_swarm else [],
+        distances=list_distances(voted, progress.accusations, job.terms.replicas),
         events=describe_events(progress.events, voted),
         pull_command=f"sentinel job pull {job.number} {summary.name.replace(' ', '-') or 'my-model'}",
         names=progress.names,
@@ -218,7 +226,7 @@ def build_job_view(job: Job, spec: JobSpec | None, progress: FeedProgress, *, fe
             AccusationSummary(
                 id=accusation.id,
                 worker=accusation.worker,
-                step=accusation.step,
+                step=accusation.find_step(spec),
                 cause=None if accusation.finding is None else accusation.finding.cause,
                 status=accusation.status,
             )
@@ -253,7 +261,9 @@ def _list_training_settings(spec: JobSpec) -> list[tuple[str, str]]:
         ("Compute class", str(spec.compute_class)),
         ("Precision", training.precision),
         ("Gradient quantization", f"{training.bits} bits"),
-        ("Steps per round", f"{spec.rounds.steps:,}"),
+        ("Local steps", f"{training.local_steps:,}")
+        if spec.is_swarm
+        else ("Steps per round", f"{spec.rounds.steps:,}"),
         ("Audits", "Every step" if spec.audits_every_step else "Drawn at random in each stage"),
     ]
 
@@ -284,12 +294,14 @@ def _build_grid(job: Job, progress: FeedProgress) -> list[list[SlotView]]:
     cells = {}
     for index in roster_index_by_slot.values():
         holder = holders[roster[index]]
-        cursor = progress.cursors.get((holder.key, index // stages))
+        cursor = progress.cursors.get(holder.key)
         step = None if cursor is None else cursor + 1
         replica_start = index - index % stages
         is_complete = all(member in holders for member in roster[replica_start : replica_start + stages])
         state = "training" if is_complete and not progress.wait.text else "waiting"
-        cells[index] = SlotView(state=state, worker=holder.worker, price=show_amount(holder.price), step=step)
+        cells[index] = SlotView(
+            slot=holder.id.slot, state=state, worker=holder.worker, price=show_amount(holder.price), step=step
+        )
     for stage in range(stages):  # The slots that are not in the roster fill the remaining cells of their stage.
         indices = range(stage, len(job.slots), stages)
         free_indices = [index for index in indices if index not in cells]
@@ -308,5 +320,5 @@ def _build_idle_slot(job: Job, number: int, *, is_stalled: bool) -> SlotView:
     else:
         state = "waiting" if is_stalled else "joining"
     if slot.newest is None or state == "vacant":
-        return SlotView(state=state, worker=None, price=show_amount(slot.price))
-    return SlotView(state=state, worker=slot.newest.worker, price=show_amount(slot.newest.price))
+        return SlotView(slot=number, state=state, worker=None, price=show_amount(slot.price))
+    return SlotView(slot=number, state=state, worker=slot.newest.worker, price=show_amount(slot.newest.price))

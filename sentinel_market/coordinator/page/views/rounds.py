@@ -1,4 +1,4 @@
-"""Derive a job's throughput, audits, EMA distances and event log from its newest rounds.
+"""Derive a job's throughput, audits, merges, EMA distances and event log from its newest rounds.
 
 Audits and distances come from the verifiers' votes. Only a vote whose record is on the chain counts.
 """
@@ -6,19 +6,21 @@ Audits and distances come from the verifiers' votes. Only a vote whose record is
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice, pairwise
-from typing import Final
+from typing import Final, Literal
 
 from sentinel_market.coordinator.page.views.case import Accusation, ScreenPoint, ScreenView, build_screen_view
 from sentinel_market.protocol.history import Event, Round
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import MAX_SCREEN_POINTS, VoteMessage, collect_drop_reasons
+from sentinel_market.protocol.rounds import choose_replicas
 from sentinel_market.utils.amounts import show_amount
 
 _MAX_AUDIT_STEPS: Final = 200
+_MAX_SWARM_ROUNDS: Final = 24
 _MAX_DISTANCE_POINTS: Final = 300
 _THROUGHPUT_ROUNDS: Final = 5
 _ACCOUNT_EVENT_TEXTS: Final = {
@@ -36,13 +38,29 @@ _EVENT_TEXTS: Final = _ACCOUNT_EVENT_TEXTS | {
     "refunded": "{amount} was refunded to the submitter.",
 }
 
+Outcome = Literal["merged", "audited", "flagged", "late", "voided", "rejected", "slashed"]
+"""The fate of a worker's update in a swarm's round. The first three are merged.
+
+- flagged: The EMA check flagged its replica, which then passed its audit.
+- late: Some stage of its replica had not delivered when the round ended.
+- voided: Another stage of its replica was rejected.
+"""
+
+
+@dataclass(frozen=True, kw_only=True)
+class SwarmRoundView:
+    """A swarm's round: the job's steps after it, and the outcome of each slot that had an update to deliver."""
+
+    steps: int
+    outcomes: dict[int, Outcome]
+
 
 @dataclass(frozen=True, kw_only=True)
 class VotedRound:
-    """A recorded round, with the cursor of each replica before and after it, and the votes for its record."""
+    """A recorded round, with the record before it, its own, and the votes for that."""
 
-    start: Sequence[int]
-    end: Sequence[int]
+    before: Round
+    after: Round
     votes: Sequence[VoteMessage]
 
 
@@ -66,42 +84,75 @@ class EventView:
 
 
 def match_votes(rounds: Sequence[Round], votes: Iterable[VoteMessage]) -> list[VotedRound]:
-    """Return the rounds that have a vote, oldest first like `rounds`. The first round only marks the start."""
+    """Return the rounds with their votes, oldest first like `rounds`. The first round only marks the start."""
     by_record: defaultdict[tuple[str, tuple[int, ...]], list[VoteMessage]] = defaultdict(list)
     for vote in votes:
         by_record[vote.record.parent, vote.record.cursors].append(vote)
     return [
-        VotedRound(start=before.cursors, end=after.cursors, votes=matching)
+        VotedRound(before=before, after=after, votes=by_record[before.digest, after.cursors])
         for before, after in pairwise(rounds)
-        if (matching := by_record.get((before.digest, after.cursors)))
     ]
 
 
-def list_audits(rounds: Sequence[VotedRound]) -> list[tuple[int, int, bool]]:
-    """Return the newest paid steps, each as its replica, its number from 1, and whether a verifier has audited it."""
-    audited = {step for voted in rounds for vote in voted.votes for step in vote.audited}
+def list_audits(rounds: Sequence[VotedRound]) -> list[tuple[int, bool]]:
+    """Return a single replica's newest paid steps, each as its number from 1, and whether a verifier has audited it."""
+    audited = {cursor for voted in rounds for vote in voted.votes for _, cursor in vote.audited}
     newest_first = (
-        (replica, cursor + 1, (replica, cursor) in audited)
+        (cursor + 1, cursor in audited)
         for voted in reversed(rounds)
-        for replica, (start, end) in reversed(list(enumerate(zip(voted.start, voted.end, strict=False))))
-        for cursor in reversed(range(start, end))
+        if voted.votes
+        for cursor in reversed(range(voted.before.steps, voted.after.steps))
     )
     return list(islice(newest_first, _MAX_AUDIT_STEPS))[::-1]
 
 
-def list_distances(rounds: Sequence[VotedRound], accusations: Sequence[Accusation]) -> list[DistanceView]:
+def list_swarm_rounds(
+    spec: JobSpec, rounds: Sequence[VotedRound], slashed: Collection[LeaseId]
+) -> list[SwarmRoundView]:
+    """Return the newest rounds in which a replica had work, oldest first."""
+    views = (
+        SwarmRoundView(steps=voted.after.steps, outcomes=_find_outcomes(spec, voted, slashed))
+        for voted in rounds[-_MAX_SWARM_ROUNDS:]
+    )
+    return [view for view in views if view.outcomes]
+
+
+def _find_outcomes(spec: JobSpec, voted: VotedRound, slashed: Collection[LeaseId]) -> dict[int, Outcome]:
+    before, after, num_stages = voted.before, voted.after, spec.parallelism.stages
+    outcomes: dict[int, Outcome] = {}
+    if not len(before.cursors) == len(after.cursors) == spec.parallelism.replicas:
+        return outcomes
+    for replica in choose_replicas(spec, before.roster, before.cursors):
+        members = before.roster[replica * num_stages : (replica + 1) * num_stages]
+        outcome: Outcome = "merged"
+        if after.cursors[replica] == before.cursors[replica]:
+            outcome = "late" if set(members).isdisjoint(after.faulty) else "voided"
+        elif any(replica in vote.flagged for vote in voted.votes):
+            outcome = "flagged"
+        elif any((replica, before.cursors[replica]) in vote.audited for vote in voted.votes):
+            outcome = "audited"
+        for member in members:
+            verdict: Outcome = "slashed" if member in slashed else "rejected"
+            outcomes[member.slot] = verdict if member in after.faulty else outcome
+    return outcomes
+
+
+def list_distances(
+    rounds: Sequence[VotedRound], accusations: Sequence[Accusation], num_replicas: int
+) -> list[DistanceView]:
     """Concatenate the EMA summaries of the rounds into one curve per tensor. Each round uses its first vote."""
     points: defaultdict[tuple[int, str, str], dict[int, ScreenPoint]] = defaultdict(dict)
     screens = {}
     for voted in rounds:
-        for screen in map(build_screen_view, voted.votes[0].screen):
+        for history in voted.votes[0].screen if voted.votes else ():
+            screen = build_screen_view(history, num_replicas)
             screens[screen.key] = screen
             points[screen.key] |= {point[0]: point for point in screen.points}
 
     rejected: defaultdict[tuple[int, str, str], list[ScreenPoint]] = defaultdict(list)
     for accusation in accusations:
         if accusation.finding is not None and accusation.finding.screen is not None:
-            screen = build_screen_view(accusation.finding.screen)
+            screen = build_screen_view(accusation.finding.screen, num_replicas)
             rejected[screen.key] += screen.points[-1:]
 
     distances = []
@@ -136,7 +187,7 @@ def measure_throughput(spec: JobSpec, rounds: Sequence[Round]) -> tuple[list[tup
 
 def describe_events(events: Sequence[Event], rounds: Sequence[VotedRound]) -> list[EventView]:
     """Return the event log, newest first like `events`. A drop has the verifier's reason while its vote is recent."""
-    reasons = collect_drop_reasons(voted.votes[0] for voted in rounds)
+    reasons = collect_drop_reasons(voted.votes[0] for voted in rounds if voted.votes)
     views = []
     for event in events:
         if event.kind == "round" and not event.amount:  # It has only changed the roster, which other events show.
