@@ -19,6 +19,7 @@ nav:
   - Train:
       - Train a model: train.md
       - Train on a network: network.md
+      - Pretrain with a swarm: swarm.md
       - Dataset formats: data.md
       - GRPO: grpo.md
       - Export and serve a model: use.md

@@ -2,6 +2,7 @@
 
 `exact` compares synchronous replicas with one replica that has their whole batch. `learning` compares local steps with
 synchronous steps and with one replica. `clamps` merges one hostile change of the weights among honest ones.
+`look-ahead` ends a run of a single round with and without that of Nesterov momentum.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.codecs.gradients import QuantizedGradient, quantize_gradient
 from sentinel_market.train.engine.inputs import train_batch, training_config
-from sentinel_market.train.engine.merge import Contribution, apply_merged, merge_updates
+from sentinel_market.train.engine.merge import OUTER_MOMENTUM, Contribution, apply_merged, merge_updates
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.step import compute_update, train_pipeline_step
 from sentinel_market.train.engine.swarm import train_round
@@ -62,10 +63,10 @@ def make_spec(steps_each: int, *, replicas: int = REPLICAS, seed: int = 0, **set
     )
 
 
-def train(model: StageModel, spec: TrainSpec) -> Iterator[Checkpoint]:
-    """Yield the state after each round."""
+def train(model: StageModel, spec: TrainSpec, start: Tensor | None = None) -> Iterator[Checkpoint]:
+    """Yield the state after each round. By default the run starts from random weights."""
     config = training_config(spec)
-    state = Checkpoint.initial(model, spec.seed)
+    state = Checkpoint.from_weights(model.initial_weights(spec.seed) if start is None else start)
     for cursor in range(0, config.steps // config.replicas, config.local_steps):
         batches = [train_batch(spec, load_corpus(), replica, cursor) for replica in range(config.replicas)]
         if spec.is_swarm:
@@ -83,10 +84,10 @@ def final_weights(model: StageModel, spec: TrainSpec) -> Tensor:
     return weights
 
 
-def held_out_loss(model: StageModel, weights: Tensor) -> float:
-    """Return the loss in nats on 1,024 held-out sequences."""
+def held_out_loss(model: StageModel, weights: Tensor, num_sequences: int = 1024) -> float:
+    """Return the loss in nats on held-out files."""
     workload = Workload(SECTION, load_corpus(), training_config(make_spec(1)))
-    return evaluate_loss([model], [weights], workload.held_out_batch(1024), config=workload.config)
+    return evaluate_loss([model], [weights], workload.held_out_batch(num_sequences), config=workload.config)
 
 
 def compare_weights(model: StageModel) -> Iterator[list[str]]:
@@ -137,8 +138,17 @@ def compare_clamps(model: StageModel, *, rounds: int, local_steps: int) -> Itera
             parts = members if by_element else [replace(member, limit=None) for member in members]
             merged = merge_updates(parts, config if by_norm else replace(config, local_steps=1))
             weights = apply_merged(model, state, merged, config=config, steps=range(0)).weights
-            row.append(f"{held_out_loss(model, weights):.2f}")
+            row.append(f"{held_out_loss(model, weights, 256):.2f}")
         yield row
+
+
+def compare_look_ahead(model: StageModel, local_steps: int) -> Iterator[list[str]]:
+    """Yield the held-out loss after a single round, without the look-ahead and with it."""
+    weights = None
+    for seed, start in enumerate(("random weights", "the result above")):
+        (state,) = train(model, make_spec(local_steps, seed=seed, local_steps=local_steps, bits=4), weights)
+        weights, ahead = state.weights, state.weights - OUTER_MOMENTUM * state.first_moment
+        yield [start, f"{held_out_loss(model, weights):.3f}", f"{held_out_loss(model, ahead):.3f}"]
 
 
 def _require_change(change: QuantizedGradient | None) -> QuantizedGradient:
@@ -147,24 +157,26 @@ def _require_change(change: QuantizedGradient | None) -> QuantizedGradient:
 
 
 def main() -> None:
-    """Print the table of one part."""
+    """Print the table of each part."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("part", choices=["exact", "learning", "clamps"])
+    parser.add_argument("parts", nargs="+", choices=["exact", "learning", "clamps", "look-ahead"])
     parser.add_argument("--rounds", type=int, default=4)
     parser.add_argument("--local-steps", type=int, default=300)
     parser.add_argument("--seeds", type=int, default=2)
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     model, sizes = StageModel(SECTION), {"rounds": arguments.rounds, "local_steps": arguments.local_steps}
-    if arguments.part == "exact":
+    if "exact" in arguments.parts:
         header = ["rounds", "clipping", "relative difference", "loss of 4 replicas", "loss of one"]
         print_table(header, compare_weights(model))
-    elif arguments.part == "learning":
+    if "learning" in arguments.parts:
         header = ["held-out loss", *(f"seed {seed}" for seed in range(arguments.seeds))]
         print_table(header, compare_losses(model, **sizes, seeds=arguments.seeds))
-    else:
+    if "clamps" in arguments.parts:
         header = ["replicas", "the lie", "no clamp", "by element", "by norm", "both"]
         print_table(header, compare_clamps(model, **sizes))
+    if "look-ahead" in arguments.parts:
+        print_table(["start", "plain mean", "with look-ahead"], compare_look_ahead(model, arguments.local_steps))
 
 
 if __name__ == "__main__":

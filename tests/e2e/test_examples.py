@@ -85,6 +85,16 @@ def test_extraction() -> None:
     assert [(metric.name, metric.examples) for metric in record.metrics] == [("fields_match", 150)]
 
 
+def test_swarm(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("STEPS", "16")
+    monkeypatch.setenv("LOCAL_STEPS", "2")
+
+    run_example(EXAMPLES / "swarm" / "run.sh")
+
+    record = read_record(Path("out/model"))
+    assert (record.steps, record.spec.parallelism.replicas, record.spec.training.local_steps) == (16, 4, 2)
+
+
 def test_tool_calls() -> None:
     output = run_example(sys.executable, EXAMPLES / "tool_calls" / "train.py")
 
