@@ -11,11 +11,13 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 from sentinel_market.node import rank
+from sentinel_market.node.deterrence import CourtState, find_weak_deterrence, relies_on_slash
 from sentinel_market.node.estimates import find_verifier_delay, verifier_seconds, workload_on
 from sentinel_market.node.job_process import choose_rank_devices
-from sentinel_market.node.policy import JobPolicy, ModelPolicy, require_public_model
+from sentinel_market.node.policy import JobPolicy, ModelPolicy, may_be_public, require_public_model
 from sentinel_market.protocol.costs import fees, rates
-from sentinel_market.protocol.costs.workload import checking_seconds, evaluation_seconds
+from sentinel_market.protocol.costs.storage import verifier_disk_bytes
+from sentinel_market.protocol.costs.workload import checking_seconds, start_seconds
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
 from sentinel_market.protocol.listing import Machine
@@ -56,8 +58,8 @@ class Inspection:
     Attributes:
         paid_seconds: The billable time of a step. See `estimates.verifier_seconds`.
         compute_seconds: The part of it in which the verifier computes.
-        audit_seconds: The time of one audit.
-        evaluation_seconds: The time of one held-out loss.
+        audit_seconds: The time of one audit, with all local steps.
+        start_seconds: The time for which the start fee pays. See `workload.start_seconds`.
     """
 
     spec: JobSpec
@@ -65,7 +67,7 @@ class Inspection:
     paid_seconds: float = 0.0
     compute_seconds: float = 0.0
     audit_seconds: float = 0.0
-    evaluation_seconds: float = 0.0
+    start_seconds: float = 0.0
 
     def remaining_seconds(self, job: Job) -> float:
         """Return this verifier's remaining compute time for the job, up to the job's deadline."""
@@ -103,9 +105,34 @@ def inspect_job(participant: Participant, job: Job, spec: JobSpec, policy: JobPo
             call_all([child], rank.enter_class, *entry, timeout=START_SECONDS, stopping=stopping)
         arguments = (spec, data, devices, policy.machine, policy.for_models(job.submitter))
         try:
-            return call_all([child], _inspect, *arguments, timeout=INSPECTION_SECONDS, stopping=stopping)[0]
+            [inspection] = call_all([child], _inspect, *arguments, timeout=INSPECTION_SECONDS, stopping=stopping)
+            if not job.is_accepted and policy.machine is not None and relies_on_slash(spec):
+                case = (spec, _read_court(participant, job, spec), job.terms)
+                call_all([child], require_deterrence, *case, timeout=INSPECTION_SECONDS, stopping=stopping)
         except ProcessFailedError as error:
             raise ConfigError(f"its model or its data cannot be checked: {error}") from None
+    return inspection
+
+
+def _read_court(participant: Participant, job: Job, spec: JobSpec) -> CourtState:
+    chain, is_public = participant.chain, may_be_public(spec.model)
+    admitted = chain.registry.list_verifiers()
+    listings = (item for item in participant.coordinator.get_listings() if item.role == "verifier")
+    judges = (item for item in listings if is_public or item.serves_private_model(job.submitter))
+    return CourtState(
+        slashes=chain.network.slashes_in(spec.compute_class),
+        judges=tuple(judge for judge in judges if judge.account in admitted),
+        countersignatures=chain.deployment.countersignatures,
+        slashable_period=chain.deployment.slashable_period,
+    )
+
+
+def require_deterrence(spec: JobSpec, court: CourtState, terms: Terms) -> None:
+    """Raise ConfigError if skipping would pay in a swarm. It builds the model's skeleton, so call it in a child."""
+    if obstacle := find_weak_deterrence(
+        spec, court, verifiers=terms.verifiers, stake=terms.stake, highest_price=terms.highest_price
+    ):
+        raise ConfigError("; ".join(obstacle))
 
 
 def _download_inputs(coordinator: CoordinatorClient, job: Job, spec: JobSpec) -> bytes:
@@ -163,23 +190,24 @@ def _inspect(
         demand=demand,
         paid_seconds=paid_seconds,
         compute_seconds=compute_seconds,
-        audit_seconds=workload.audit_seconds(spec.training.batch_size),
-        evaluation_seconds=evaluation_seconds(workload, spec),
+        audit_seconds=spec.training.local_steps * workload.audit_seconds(spec.training.batch_size),
+        start_seconds=start_seconds(workload, spec),
     )
 
 
 def _require_disk(spec: JobSpec, policy: ModelPolicy) -> None:
-    """Check that the base model is here, or fits once older downloads are deleted. Nothing is deleted yet."""
-    if not (needed := missing_disk_bytes(spec.model, public_only=policy.public_only)):
+    """Check that the base model and a swarm's blobs fit once older downloads are deleted. Nothing is deleted yet."""
+    missing = missing_disk_bytes(spec.model, public_only=policy.public_only)
+    if not (needed := missing + verifier_disk_bytes(spec)):
         return
-    if not spec.model.is_on_hub:
+    if missing and not spec.model.is_on_hub:
         raise ConfigError(f"its model {spec.model.name} is a folder that this machine does not have")
     if needed > (limit := min(usable_disk_bytes(), policy.max_disk_bytes)):
-        raise ConfigError(f"its model needs {format_gigabytes(needed)} of disk, and {format_gigabytes(limit)} fit here")
+        raise ConfigError(f"it needs {format_gigabytes(needed)} of disk, and {format_gigabytes(limit)} fit here")
 
 
 def require_fair_terms(
-    spec: JobSpec, terms: Terms, *, hourly_price: int, paid_seconds: float, evaluation_seconds: float, gas_price: int
+    spec: JobSpec, terms: Terms, *, hourly_price: int, paid_seconds: float, start_seconds: float, gas_price: int
 ) -> None:
     """Raise ConfigError if serving the job would be a loss, or if its workers could stall it for too long."""
     num_verifiers = len(terms.verifiers)
@@ -187,7 +215,7 @@ def require_fair_terms(
         spec, num_verifiers, gas_price, hourly_price=hourly_price, busy_seconds=paid_seconds
     )
     start_fee = fees.min_start_fee(
-        spec, num_verifiers, gas_price, hourly_price=hourly_price, evaluation_seconds=evaluation_seconds
+        spec, num_verifiers, gas_price, hourly_price=hourly_price, start_seconds=start_seconds
     )
     for name, offered, least in (
         ("price of a step for a verifier", terms.verifier_price, price),

@@ -209,10 +209,10 @@ class JobTable:
         if not job.is_accepted:
             if self._availability.reason is not None:
                 raise ConfigError("this verifier is paused")
-            require_terms(paid_seconds=0.0, evaluation_seconds=0.0)  # This refuses many jobs without any work.
+            require_terms(paid_seconds=0.0, start_seconds=0.0)  # This refuses many jobs without any work.
         inspection = inspect_job(participant, job, spec, self._policy)
         if not job.is_accepted:
-            require_terms(paid_seconds=inspection.paid_seconds, evaluation_seconds=inspection.evaluation_seconds)
+            require_terms(paid_seconds=inspection.paid_seconds, start_seconds=inspection.start_seconds)
         require_room(
             inspection.demand,
             self._capacity,

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from fractions import Fraction
 from typing import Final
 
-from sentinel_market.node.estimates import is_fast_enough, worker_seconds
+from sentinel_market.node.estimates import find_missed_round, is_fast_enough, worker_seconds, workload_on
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.costs.rates import hourly_price, step_price
 from sentinel_market.protocol.job import JobSpec
@@ -91,11 +91,14 @@ class Standstill:
     full_verifiers: frozenset[str] = frozenset()
 
 
-def require_worthwhile(job: Job, spec: JobSpec, policy: JobPolicy, *, account: str, max_deposit: int) -> PayEstimate:
+def require_worthwhile(
+    job: Job, spec: JobSpec, policy: JobPolicy, *, account: str, max_deposit: int, grace_period: int
+) -> PayEstimate:
     """Return the lowest price of a step for which this worker takes the job.
 
     Args:
         max_deposit: The network's deposit, in base units. The contract also allows a higher one.
+        grace_period: That of the network, in seconds.
 
     Raises:
         ConfigError: This worker will never take the job.
@@ -117,6 +120,8 @@ def require_worthwhile(job: Job, spec: JobSpec, policy: JobPolicy, *, account: s
             f"this machine needs about {step_seconds:,.0f} s to compute and upload a step, and the job drops a worker "
             f"that needs {spec.rounds.step_seconds:,} s, or more than {spec.rounds.timeout_seconds:,} s to catch up"
         )
+    if obstacle := find_missed_round(workload_on(spec, machine), spec, grace_period=grace_period):
+        raise ConfigError(f"this machine is {obstacle.reason}")
     pay = PayEstimate(min_price=step_price(policy.hourly_price, step_seconds), step_seconds=step_seconds)
     if terms.highest_price < pay.min_price:
         raise ConfigError(f"it pays at most {show_amount(pay.hourly(terms.highest_price))} an hour, below --min-pay")

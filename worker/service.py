@@ -336,9 +336,9 @@ class Worker:
             return None
         require_current_version(spec.version)
         options.policy.require_class(spec.compute_class)
-        terms = job.terms
-        max_deposit = participant.chain.deployment.min_deposit
-        pay = require_worthwhile(job, spec, options.policy, account=participant.account, max_deposit=max_deposit)
+        terms, deployment = job.terms, participant.chain.deployment
+        limits = {"max_deposit": deployment.min_deposit, "grace_period": deployment.grace_period}
+        pay = require_worthwhile(job, spec, options.policy, account=participant.account, **limits)
         # The price of a vacant slot rises with time. Come back when it has reached this worker's minimum.
         if (seconds := seconds_until_price(job, slot, pay.min_price)) > 0:
             self._send_reason(job, f"its price has not yet risen to {show_amount(pay.min_price)} a step")

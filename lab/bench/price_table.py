@@ -45,7 +45,8 @@ _NUM_WORKERS: Final = 4
 _FITTING_ROUNDS: Final = 50
 
 
-def _llama(width: int, mlp_width: int, *, layers: int, heads: int, **settings: Any) -> dict[str, Any]:
+def llama_config(width: int, mlp_width: int, *, layers: int, heads: int, **settings: Any) -> dict[str, Any]:
+    """Return the `config.json` of a Llama 3 with these sizes."""
     return {
         "model_type": "llama",
         "hidden_size": width,
@@ -68,10 +69,10 @@ _QWEN3_EXPERTS: Final = {
     "moe_intermediate_size": 768,
 }
 CONFIGS: Final = {
-    "Llama-3.1-8B": _llama(4096, 14_336, layers=32, heads=32),
-    "Qwen3-32B": _llama(5120, 25_600, layers=64, heads=64, model_type="qwen3", head_dim=128, vocab_size=151_936),
-    "Qwen3-30B-A3B": _llama(2048, 6144, layers=48, heads=32, head_dim=128, vocab_size=151_936) | _QWEN3_EXPERTS,
-    "Llama-3.3-70B": _llama(8192, 28_672, layers=80, heads=64),
+    "Llama-3.1-8B": llama_config(4096, 14_336, layers=32, heads=32),
+    "Qwen3-32B": llama_config(5120, 25_600, layers=64, heads=64, model_type="qwen3", head_dim=128, vocab_size=151_936),
+    "Qwen3-30B-A3B": llama_config(2048, 6144, layers=48, heads=32, head_dim=128, vocab_size=151_936) | _QWEN3_EXPERTS,
+    "Llama-3.3-70B": llama_config(8192, 28_672, layers=80, heads=64),
 }
 ROWS: Final[tuple[tuple[str, Quantization], ...]] = (
     ("Llama-3.1-8B", "none"),
@@ -82,7 +83,7 @@ ROWS: Final[tuple[tuple[str, Quantization], ...]] = (
 """The model, and the form of its base."""
 
 
-def market_of(machine: Machine, verifier: Machine | None = None) -> NetworkRules:
+def market_of(machine: Machine, verifier: Machine | None = None, *, num_workers: int = _NUM_WORKERS) -> NetworkRules:
     """Return a network with the default fees and usual prices. Without a `verifier`, it has the workers' GPU."""
     native = ComputeClass(id=_NO_DIGEST, name=machine.device, kind="cuda")
     portable = ComputeClass(id="1" * 64, name="portable", kind="portable")
@@ -96,7 +97,7 @@ def market_of(machine: Machine, verifier: Machine | None = None) -> NetworkRules
             hourly_price=usual_hourly_price(listed.gpu_bytes),
             max_stake=MAX_AMOUNT - 1,
         )
-        for number, listed in enumerate([verifier] + [worker] * _NUM_WORKERS)
+        for number, listed in enumerate([verifier] + [worker] * num_workers)
     ]
     gas_price, storage_price = ShareOptions().parse_prices(TEST_CURRENCY)
     return replace(

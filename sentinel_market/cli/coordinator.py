@@ -40,12 +40,14 @@ from sentinel_market.utils.startup import end_startup
 @click.option("--blobs", envvar="SENTINEL_BLOBS", metavar="URL", help="s3://BUCKET/PREFIX instead of local files.")
 @click.option(
     "--max-account-gb",
-    default=2000,
+    default=20_000,
     show_default=True,
     type=click.IntRange(1),
     help="Storage per submitter, beyond which new jobs are rejected.",
 )
-@click.option("--max-job-gb", default=1000, show_default=True, type=click.IntRange(1), help="Maximum storage per job.")
+@click.option(
+    "--max-job-gb", default=10_000, show_default=True, type=click.IntRange(1), help="Maximum storage per job."
+)
 @click.option(
     "--max-unaccepted-gb",
     default=4,
@@ -53,7 +55,7 @@ from sentinel_market.utils.startup import end_startup
     type=click.IntRange(1),
     help="Maximum storage per job awaiting acceptance. A submitter gets 4 times this, and all together 16 times.",
 )
-@click.option("--max-blob-gb", default=8, show_default=True, type=click.IntRange(1), help="Maximum size of a blob.")
+@click.option("--max-blob-gb", default=16, show_default=True, type=click.IntRange(1), help="Maximum size of a blob.")
 @click.option("--tls-certificate", type=click.Path(path_type=Path), metavar="FILE", help="The certificate chain (PEM).")
 @click.option("--tls-key", type=click.Path(path_type=Path), metavar="FILE", help="Its private key (PEM).")
 @click.option(

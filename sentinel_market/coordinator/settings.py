@@ -40,7 +40,7 @@ class CoordinatorSettings:
     directory: Path
     database: str | None = field(default=None, repr=False)
     blobs: str | None = None
-    max_account_bytes: int = 2000 * GB
+    max_account_bytes: int = 2 * DEFAULT_CAPS.max_job_bytes
     max_blob_bytes: int = DEFAULT_CAPS.max_blob_bytes
     max_job_bytes: int = DEFAULT_CAPS.max_job_bytes
     max_job_messages: int = DEFAULT_CAPS.max_job_messages

@@ -21,9 +21,10 @@ from sentinel_market.protocol.costs.workload import (
     working_seconds,
 )
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.limits import MAX_AUDIT_SECONDS, STALL_TIMEOUT_SECONDS
+from sentinel_market.protocol.limits import MAX_AUDIT_SECONDS, MAX_RECORD_SECONDS, STALL_TIMEOUT_SECONDS
 from sentinel_market.protocol.listing import ListedRole, Machine
 from sentinel_market.protocol.rounds import max_stall_seconds
+from sentinel_market.train.config.hardware import MAX_RATE
 from sentinel_market.train.config.spec import TrainSpec, shard_bytes, shard_rows
 from sentinel_market.train.engine.placement import MemoryPlan, list_memory_plans
 from sentinel_market.train.planning.fitting import fit_workload
@@ -33,7 +34,9 @@ from sentinel_market.utils.text import format_duration
 VERIFIER_PRESENCE: Final = 0.25
 """Besides its computing time, a verifier is paid this share of the job's duration. It can serve other jobs too."""
 VERIFIER_TOLERANCE: Final = 2
-"""A verifier may need this many times the planned time of an audit."""
+"""A verifier may need this many times the planned time of an audit, or of a swarm's record."""
+CUT_MARGIN: Final = 1.5
+"""A worker joins a swarm only if the cut leaves it this many times its estimated time for an update."""
 _MAX_CHECKPOINT_SECONDS: Final = STALL_TIMEOUT_SECONDS / 2
 """Workers may wait while a checkpoint is uploaded, and they leave a job that stalls."""
 _MIN_STEP_SECONDS: Final = 0.1
@@ -55,6 +58,7 @@ def job_workload(spec: TrainSpec, worker: Machine, verifier: Machine) -> JobWork
         verifier=verifier,
         activation_bits=spec.training.activation_bits,
         verifier_streaming=verifier_streaming,
+        has_shards=spec.data.shards > 0,
     )
 
 
@@ -64,12 +68,17 @@ def workload_on(spec: JobSpec, machine: Machine) -> JobWorkload:
 
 
 def worker_seconds(spec: JobSpec, machine: Machine) -> float:
-    """Return how long a step keeps a worker busy, with its waits for merging and for the verifiers.
+    """Return how long a step keeps a worker busy, with its waits for the verifiers.
 
-    Those are taken to have the worker's own speed, unless the job plans longer audits.
+    Those are taken to have the worker's own speed, unless the job plans longer audits and records.
     """
     steps = spec.training.steps / spec.parallelism.replicas
-    workload = replace(workload_on(spec, machine), min_audit_seconds=spec.rounds.audit_seconds)
+    unlimited = {"uplink": MAX_RATE, "max_downlink": None, "round_trip_ms": 0, "disk_speed": MAX_RATE}
+    workload = replace(
+        workload_on(spec, machine),
+        verifier=machine.model_copy(update=unlimited),
+        min_audit_seconds=spec.rounds.audit_seconds / spec.training.local_steps,
+    )
     return max(_MIN_STEP_SECONDS, working_seconds(workload, spec) / steps)
 
 
@@ -77,30 +86,39 @@ def verifier_seconds(spec: JobSpec, machine: Machine) -> float:
     """Return the time for which a verifier is paid in each step. It does not depend on the machine's link."""
     seconds_between_steps = planned_step_seconds(spec) / spec.parallelism.replicas
     workload = workload_on(spec, machine)
-    computing = checking_seconds(workload, spec) - evaluation_seconds(workload, spec)  # The start fee covers the first.
+    # A submitter can leave all replicas but one vacant. The start fee covers the first evaluation.
+    computing = checking_seconds(workload, spec, num_staffed=1) - evaluation_seconds(workload, spec)
     return computing / spec.training.steps + VERIFIER_PRESENCE * seconds_between_steps
 
 
 def can_audit_in_time(spec: JobSpec, machine: Machine) -> bool:
     """Return whether a verifier is about as fast as the job plans, and checks a round before the workers give up."""
     workload, rounds = workload_on(spec, machine), spec.rounds
-    allowed = min(MAX_AUDIT_SECONDS, max(VERIFIER_TOLERANCE * rounds.audit_seconds, rounds.step_seconds))
-    is_as_planned = workload.audit_seconds(spec.training.batch_size) <= allowed
+    allowed = min(MAX_AUDIT_SECONDS, max(VERIFIER_TOLERANCE * rounds.audit_seconds, spec.update_seconds))
+    is_as_planned = spec.training.local_steps * workload.audit_seconds(spec.training.batch_size) <= allowed
     return is_as_planned and round_checking_seconds(workload, spec) <= max_stall_seconds(spec)
 
 
 def find_verifier_delay(spec: JobSpec, machine: Machine) -> Obstacle | None:
     """Return an obstacle if a verifier's evaluations, audits or uploads would hold up the job's records."""
-    workload = workload_on(spec, machine)
-    if not can_evaluate_in_time(workload, spec):
+    workload, training = workload_on(spec, machine), spec.training
+    record_seconds = workload.record_seconds(training.batch_size, training.bits)
+    max_upload_seconds = _MAX_CHECKPOINT_SECONDS
+    if spec.is_swarm:  # Its last round may take all the time for which the workers wait.
+        max_upload_seconds = max_stall_seconds(spec) - round_checking_seconds(workload, spec)
+    link = f"at {machine.uplink / 1e6:.4g} Mbit/s"
+    if record_seconds > min(MAX_RECORD_SECONDS, VERIFIER_TOLERANCE * spec.rounds.record_seconds + spec.update_seconds):
+        reason = f"{format_duration(record_seconds)} to download and merge a round {link}"
+        way_out = "use fewer --replicas or --bits, or a smaller model"
+    elif not can_evaluate_in_time(workload, spec):
         reason = f"{format_duration(evaluation_seconds(workload, spec))} for a held-out loss"
         way_out = "use fewer --eval-sequences, a larger --eval-steps, or --held-out 0"
     elif not can_audit_in_time(spec, machine):
-        reason = f"{format_duration(workload.audit_seconds(spec.training.batch_size))} for an audit"
+        reason = f"{format_duration(training.local_steps * workload.audit_seconds(training.batch_size))} for an audit"
         way_out = "use a smaller --batch-size or --seq-len, shorter rounds, fewer --eval-sequences, or a smaller model"
-    elif workload.checkpoint_seconds() > _MAX_CHECKPOINT_SECONDS:
+    elif workload.checkpoint_seconds() > max_upload_seconds:
         upload = format_duration(workload.checkpoint_seconds())
-        reason = f"{upload} for the upload of a checkpoint at {machine.uplink / 1e6:.4g} Mbit/s"
+        reason = f"{upload} for the upload of a checkpoint {link}"
         way_out = "use a lower --lora-rank" if spec.model.method == "lora" else "use --method lora, or a smaller model"
     else:
         return None
@@ -114,12 +132,31 @@ def is_fast_enough(spec: JobSpec, machine: Machine) -> bool:
     """
     workload, training, rounds = workload_on(spec, machine), spec.training, spec.rounds
     step_seconds = workload.step_seconds(training.batch_size, training.bits)
-    if spec.data.shards:
+    if spec.data.shards and not spec.is_swarm:  # A swarm's step includes its download.
         num_shards = math.ceil(training.batch_size / shard_rows(spec.model.seq_len))
         step_seconds += 8 * num_shards * shard_bytes(spec.model.seq_len) / downlink(machine)
     catch_up_seconds = workload.longest_catch_up_seconds(
         training, checkpoint_steps=rounds.checkpoint_steps, round_steps=rounds.steps
     )
     catch_up_seconds += 8 * spec.data.size / downlink(machine)  # Only a worker that holds a slot may read the data.
-    is_first_in_time = catch_up_seconds + step_seconds <= rounds.step_seconds + rounds.timeout_seconds
+    is_first_in_time = catch_up_seconds + step_seconds <= spec.update_seconds + rounds.timeout_seconds
     return is_first_in_time and 2 * step_seconds <= rounds.step_seconds
+
+
+def find_missed_round(workload: JobWorkload, spec: JobSpec, *, grace_period: int) -> Obstacle | None:
+    """Return an obstacle if the workload's worker could miss a swarm's cuts, or the last record of a closed job.
+
+    Two missed cuts burn an unpaid deposit. A closed job waits for updates during half of the grace period.
+    """
+    if not spec.is_swarm:
+        return None
+    training, rounds = spec.training, spec.rounds
+    seconds = training.local_steps * workload.step_seconds(training.batch_size, training.bits)
+    shorter = "fewer --local-steps" if training.local_steps > 1 else "a smaller --batch-size"
+    if seconds + max(seconds, rounds.record_seconds) > grace_period:
+        reason = f"too slow to finish a round within the network's grace period of {format_duration(grace_period)}"
+        return Obstacle(reason, f"use {shorter}, fewer --replicas, or a smaller model")
+    if CUT_MARGIN * seconds > rounds.seconds:
+        reason = f"too slow for a cut after {format_duration(rounds.seconds)}"
+        return Obstacle(reason, f"use {shorter}, or a longer --round-seconds")
+    return None

@@ -46,7 +46,7 @@ class JobPolicy:
         max_stake: The maximum stake that a worker reserves for a slot. None means no limit.
         private_submitters: The accounts whose jobs may use added folders, and gated or private models.
         no_code: Whether to refuse jobs with Python rewards.
-        max_disk_bytes: The disk quota of downloaded base models.
+        max_disk_bytes: The disk quota of downloaded base models, and of a swarm's blobs at a verifier.
         max_bandwidth: The limit on blobs and model downloads in each direction, in bits per second.
         hours: The schedule in which a worker takes jobs.
         name: The name in the listing.
@@ -84,7 +84,7 @@ class JobPolicy:
             ConfigError: The model is not public, and the submitter is not among `private_submitters`.
             HubUnreachableError: The Hub does not answer.
         """
-        if self.for_models(submitter).public_only and not _may_be_public(model):
+        if self.for_models(submitter).public_only and not may_be_public(model):
             raise ConfigError(
                 "its model is a folder, or is gated or private on the Hub; to serve it, the machine's owner must add "
                 f"--private-for {submitter}"
@@ -97,7 +97,7 @@ class JobPolicy:
             ConfigError: Any worker may take the job, and the model is neither public nor served to everybody.
             HubUnreachableError: The Hub does not answer.
         """
-        if not allowed_workers and ANY_SUBMITTER not in self.private_submitters and not _may_be_public(model):
+        if not allowed_workers and ANY_SUBMITTER not in self.private_submitters and not may_be_public(model):
             raise ConfigError(
                 "its model is not public, and any worker could read it from a checkpoint; "
                 "name the workers with --allow-workers"
@@ -139,7 +139,7 @@ def require_public_model(model: ModelSection) -> None:
         ConfigError: The model is not public, or the configuration differs.
         HubUnreachableError: The Hub does not answer.
     """
-    if not _may_be_public(model):
+    if not may_be_public(model):
         raise ConfigError("its model is not public")
     if not model.is_pretrained:
         return
@@ -149,7 +149,7 @@ def require_public_model(model: ModelSection) -> None:
         raise ConfigError(f"it gives {model.name} other settings than its config.json on the Hub has")
 
 
-def _may_be_public(model: ModelSection) -> bool:
+def may_be_public(model: ModelSection) -> bool:
     """Return whether a model has random weights, or is a commit that the Hub serves to everybody."""
     if not model.is_pretrained:
         return True

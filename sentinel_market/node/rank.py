@@ -217,6 +217,7 @@ def read_weights(stage: int) -> Tensor:
 
 def accumulated_gradient(stage: int) -> Tensor | None:
     gradient = _stages[stage].accumulated_gradient()  # All ranks take part.
+    _stages[stage].zero_grad()  # A verifier's device then holds the gradient of only one stage.
     return gradient if _is_first_rank() else None
 
 

@@ -15,7 +15,7 @@ from typing import Annotated, Any, Final, Literal
 
 from pydantic import Field, TypeAdapter, ValidationError, with_config
 
-from sentinel_market.protocol.limits import MAX_AUDIT_SECONDS, MAX_ROUND_SECONDS
+from sentinel_market.protocol.limits import MAX_AUDIT_SECONDS, MAX_RECORD_SECONDS, MAX_ROUND_SECONDS
 from sentinel_market.protocol.listing import SandboxVersion
 from sentinel_market.train.config.spec import (
     STRICT,
@@ -65,6 +65,7 @@ class RoundsSection:
         step_seconds: A worker may keep its verifiers waiting this long for each step.
         timeout_seconds: A worker is dropped when its delays beyond `step_seconds` add up to this time.
         audit_seconds: The planned time of one audit. Workers price their waits by it, and time limits grow with it.
+        record_seconds: The same for a swarm's wait from its last update to the next round, without the audits.
         checkpoint_steps: The checkpoint of the first record after each multiple of this many steps is uploaded.
         keep_history: Whether the coordinator keeps the earlier checkpoints and updates once it has that checkpoint.
     """
@@ -74,6 +75,7 @@ class RoundsSection:
     step_seconds: Timeout = 300
     timeout_seconds: Timeout = 120
     audit_seconds: Annotated[int, Field(ge=0, le=MAX_AUDIT_SECONDS, exclude_if=operator.not_)] = 0
+    record_seconds: Annotated[int, Field(ge=0, le=MAX_RECORD_SECONDS, exclude_if=operator.not_)] = 0
     checkpoint_steps: Steps = 100
     keep_history: bool = False
 

@@ -12,7 +12,9 @@ from sentinel_market.utils.blobs import JsonModel
 STALL_TIMEOUT_SECONDS: Final = 3600
 """A worker leaves a job in which it has neither finished a step nor been paid for this long, plus a few audits."""
 MAX_AUDIT_SECONDS: Final = 3600
-"""The longest time that a job may plan for the replay of one step of one stage."""
+"""The longest time that a job may plan for the replay of one update of one stage."""
+MAX_RECORD_SECONDS: Final = 3600
+"""The longest time that a swarm may plan for the download, the merge and the record of a round's updates."""
 MAX_ROUND_SECONDS: Final = 1800
 """A worker that leaves must finish its round, and one that stays is paid only afterwards. So a round is bounded."""
 STOP_SECONDS: Final = MAX_ROUND_SECONDS + 600
@@ -24,9 +26,9 @@ REPLAY_SHARE: Final = 1 / 8
 class StorageCaps(JsonModel):
     """An operator's limits on one blob, on one job, and on the uploads before a job's acceptance."""
 
-    max_blob_bytes: int = 8 * 10**9
-    max_job_bytes: int = 10**12
-    max_job_messages: int = 10**8
+    max_blob_bytes: int = 16 * 10**9
+    max_job_bytes: int = 10**13
+    max_job_messages: int = 10**9
     max_unaccepted_job_bytes: int = 4 * 10**9
 
 

@@ -56,15 +56,21 @@ def max_unrecorded_seconds(spec: JobSpec) -> int:
 
 def max_stall_seconds(spec: JobSpec) -> int:
     """Return how long a worker stays in a job without a step or a payment, while the verifiers check a round."""
-    return STALL_TIMEOUT_SECONDS + _AWAITED_AUDITS * spec.rounds.audit_seconds
+    num_audits = _AWAITED_AUDITS + (count_round_audits(spec) if spec.is_swarm else 0)
+    return STALL_TIMEOUT_SECONDS + spec.rounds.record_seconds + num_audits * spec.rounds.audit_seconds
+
+
+def count_round_audits(spec: JobSpec) -> int:
+    """Return the audits in a swarm's round that has the usual draws and one flag."""
+    return spec.parallelism.stages * math.ceil(1 + audit_rate(spec) * spec.parallelism.replicas)
 
 
 def max_record_seconds(spec: JobSpec, contact_seconds: int) -> int:
     """Return the longest normal time between two records: a round, a step up to its worker's drop, and the audits."""
     rounds, shape = spec.rounds, spec.parallelism
     if spec.is_swarm:
-        training = rounds.seconds + spec.update_seconds
-        num_audits = _AWAITED_AUDITS + shape.stages * math.ceil(1 + audit_rate(spec) * shape.replicas)
+        training = rounds.seconds + spec.update_seconds + 2 * rounds.record_seconds
+        num_audits = _AWAITED_AUDITS + count_round_audits(spec)
     else:
         training = min(rounds.seconds, rounds.steps * rounds.step_seconds) + rounds.step_seconds
         num_audits = _AWAITED_AUDITS + shape.stages * (1 + int(audit_rate(spec) * rounds.steps))
@@ -73,7 +79,7 @@ def max_record_seconds(spec: JobSpec, contact_seconds: int) -> int:
 
 def max_pass_wait_seconds(spec: JobSpec) -> int:
     """Return how long a verifier waits in a round for another's audits. That one may have begun the round later."""
-    audits = _AWAITED_AUDITS * spec.parallelism.stages * spec.rounds.audit_seconds
+    audits = _AWAITED_AUDITS * spec.parallelism.stages * spec.rounds.audit_seconds + spec.rounds.record_seconds
     return min(spec.rounds.seconds + spec.rounds.timeout_seconds + audits, max_stall_seconds(spec) // 2)
 
 

@@ -78,7 +78,7 @@ class Options(TrainOptions):
     num_audits: job.NumAudits | None = option(
         None,
         "Random audits per slot, up to a quarter of its steps. Each round has one more. Default: 20, or fewer "
-        "with a slow verifier.",
+        "with a slow verifier. A swarm has neither rule, and by default the fewest that deter, about 4.",
         group=_PARTIES,
         inherit="given",
     )
@@ -116,7 +116,8 @@ class Options(TrainOptions):
     )
     stake: Amount | None = option(
         None,
-        "Stake that a slot reserves. Default: the slot's pay, and at least the network's minimum.",
+        "Stake that a slot reserves. Default: the slot's pay, in a swarm at the highest price, and at least the "
+        "network's minimum.",
         group=_PRICES,
         inherit="never",
         metavar="AMOUNT",
@@ -129,11 +130,12 @@ class Options(TrainOptions):
         inherit="never",
     )
     round_steps: job.RoundSteps | None = option(
-        None, "Steps per replica in a round. Default: amortizes its gas and audit.", group=_ROUNDS, inherit="given"
+        None, "Steps in a round of one replica. Default: amortizes its gas and audit.", group=_ROUNDS, inherit="given"
     )
     round_seconds: job.RoundSeconds | None = option(
         None,
-        "Time limit of a round, after which its completed steps are paid. Default: fits its steps, and at least 300.",
+        "Time limit of a round, after which its completed steps are paid. Default: fits its steps, and at least 300. "
+        "A swarm then goes on without its stragglers, by default after three times the estimate, and at least 60.",
         group=_ROUNDS,
         inherit="given",
     )
@@ -163,6 +165,11 @@ class Options(TrainOptions):
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        if self.round_steps is not None and self.replicas > 1:
+            raise ConfigError(
+                f"--round-steps is {self.round_steps}, but a round of {self.replicas} replicas has one update of each; "
+                "use --local-steps instead"
+            )
         if self.verifiers and self.num_verifiers not in (None, len(self.verifiers)):
             raise ConfigError(
                 f"num_verifiers is {self.num_verifiers}, but verifiers names {len(self.verifiers)}; remove it"

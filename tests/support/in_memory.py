@@ -77,7 +77,11 @@ class MemoryChain:
         contracts = dict.fromkeys(CONTRACTS, _ADDRESS)
         self.network = Network(chain_id=1, contracts=contracts, abi_version="", rpc=(), contact_seconds=CONTACT_SECONDS)
         self.deployment = SimpleNamespace(
-            min_deposit=1, countersignatures=1, min_hold_period=MIN_HOLD_SECONDS, slashable_period=SLASHABLE_SECONDS
+            min_deposit=1,
+            countersignatures=1,
+            grace_period=SLASHABLE_SECONDS // 2,
+            min_hold_period=MIN_HOLD_SECONDS,
+            slashable_period=SLASHABLE_SECONDS,
         )
         self.terms = terms
         self.hot_keys: dict[str, str] = {}

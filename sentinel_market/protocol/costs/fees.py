@@ -22,9 +22,10 @@ from sentinel_market.protocol.costs.workload import download_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.planning.workload import stored_base_bytes
 
-# The gas of `Market.closeRound`, rounded up: once, for each paid slot, and for each verifier.
+# The gas of `Market.closeRound`, rounded up: once, for each slot that is paid or is not, and for each verifier.
 _RECORD_GAS: Final = 130_000
 _SLOT_GAS: Final = 40_000
+_UNPAID_SLOT_GAS: Final = 3_000
 _VERIFIER_GAS: Final = 30_000
 _UNPAID_RECORDS: Final = 3
 """The acceptance, the first roster and the last record may pay for no step."""
@@ -47,11 +48,9 @@ def setup_seconds(spec: JobSpec) -> float:
     return _SETUP_SECONDS + num_bytes / _SETUP_BYTES_PER_SECOND
 
 
-def min_start_fee(
-    spec: JobSpec, num_verifiers: int, gas_price: int, *, hourly_price: int, evaluation_seconds: float
-) -> int:
-    """Return a verifier's lowest start fee: the gas of unpaid records, its set-up, and the first held-out loss."""
-    seconds = setup_seconds(spec) + evaluation_seconds
+def min_start_fee(spec: JobSpec, num_verifiers: int, gas_price: int, *, hourly_price: int, start_seconds: float) -> int:
+    """Return a verifier's lowest start fee: the gas of unpaid records, its set-up, and `workload.start_seconds`."""
+    seconds = setup_seconds(spec) + start_seconds
     return _UNPAID_RECORDS * record_cost(spec, num_verifiers, gas_price) + step_price(hourly_price, seconds)
 
 
@@ -64,8 +63,9 @@ def min_verifier_price(
         busy_seconds: The verifier's compute time per step. See `node.estimates.verifier_seconds`.
     """
     # Each record is priced as if only one replica worked, because a submitter can leave the others vacant.
-    num_records = count_records(spec, step_seconds=planned_step_seconds(spec), num_replicas=1)
-    record_gas = _RECORD_GAS + _SLOT_GAS * spec.parallelism.stages + _VERIFIER_GAS * num_verifiers
+    num_records = count_records(spec, step_seconds=planned_step_seconds(spec))
+    stage_gas = _SLOT_GAS + _UNPAID_SLOT_GAS * (spec.parallelism.replicas - 1)
+    record_gas = _RECORD_GAS + stage_gas * spec.parallelism.stages + _VERIFIER_GAS * num_verifiers
     gas_share = _divide_up(num_records * record_gas * gas_price, 1_000_000 * spec.training.steps)
     return step_price(hourly_price, busy_seconds) + gas_share
 

@@ -16,8 +16,8 @@ _HOUR_MS: Final = 3_600_000
 
 
 def planned_step_seconds(spec: JobSpec) -> float:
-    """Return the time of a worker's step that the job's timeout implies."""
-    return spec.rounds.step_seconds / STEP_TIMEOUT_FACTOR
+    """Return the time of a worker's step that the job's timeout implies, with a swarm's wait for its record."""
+    return spec.rounds.step_seconds / STEP_TIMEOUT_FACTOR + spec.rounds.record_seconds / spec.training.local_steps
 
 
 def step_price(hourly: int, step_seconds: float) -> int:

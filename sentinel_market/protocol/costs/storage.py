@@ -34,7 +34,10 @@ KEEP_RESULT_SECONDS: Final = 30 * 86_400
 PLANNED_DROPS: Final = 4
 """The plan covers this many drops or restarts of each stage that throw all unrecorded work away."""
 _MESSAGES_PER_ROUND: Final = 16
-"""A verifier's passes, votes, findings, reports and held-out losses in one round."""
+"""A verifier's passes, votes, cut, findings, reports and held-out losses in one round."""
+_SWARM_LIVE_ROUNDS: Final = 4
+"""A swarm's worker stores the blobs of this many rounds: its own, and those whose records await confirmation."""
+_VOTE_SLOT_BYTES: Final = 512
 _VERIFIER_MESSAGE_BYTES: Final = 8192
 
 
@@ -81,44 +84,42 @@ class StoragePlan:
 def plan_storage(spec: JobSpec) -> StoragePlan:
     """Return the storage that an honest job needs at most."""
     num_stages, num_replicas = spec.parallelism.stages, spec.parallelism.replicas
-    steps = spec.training.steps
-    window = max_unrecorded_steps(spec) + 1
+    updates = spec.training.steps // spec.training.local_steps
+    window = 1 if spec.is_swarm else max_unrecorded_steps(spec) + 1
     # After the coordinator has lost its storage, any party may be the one that uploads these again.
     restored = Usage(spec.data.size + 2 * checkpoint_bytes(spec), messages=0)
 
-    lost_steps = PLANNED_DROPS * window
-    # Activations are deleted once their step is recorded and confirmed, so two windows of them are stored at most.
-    kept_steps = count_kept_steps(spec)
-    worker = _step_usage(spec, steps + lost_steps, updates=kept_steps + lost_steps, live_steps=2 * window) + restored
-    # With several replicas, each may have run ahead by a whole round when a round ends early.
-    ahead = (num_replicas - 1) * min(window, spec.rounds.steps)
-    attempts = 2 if num_replicas > 1 else 1
-    stage = _step_usage(
-        spec,
-        attempts * steps + lost_steps + ahead,
-        updates=attempts * kept_steps + lost_steps + ahead,
-        live_steps=2 * (window + ahead),
-    )
-    workers = stage * num_stages + restored
-
+    lost = PLANNED_DROPS * window
+    kept = count_kept_steps(spec) // spec.training.local_steps
     drops = PLANNED_DROPS * num_stages + num_stages * num_replicas
     # A worker may take `step_seconds` for each step. Each drop ends two rounds early.
-    rounds = count_records(spec, step_seconds=spec.rounds.step_seconds, num_replicas=1) + 2 * drops + 3
-    # With several replicas each checkpoint is uploaded, and otherwise one in `checkpoint_steps`, the best and the last.
-    steps_per_upload = _steps_per_record(spec, spec.rounds.step_seconds)
-    if num_replicas == 1:
-        steps_per_upload = max(steps_per_upload, spec.rounds.checkpoint_steps)
-    unplanned = 2 * drops + 3 if num_replicas > 1 else PLANNED_DROPS + 3
-    checkpoints = min(math.ceil(kept_steps / steps_per_upload) + unplanned, steps + PLANNED_DROPS)
+    rounds = count_records(spec, step_seconds=spec.rounds.step_seconds) + 2 * drops + 3
     messages = _MESSAGES_PER_ROUND * rounds
-    verifier_bytes = (
-        checkpoints * checkpoint_bytes(spec)
-        + (PLANNED_DROPS + num_replicas - 1) * 2 * _step_evidence_bytes(spec)
-        + messages * _VERIFIER_MESSAGE_BYTES  # This also covers the manifests.
-    )
+    verifier_bytes = messages * _VERIFIER_MESSAGE_BYTES  # This also covers the manifests.
+    if spec.is_swarm:
+        # A record releases the blobs of its round. A worker may miss every other cut, and posts a qualifying step.
+        live = _SWARM_LIVE_ROUNDS
+
+        def slot_usage(count: int) -> Usage:
+            sent = 2 * count + lost + 1
+            return _step_usage(spec, sent, updates=sent if spec.rounds.keep_history else live, live_steps=live)
+
+        worker = slot_usage(updates) + Usage(spec.data.size, messages=0)
+        workers = slot_usage(math.ceil(updates / num_replicas)) * (num_stages * num_replicas) + restored
+        # With a single staffed replica, each update is a round with a merged update. A vote lists all slots.
+        verifier_bytes += (kept + lost) * _merged_bytes(spec) + rounds * _VOTE_SLOT_BYTES * num_stages * num_replicas
+    else:
+        # Activations are deleted once their step is recorded and confirmed, so two windows of them are stored at most.
+        stage = _step_usage(spec, updates + lost, updates=kept + lost, live_steps=2 * window)
+        worker, workers = stage + restored, stage * num_stages + restored
+
+    # One checkpoint in `checkpoint_steps` is uploaded, and so are the best and the last.
+    steps_per_upload = max(_steps_per_record(spec, spec.rounds.step_seconds), spec.rounds.checkpoint_steps)
+    uploads = min(math.ceil(count_kept_steps(spec) / steps_per_upload) + PLANNED_DROPS + 3, updates + PLANNED_DROPS)
+    verifier_bytes += uploads * checkpoint_bytes(spec) + (PLANNED_DROPS + num_replicas - 1) * evidence_bytes(spec)
     # A lease can cause two records, a report, and the upload of the newest and the best checkpoint of an idle job.
     takeover = Usage(_VERIFIER_MESSAGE_BYTES, messages=1) * (2 * _MESSAGES_PER_ROUND)
-    takeover += Usage(2 * _step_evidence_bytes(spec) + 2 * checkpoint_bytes(spec), messages=0)
+    takeover += Usage(evidence_bytes(spec) + 2 * checkpoint_bytes(spec), messages=0)
     return StoragePlan(
         submitter=restored + Usage(sharded_bytes(spec), messages=0),
         worker=worker,
@@ -134,35 +135,49 @@ def sharded_bytes(spec: JobSpec) -> int:
 
 
 def count_kept_steps(spec: JobSpec) -> int:
-    """Return the most steps whose updates the coordinator holds at a time, if none is thrown away."""
+    """Return the most steps whose updates, or a swarm's merged ones, the coordinator holds at a time."""
     if spec.rounds.keep_history:
         return spec.training.steps
     # Verifiers stop voting when their uploads are two intervals behind. By then one more round may be recorded, and
     # the coordinator deletes only when the next record is confirmed. The workers are a window ahead of that.
     window = max_unrecorded_steps(spec)
-    round_steps = min(spec.rounds.steps, window) * spec.parallelism.replicas
+    round_steps = max_round_steps(spec) * spec.parallelism.replicas
     return min(spec.training.steps, 2 * spec.rounds.checkpoint_steps + 3 * round_steps + window)
 
 
-def count_records(spec: JobSpec, *, step_seconds: float, num_replicas: int) -> int:
-    """Return how many records pay for all steps, if this many replicas work at this pace."""
-    return math.ceil(spec.training.steps / (_steps_per_record(spec, step_seconds) * num_replicas))
+def count_records(spec: JobSpec, *, step_seconds: float) -> int:
+    """Return how many records pay for all steps, if a single replica works at this pace."""
+    return math.ceil(spec.training.steps / _steps_per_record(spec, step_seconds))
 
 
 def _steps_per_record(spec: JobSpec, step_seconds: float) -> int:
-    steps_in_time = max(1, int(spec.rounds.seconds / step_seconds))
+    steps_in_time = max(spec.training.local_steps, int(spec.rounds.seconds / step_seconds))
     return min(max_round_steps(spec), steps_in_time)
 
 
 def round_bytes(spec: JobSpec) -> int:
     """Return the bytes that a worker must keep until the record of one round."""
-    steps = min(max_round_steps(spec), spec.training.steps)
-    return _step_usage(spec, steps, updates=steps, live_steps=steps).size
+    updates = min(max_round_steps(spec), spec.training.steps) // spec.training.local_steps
+    return _step_usage(spec, updates, updates=updates, live_steps=updates).size
+
+
+def verifier_disk_bytes(spec: JobSpec) -> int:
+    """Return the disk that a swarm's verifier needs for a round's blobs, its checkpoints and its qualifying steps."""
+    if not spec.is_swarm:
+        return 0
+    stage_bytes = spec.parallelism.replicas * round_bytes(spec) + _step_evidence_bytes(spec)
+    # It has the recorded, the next, the evaluated and the best checkpoint, and one that it uploads.
+    return spec.parallelism.stages * stage_bytes + 5 * checkpoint_bytes(spec) + 2 * _merged_bytes(spec)
 
 
 def checkpoint_bytes(spec: JobSpec) -> int:
     """Return an upper bound on the size of a checkpoint, with all its stages and its manifest."""
-    return spec.parallelism.stages * _stage_checkpoint_bytes(spec) + MIN_BLOB_BYTES
+    return CHECKPOINT_BYTES_PER_PARAMETER * _max_parameters(spec) + (spec.parallelism.stages + 1) * MIN_BLOB_BYTES
+
+
+def evidence_bytes(spec: JobSpec) -> int:
+    """Return an upper bound on the evidence of a report: the qualifying step and the false update."""
+    return 2 * _step_evidence_bytes(spec)
 
 
 def max_vote_bytes(num_slots: int, steps: int) -> int:
@@ -186,7 +201,7 @@ def find_storage_excess(spec: JobSpec, num_verifiers: int, caps: StorageCaps) ->
     plan, num_replicas = plan_storage(spec), spec.parallelism.replicas
     num_slots = spec.parallelism.stages * num_replicas
     inputs = spec.data.size + (checkpoint_bytes(spec) if spec.start.checkpoint else 0)
-    vote = max_vote_bytes(num_slots, num_replicas * max_round_steps(spec))
+    vote = max_vote_bytes(num_slots, num_replicas if spec.is_swarm else max_round_steps(spec))
     smaller = "a lower --lora-rank" if spec.model.method == "lora" else "--method lora, or a smaller model"
     needs = [
         ("bytes of data", spec.data.size, caps.max_blob_bytes, "less data"),
@@ -195,10 +210,12 @@ def find_storage_excess(spec: JobSpec, num_verifiers: int, caps: StorageCaps) ->
         ("bytes for a stage's checkpoint", _stage_checkpoint_bytes(spec), caps.max_blob_bytes, smaller),
         # This holds the step's gradient, losses, completions and activations, so it bounds each blob of a worker.
         ("bytes for a step's evidence", _step_evidence_bytes(spec), caps.max_blob_bytes, "a smaller --batch-size"),
-        ("bytes for a vote", vote, MAX_MESSAGE_BYTES, "fewer --round-steps"),
+        ("bytes for a vote", vote, MAX_MESSAGE_BYTES, "fewer workers" if spec.is_swarm else "fewer --round-steps"),
     ]
+    # No cap could promise each of a large swarm's workers the room to do all steps alone.
+    slot = Usage(plan.workers.size // num_slots, plan.workers.messages // num_slots) if spec.is_swarm else plan.worker
     for role, usage, num_shares in (
-        ("worker", plan.worker, 2 * count_worker_shares(num_slots)),
+        ("worker", slot, 2 * count_worker_shares(num_slots)),
         ("verifier", plan.verifier, 2 * (1 + num_verifiers)),
     ):
         fewer = f"fewer --steps or {role}s"
@@ -219,14 +236,14 @@ def _stage_checkpoint_bytes(spec: JobSpec) -> int:
 def _step_usage(spec: JobSpec, steps: int, *, updates: int, live_steps: int) -> Usage:
     """Return one stage's storage over `steps` steps, retaining `updates` updates and `live_steps` of activations."""
     # A middle stage may need two messages for each sequence: its activation forward, and its gradient backward.
-    tensor_messages = min(2, spec.parallelism.stages - 1) * spec.training.batch_size
-    messages = steps * (1 + tensor_messages)
-    tensor_bytes = live_steps * tensor_messages * _sequence_bytes(spec)
+    num_directions, training = min(2, spec.parallelism.stages - 1), spec.training
+    messages = steps * (1 + num_directions * (training.num_microbatches if spec.is_swarm else training.batch_size))
+    tensor_bytes = live_steps * num_directions * training.batch_size * _sequence_bytes(spec)
     return Usage(updates * _update_bytes(spec) + tensor_bytes + messages * MESSAGE_BYTES, messages)
 
 
 def _step_evidence_bytes(spec: JobSpec) -> int:
-    """Return an upper bound on the evidence of one step. A report has two: the qualifying step and the false one."""
+    """Return an upper bound on the evidence of one update, which has the rows of all its local steps."""
     # A step has the weights and the gradient in fp32, and each sequence's tokens, targets and losses.
     num_vectors = 2 + OBJECTIVES[spec.training.objective].uses_reference_model  # The reference may have an adapter.
     vector_bytes = 4 * num_vectors * _max_stage_parameters(spec)
@@ -234,7 +251,21 @@ def _step_evidence_bytes(spec: JobSpec) -> int:
     num_tensors = 2 * min(2, spec.parallelism.stages - 1)
     sequence_bytes = 20 * spec.model.seq_len + MIN_BLOB_BYTES + num_tensors * _sequence_bytes(spec)
     text_bytes = max_text_bytes(spec.model, spec.training)
+    sequence_bytes += (spec.training.local_steps - 1) * (8 * spec.model.seq_len + 4)
     return vector_bytes + spec.training.batch_size * sequence_bytes + text_bytes + 2 * MIN_BLOB_BYTES
+
+
+def _max_parameters(spec: JobSpec) -> int:
+    """Return an upper bound on the trained parameters of all stages. A swarm's is close, since it sets the disk."""
+    stages, model = spec.parallelism.stages, spec.model
+    if not spec.is_swarm:
+        return stages * _max_stage_parameters(spec)
+    return model.trained_in_stage(1) + (model.num_layers + stages) * (8192 + model.dim)
+
+
+def _merged_bytes(spec: JobSpec) -> int:
+    """Return an upper bound on a swarm's merged updates of one round."""
+    return _max_parameters(spec) * (spec.training.merged_bits + 1) // 8 + spec.parallelism.stages * MIN_BLOB_BYTES
 
 
 def _max_stage_parameters(spec: JobSpec) -> int:
@@ -250,6 +281,7 @@ def _update_bytes(spec: JobSpec) -> int:
     return (
         gradient_bytes
         + spec.training.batch_size * (spec.training.published_bytes(spec.model.seq_len) + 256)
+        + 4 * (spec.training.local_steps - 1)  # Each local step has a loss.
         + MIN_BLOB_BYTES
     )
 

@@ -13,7 +13,8 @@ from typing import Final, NamedTuple
 
 from sentinel_market.node import estimates
 from sentinel_market.protocol.costs import fees, rates
-from sentinel_market.protocol.costs.workload import evaluation_seconds
+from sentinel_market.protocol.costs.storage import verifier_disk_bytes
+from sentinel_market.protocol.costs.workload import start_seconds
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import ListedRole, Listing, Machine
 from sentinel_market.submitter.options import Options
@@ -118,13 +119,21 @@ class Bids:
 
 
 def candidate_machines(compute_class: ComputeClass, options: Options, online: OnlineListings) -> list[Machine]:
-    """Return the workers' machines that are worth a plan: the cheapest for their speed, and the largest."""
+    """Return the workers' machines that are worth a plan: the cheapest for their speed, and the largest.
+
+    A swarm's cut must also suit the slowest device and the slowest link among the cheap workers that it needs.
+    """
     willing = [listing for listing in online.workers if not _find_exclusion(listing, compute_class, options, online)]
     by_value = sorted(
         willing, key=lambda item: (item.is_busy, item.hourly_price / item.machine.class_flops(compute_class))
     )
     by_size = sorted(willing, key=lambda listing: (-listing.machine.gpu_bytes, -listing.machine.host_bytes))
-    return list(dict.fromkeys(listing.machine for listing in by_value[:_MAX_CANDIDATES] + by_size[:_MAX_CANDIDATES]))
+    machines = [listing.machine for listing in by_value[:_MAX_CANDIDATES] + by_size[:_MAX_CANDIDATES]]
+    if options.replicas > 1 and by_value:
+        needed = [listing.machine for listing in by_value[: options.replicas * (options.stages or 1)]]
+        machines.append(min(needed, key=lambda machine: machine.class_flops(compute_class)))
+        machines.append(min(needed, key=lambda machine: machine.uplink))
+    return list(dict.fromkeys(machines))
 
 
 def candidate_verifiers(compute_class: ComputeClass, listings: Sequence[Listing]) -> list[Machine]:
@@ -140,13 +149,21 @@ def candidate_verifiers(compute_class: ComputeClass, listings: Sequence[Listing]
 
 
 def collect_bids(
-    spec: JobSpec, listings: Sequence[Listing], empty: Bids, *, options: Options, online: OnlineListings, gas_price: int
+    spec: JobSpec,
+    listings: Sequence[Listing],
+    empty: Bids,
+    *,
+    options: Options,
+    online: OnlineListings,
+    gas_price: int,
+    grace_period: int,
 ) -> Bids:
     """Return the bids of these machines in their order, for the role and the number that `empty` has."""
     bids = []
     rejections: Counter[Obstacle] = Counter()
     for listing in listings:
-        if obstacle := _find_exclusion(listing, spec.compute_class, options, online) or _find_misfit(spec, listing):
+        obstacle = _find_exclusion(listing, spec.compute_class, options, online)
+        if obstacle := obstacle or _find_misfit(spec, listing, grace_period):
             rejections[obstacle] += 1
         elif listing.role == "worker":
             bids.append(Bid(listing, worker_price(spec, listing)))
@@ -170,10 +187,8 @@ def verifier_price(spec: JobSpec, listing: Listing, num_verifiers: int, *, gas_p
 
 def start_fee(spec: JobSpec, listing: Listing, num_verifiers: int, *, gas_price: int) -> int:
     """Return the lowest start fee for which a verifier accepts a job."""
-    seconds = evaluation_seconds(estimates.workload_on(spec, listing.machine), spec)
-    return fees.min_start_fee(
-        spec, num_verifiers, gas_price, hourly_price=listing.hourly_price, evaluation_seconds=seconds
-    )
+    seconds = start_seconds(estimates.workload_on(spec, listing.machine), spec)
+    return fees.min_start_fee(spec, num_verifiers, gas_price, hourly_price=listing.hourly_price, start_seconds=seconds)
 
 
 def _find_exclusion(
@@ -195,7 +210,7 @@ def _find_exclusion(
     return None
 
 
-def _find_misfit(spec: JobSpec, listing: Listing) -> Obstacle | None:
+def _find_misfit(spec: JobSpec, listing: Listing, grace_period: int) -> Obstacle | None:
     """Return an obstacle if a machine lacks the sandbox, the memory, the disk or the speed for the job."""
     if spec.has_code and listing.sandbox != spec.sandbox:
         reason = f"not running Python rewards in the sandbox {spec.sandbox}"
@@ -211,4 +226,9 @@ def _find_misfit(spec: JobSpec, listing: Listing) -> Obstacle | None:
         return Obstacle(f"less than {format_gigabytes(disk_bytes)} of disk", f"use {nf4}a smaller model")
     if is_worker and not estimates.is_fast_enough(spec, machine):
         return Obstacle("too slow", "use a longer --step-seconds")
-    return None if is_worker else estimates.find_verifier_delay(spec, machine)
+    if is_worker:
+        return estimates.find_missed_round(estimates.workload_on(spec, machine), spec, grace_period=grace_period)
+    if (needed := verifier_disk_bytes(spec) + model.is_on_hub * disk_bytes) > machine.disk_bytes:
+        way_out = "use fewer --replicas or --bits, or ask a verifier's owner for a higher --max-disk-gb"
+        return Obstacle(f"less than {format_gigabytes(needed)} of disk", way_out)
+    return estimates.find_verifier_delay(spec, machine)

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from functools import partial
 from typing import Final, NamedTuple
 
+from sentinel_market.node.deterrence import USUAL_AUDITS, count_deterring_audits, find_weak_deterrence
 from sentinel_market.node.estimates import job_workload
 from sentinel_market.protocol.costs.hardware import slowest_machine
 from sentinel_market.protocol.costs.storage import find_storage_excess
@@ -21,6 +21,7 @@ from sentinel_market.submitter.quoting import bids, pricing
 from sentinel_market.submitter.quoting.links import plan_job_training
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, OtherOffer
 from sentinel_market.submitter.quoting.rounds import fit_to_verifier
+from sentinel_market.submitter.quoting.swarm import choose_local_steps
 from sentinel_market.submitter.quoting.verifiers import eligible_verifiers, is_avoided, rank_verifiers
 from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.train.config.options import given_or
@@ -75,13 +76,36 @@ def plan_job(request: JobRequest) -> JobPlan:
             best = plan
     if isinstance(best, _Refusal):
         raise ConfigError("; ".join(best.obstacle))
-    return best
+    return _fit_audits(request, best) if best.spec.is_swarm else best
+
+
+def _fit_audits(request: JobRequest, plan: JobPlan) -> JobPlan:
+    """Return a swarm's plan with the fewest audits that deter, unless the options give them. Raises ConfigError."""
+    options, rules = request.options, request.rules
+    terms = pricing.plan_terms(plan, options, rules)
+    num_audits = 0
+    while options.num_audits is None and not plan.spec.audits_every_step:
+        # Workers ask for the time that they wait, so more audits raise the price, which may call for more audits.
+        num_audits = max(num_audits, count_deterring_audits(plan.spec, terms.stake, terms.highest_price))
+        if num_audits == plan.spec.verification.num_audits:
+            break
+        spec = replace(plan.spec, verification=VerificationSection(num_audits=num_audits))
+        if isinstance(outcome := _staff(request, spec, _listed_verifiers(request)), _Refusal):
+            break
+        plan = replace(outcome, other_offer=plan.other_offer)
+        terms = pricing.plan_terms(plan, options, rules)
+    court = rules.describe_court(plan.spec)
+    if obstacle := find_weak_deterrence(
+        plan.spec, court, verifiers=terms.verifiers, stake=terms.stake, highest_price=terms.highest_price
+    ):
+        raise ConfigError("; ".join(obstacle))
+    return plan
 
 
 def _list_variants(request: JobRequest) -> Iterator[JobRequest]:
     """Yield the request with more stages, as far as the options and the network allow."""
     options, rules = request.options, request.rules
-    if options.stages is not None or OBJECTIVES[options.objective].needs_whole_model:
+    if options.stages or given_or(options.local_steps, 1) > 1 or OBJECTIVES[options.objective].needs_whole_model:
         return
     num_slots = min(len(rules.online.workers), rules.bounds.max_slots)
     for stages in _STAGE_CHOICES:
@@ -195,6 +219,8 @@ def _find_class_obstacle(request: JobRequest, compute_class: ComputeClass) -> Ob
         return Obstacle("the portable class has its own arithmetic, and no bf16", "use --precision fp32")
     if compute_class.tensor_parallel > 1 and request.model.method != "lora":
         return Obstacle(f"the compute class {compute_class} trains only adapters", "use --method lora")
+    if compute_class.tensor_parallel > 1 and given_or(request.options.local_steps, 1) > 1:
+        return Obstacle(f"the compute class {compute_class} takes no local steps", "use --local-steps 1")
     return None
 
 
@@ -203,7 +229,15 @@ def _staff(request: JobRequest, spec: JobSpec, listed_verifiers: Sequence[Listin
     options, rules = request.options, request.rules
 
     def collect(listings: Sequence[Listing], empty: bids.Bids) -> bids.Bids:
-        return bids.collect_bids(spec, listings, empty, options=options, online=rules.online, gas_price=rules.gas_price)
+        return bids.collect_bids(
+            spec,
+            listings,
+            empty,
+            options=options,
+            online=rules.online,
+            gas_price=rules.gas_price,
+            grace_period=rules.grace_period,
+        )
 
     verifiers = collect(listed_verifiers, bids.Bids(role="verifier", needed=pricing.count_verifiers(options)))
     verifiers = pricing.affordable_verifiers(verifiers, options)
@@ -228,7 +262,11 @@ def _staff(request: JobRequest, spec: JobSpec, listed_verifiers: Sequence[Listin
     )
     if excess := find_storage_excess(spec, verifiers.needed, rules.caps):
         return _Refusal(3, excess)
-    return JobPlan(workload=workload, spec=spec, workers=workers, verifiers=verifiers, stake=stake)
+    plan = JobPlan(workload=workload, spec=spec, workers=workers, verifiers=verifiers, stake=stake)
+    # The price is set later. Another class, or more stages, may have the judges that this plan lacks.
+    court = rules.describe_court(spec)
+    obstacle = find_weak_deterrence(spec, court, verifiers=plan.verifier_accounts, stake=stake, highest_price=0)
+    return _Refusal(4, obstacle) if obstacle else plan
 
 
 def _draft_jobs(
@@ -245,12 +283,19 @@ def _draft_jobs(
         precision=options.precision or compute_class.default_precision,
         objective=options.objective,
         sampling=request.sampling,
+        local_steps=given_or(options.local_steps, 1),
         portable=compute_class.kind == "portable",
+        chain_seconds=request.rules.chain_seconds,
     )
-    fit = partial(job_workload, worker=worker, verifier=verifier)
-    verification = VerificationSection(audit=options.audit, num_audits=given_or(options.num_audits, _NUM_AUDITS))
+    num_audits = given_or(options.num_audits, USUAL_AUDITS if workload.is_swarm else _NUM_AUDITS)
+    verification = VerificationSection(audit=options.audit, num_audits=num_audits)
+
+    def fit(spec: TrainSpec) -> JobWorkload:
+        return replace(job_workload(spec, worker, verifier), chain_seconds=workload.chain_seconds)
 
     def write(fitted: JobWorkload) -> TrainSpec:
+        if fitted.is_swarm and options.local_steps is None:
+            fitted = replace(fitted, local_steps=choose_local_steps(request, fitted, compute_class, verification))
         return request.to_spec(plan_job_training(fitted, request.shape, options), fitted.parallelism, compute_class)
 
     for spec in draft_specs(workload, options, write=write, fit=fit):

@@ -181,8 +181,11 @@ def _max_stake(terms: Terms, rules: NetworkRules) -> int:
 
 
 def _choose_stake(spec: JobSpec, options: Options, rules: NetworkRules, *, price: int) -> int:
-    """Return the stake of a slot. By default it is the slot's pay at `price`, within the network's bounds."""
-    earnings = price * spec.training.steps // spec.parallelism.replicas
+    """Return the stake of a slot. By default it is the slot's pay at `price`, within the network's bounds.
+
+    Only the slash deters in a swarm, so its stake is the pay at twice that price, where the auction usually ends.
+    """
+    earnings = (2 if spec.is_swarm else 1) * price * math.ceil(spec.training.steps / spec.parallelism.replicas)
     return given_or(_parse_amount_option(options, "stake"), max(rules.min_stake, min(rules.bounds.max_stake, earnings)))
 
 

@@ -131,6 +131,8 @@ def quote_continuation(earlier: EarlierJob, changes: Mapping[str, Any], rules: N
     changes = dict(changes)
     if changes.get("verifiers") or changes.get("num_verifiers"):
         changes = {"num_verifiers": None, "threshold": None} | changes
+    if changes.get("replicas", 1) != 1:
+        changes = {"round_steps": None} | changes
     if not changes.get("allowed_workers"):  # The data never gets more readers unasked.
         changes["allowed_workers"] = earlier.allowed_workers
     return make_quote(prepare_continuation(earlier, changes, Options), rules, earlier)

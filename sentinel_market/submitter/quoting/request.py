@@ -6,8 +6,9 @@ from dataclasses import dataclass, field
 
 from sentinel_market.network.chain.deployment import Bounds, Deployment
 from sentinel_market.network.manifest import Network
+from sentinel_market.node.deterrence import CourtState
 from sentinel_market.protocol.costs.workload import JobWorkload, training_seconds
-from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.job import JobSpec, is_slashable
 from sentinel_market.protocol.limits import DEFAULT_CAPS, StorageCaps
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.bids import Bids, OnlineListings
@@ -21,6 +22,7 @@ class NetworkRules:
     Attributes:
         min_stake, min_deposit, countersignatures, grace_period, slashable_period: See `Deployment`.
         gas_price, storage_price, slashing_classes, test_token: See `Manifest`.
+        chain_seconds: See `JobWorkload`.
         fee_bps: The coordinator's fee, in basis points of the pay.
         bounds: The upper limits that the contract sets on a job's size, duration, prices and stake.
         submitter: The account that would pay, or "" if there is no key yet.
@@ -36,6 +38,7 @@ class NetworkRules:
     slashable_period: int
     gas_price: int = 0
     storage_price: int = 0
+    chain_seconds: float = field(default=6.0, compare=False)
     fee_bps: int
     bounds: Bounds
     submitter: str = ""
@@ -56,10 +59,22 @@ class NetworkRules:
             slashable_period=deployment.slashable_period,
             gas_price=network.gas_price,
             storage_price=network.storage_price,
+            # The record waits for its block and its confirmations. Then the coordinator polls, and then a worker.
+            chain_seconds=(network.confirmations + 3) * network.poll_seconds,
             fee_bps=deployment.coordinator_fee_bps,
             bounds=deployment.bounds,
             slashing_classes=network.slashing_classes,
             test_token=network.test_token,
+        )
+
+    def describe_court(self, spec: JobSpec) -> CourtState:
+        """Return the network's means to slash in a job."""
+        listings = filter(None, map(self.online.find_verifier, self.admitted))
+        return CourtState(
+            slashes=is_slashable(spec.compute_class, self.slashing_classes, test_token=self.test_token),
+            judges=tuple(filter(self.online.serves_model, listings)),
+            countersignatures=self.countersignatures,
+            slashable_period=self.slashable_period,
         )
 
 

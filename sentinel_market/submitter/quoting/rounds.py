@@ -6,6 +6,7 @@ import math
 from dataclasses import replace
 from typing import Final
 
+from sentinel_market.node.estimates import CUT_MARGIN
 from sentinel_market.protocol.costs.hardware import downlink
 from sentinel_market.protocol.costs.rates import STEP_TIMEOUT_FACTOR
 from sentinel_market.protocol.costs.workload import (
@@ -16,7 +17,12 @@ from sentinel_market.protocol.costs.workload import (
     stepping_seconds,
 )
 from sentinel_market.protocol.job import JobSpec, RoundsSection
-from sentinel_market.protocol.limits import MAX_AUDIT_SECONDS, MAX_ROUND_SECONDS, STALL_TIMEOUT_SECONDS
+from sentinel_market.protocol.limits import (
+    MAX_AUDIT_SECONDS,
+    MAX_RECORD_SECONDS,
+    MAX_ROUND_SECONDS,
+    STALL_TIMEOUT_SECONDS,
+)
 from sentinel_market.protocol.rounds import max_stall_seconds
 from sentinel_market.submitter.options import Options
 from sentinel_market.train.config.options import given_or
@@ -27,6 +33,7 @@ _USUAL_ROUND_SECONDS: Final = 300
 """The work of this time is worth much more than the gas of its record."""
 _MIN_ROUND_STEPS: Final = 8
 """Each round has an audit, so with fewer steps a verifier would repeat much of the training."""
+_MIN_CUT_SECONDS: Final = 60
 _MIN_STEP_TIMEOUT_SECONDS: Final = 30
 _MAX_STEP_TIMEOUT_SECONDS: Final = 86_400
 _TIMEOUT_SECONDS: Final = 120
@@ -36,15 +43,15 @@ _MIN_CHECKPOINT_ROUNDS: Final = 3
 """The coordinator deletes once in `checkpoint_steps`, and a submitter needs time to download a running job."""
 _MAX_CATCH_UP_SECONDS: Final = 3000
 _SLOW_VERIFIER_FACTOR: Final = 2
-_NEGLIGIBLE_CHECKING_SECONDS: Final = 600
-"""No audit is given up to shorten a job that the verifiers check within this time."""
+NEGLIGIBLE_SECONDS: Final = 600
+"""Neither audits nor synchronous steps are given up to shorten a job that takes less than this."""
 
 
 def fit_to_verifier(workload: JobWorkload, spec: JobSpec, options: Options) -> JobSpec:
     """Return the job file with rounds, audits and evaluations that its verifier can handle. Given options are kept.
 
     While a slow verifier holds up the workers, fewer steps are drawn, and then the rounds get longer. Each round keeps
-    its last audit, which makes skipping steps unprofitable.
+    its last audit, which makes skipping steps unprofitable. A swarm's audits follow from its stake instead.
     """
 
     def with_round_steps(current: JobSpec, steps: int | None) -> JobSpec:
@@ -55,6 +62,8 @@ def fit_to_verifier(workload: JobWorkload, spec: JobSpec, options: Options) -> J
     while may_shrink and spec.training.eval_sequences > 1 and not can_evaluate_in_time(workload, spec):
         spec = replace(spec, training=replace(spec.training, eval_sequences=spec.training.eval_sequences // 2))
     spec = with_round_steps(spec, options.round_steps)
+    if spec.is_swarm:
+        return spec
     while options.num_audits is None and spec.verification.num_audits > 0 and _is_held_up(workload, spec):
         spec = replace(spec, verification=replace(spec.verification, num_audits=spec.verification.num_audits - 1))
     if options.round_steps is not None:
@@ -80,13 +89,13 @@ def _is_held_up(workload: JobWorkload, spec: JobSpec) -> bool:
     """Return whether fewer audits would shorten the job, and the verifier's speed is the cause."""
     if spec.audits_every_step or not has_slow_verifier(workload, spec.training):
         return False
-    return checking_seconds(workload, spec) > max(_NEGLIGIBLE_CHECKING_SECONDS, stepping_seconds(workload, spec))
+    return checking_seconds(workload, spec) > max(NEGLIGIBLE_SECONDS, stepping_seconds(workload, spec))
 
 
 def _max_round_steps(workload: JobWorkload, training: TrainingSection, options: Options) -> int:
     step_seconds = workload.step_seconds(training.batch_size, training.bits)
     by_time = int(given_or(options.round_seconds, MAX_ROUND_SECONDS) / step_seconds)
-    return min(by_time, training.steps // (_MIN_ROUNDS * workload.parallelism.replicas))
+    return min(by_time, training.steps // _MIN_ROUNDS)
 
 
 def plan_rounds(
@@ -95,37 +104,40 @@ def plan_rounds(
     """Return the length of a round, the steps between two uploaded checkpoints, and the timeouts.
 
     By default a round has five minutes or eight steps, whichever is longer, and a job has at least ten rounds. A worker
-    may be ten times slower than assumed, and may take twice as long as assumed to catch up with the job.
+    may be ten times slower than assumed, and may take twice as long as assumed to catch up with the job. A swarm's cut
+    admits workers that are half as fast.
     """
-    num_replicas = workload.parallelism.replicas
+    num_replicas, local_steps = workload.parallelism.replicas, training.local_steps
     step_seconds = workload.step_seconds(training.batch_size, training.bits)
     usual_steps = max(_MIN_ROUND_STEPS, int(_USUAL_ROUND_SECONDS / step_seconds))
     round_steps = given_or(options.round_steps, max(1, min(usual_steps, _max_round_steps(workload, training, options))))
-    if num_replicas > 1:
-        round_steps = training.local_steps
-    round_seconds = min(MAX_ROUND_SECONDS, max(_USUAL_ROUND_SECONDS, math.ceil(round_steps * step_seconds)))
+    round_seconds = max(_USUAL_ROUND_SECONDS, math.ceil(round_steps * step_seconds))
+    if workload.is_swarm:
+        round_steps = local_steps
+        round_seconds = max(_MIN_CUT_SECONDS, math.ceil(2 * CUT_MARGIN * local_steps * step_seconds))
 
     download_seconds = workload.catch_up_seconds(0, training.bits)
-    replay_seconds = workload.catch_up_seconds(1, training.bits) - download_seconds
-    checkpoint_steps = _MIN_CHECKPOINT_ROUNDS * round_steps * num_replicas
-    if num_replicas == 1:
-        longest_replay = int((_MAX_CATCH_UP_SECONDS - download_seconds) / replay_seconds)
-        steps_for_uplink = choose_checkpoint_steps(workload.checkpoint_seconds(), step_seconds)
-        checkpoint_steps = min(max(checkpoint_steps, steps_for_uplink), longest_replay)
+    longest_replay = local_steps * int(
+        (_MAX_CATCH_UP_SECONDS - download_seconds) / workload.follow_seconds(training.bits)
+    )
+    pace_seconds = workload.pace_seconds(training.batch_size, training.bits)
+    steps_for_uplink = choose_checkpoint_steps(workload.checkpoint_seconds(), pace_seconds / num_replicas)
+    checkpoint_steps = min(max(_MIN_CHECKPOINT_ROUNDS * round_steps * num_replicas, steps_for_uplink), longest_replay)
     checkpoint_steps = given_or(options.checkpoint_steps, max(1, min(checkpoint_steps, training.steps)))
     catch_up_seconds = workload.longest_catch_up_seconds(
         training, checkpoint_steps=checkpoint_steps, round_steps=round_steps
     )
     catch_up_seconds += 8 * data_bytes / downlink(workload.worker)
 
-    step_timeout = max(_MIN_STEP_TIMEOUT_SECONDS, math.ceil(STEP_TIMEOUT_FACTOR * step_seconds))
+    step_timeout = math.ceil(max(_MIN_STEP_TIMEOUT_SECONDS / local_steps, STEP_TIMEOUT_FACTOR * step_seconds))
     timeout = _TIMEOUT_SECONDS + math.ceil(2 * catch_up_seconds)
     return RoundsSection(
         steps=round_steps,
-        seconds=given_or(options.round_seconds, round_seconds),
+        seconds=given_or(options.round_seconds, min(round_seconds, MAX_ROUND_SECONDS)),
         step_seconds=given_or(options.step_seconds, min(step_timeout, _MAX_STEP_TIMEOUT_SECONDS)),
         timeout_seconds=given_or(options.timeout_seconds, min(timeout, STALL_TIMEOUT_SECONDS)),
-        audit_seconds=min(MAX_AUDIT_SECONDS, int(workload.audit_seconds(training.batch_size))),
+        audit_seconds=min(MAX_AUDIT_SECONDS, int(local_steps * workload.audit_seconds(training.batch_size))),
+        record_seconds=min(MAX_RECORD_SECONDS, math.ceil(workload.record_seconds(training.batch_size, training.bits))),
         checkpoint_steps=checkpoint_steps,
         keep_history=options.keep_history,
     )

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from sentinel_market.node.estimates import memory_plans
 from sentinel_market.protocol.costs.fees import planned_storage_bytes
 from sentinel_market.protocol.costs.hardware import downlink
+from sentinel_market.protocol.costs.storage import verifier_disk_bytes
 from sentinel_market.protocol.costs.workload import JobWorkload, computing_share, count_audits, download_bytes
-from sentinel_market.protocol.job import JobSpec, is_slashable
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import REPLAY_SHARE
 from sentinel_market.protocol.market import Terms
 from sentinel_market.protocol.rounds import audited_share
@@ -20,6 +23,8 @@ from sentinel_market.train.planning.summary import format_memory
 from sentinel_market.train.planning.workload import count_evaluations, stored_base_bytes
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.text import format_count, format_duration, format_gigabytes, format_speed
+
+_SLOW_PIPELINE_SHARE: Final = 0.5
 
 
 def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: int) -> dict[str, list[str]]:
@@ -42,6 +47,7 @@ def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: i
             *([shard_note] if spec.data.shards else []),
         ],
         "Workers": [*_describe_workers(spec, workload), *_describe_bids(plan.workers)],
+        "Rounds": _describe_rounds(spec, workload),
         "Class": _describe_class(plan, terms),
         "Memory": [*_describe_memory(spec, workload), *_describe_streaming(spec, workload)],
         "Disk": _describe_disks(plan),
@@ -71,7 +77,8 @@ def _describe_workers(spec: JobSpec, workload: JobWorkload) -> list[str]:
     sentences = [
         f"{stages * replicas} (stages: {stages}, replicas: {replicas}), "
         f"on {workload.worker.device}, in {training.precision}.",
-        f"With {training.bits}-bit gradients and an uplink of {workload.worker.uplink / 1e6:,.4g} Mbit/s, "
+        f"With {training.bits}-bit {'updates' if spec.is_swarm else 'gradients'} and an uplink of "
+        f"{workload.worker.uplink / 1e6:,.4g} Mbit/s, "
         f"a worker keeps {100 * computing_share(workload, spec):.0f} % of its throughput.",
     ]
     if stages > 1:
@@ -80,7 +87,27 @@ def _describe_workers(spec: JobSpec, workload: JobWorkload) -> list[str]:
         )
         coding = f"{training.activation_bits} bits" if training.activation_bits else training.precision
         sentences.append(f"Stages send activations in {coding}, and idle for {100 * bubble:.0f} % of a step.")
+    if stages > 1 and spec.is_swarm and computing_share(workload, spec) < _SLOW_PIPELINE_SHARE:
+        sentences.append(
+            "Pipelines of small models are slow, above all on home links: they send activations, and wait for a merge "
+            "in every step. Where the model fits one worker, `--stages 1` allows local steps."
+        )
     return sentences
+
+
+def _describe_rounds(spec: JobSpec, workload: JobWorkload) -> list[str]:
+    if not spec.is_swarm:
+        return []
+    training = spec.training
+    update = format_duration(training.local_steps * workload.step_seconds(training.batch_size, training.bits))
+    audit = format_duration(training.local_steps * workload.audit_seconds(training.batch_size))
+    num_audits = spec.parallelism.stages * count_audits(spec) / training.local_steps
+    return [
+        f"A worker needs {update} for an update with its transfers, and the verifiers "
+        f"{format_duration(spec.rounds.record_seconds)} to merge and record them all.",
+        f"A round goes on without stragglers after {format_duration(spec.rounds.seconds)}. All wait for about "
+        f"{format_count(max(1, round(num_audits)), 'audit')} of {audit} in the whole job.",
+    ]
 
 
 def _describe_bids(workers: Bids) -> list[str]:
@@ -133,9 +160,11 @@ def _describe_streaming(spec: JobSpec, workload: JobWorkload) -> list[str]:
 
 def _describe_disks(plan: JobPlan) -> list[str]:
     model, workload = plan.spec.model, plan.workload
-    if not model.files:
-        return []
     sentences = []
+    if needed := verifier_disk_bytes(plan.spec):
+        sentences.append(f"A verifier keeps up to {format_gigabytes(needed)} of updates and checkpoints.")
+    if not model.files:
+        return sentences
     for bids, machine, stages in (
         (plan.workers, workload.worker, plan.spec.parallelism.stages),
         (plan.verifiers, workload.verifier, 1),
@@ -165,21 +194,23 @@ def _describe_audits(spec: JobSpec, rules: NetworkRules, surcharge: int) -> list
             f"About {percent} % of the steps are audited: a verifier replays them bit for bit. That deters skipped "
             f"work, but a backdoor could slip through; `--audit all` rules it out for {show_amount(surcharge)} more."
         ]
-    compute_class = spec.compute_class
-    if not is_slashable(compute_class, rules.slashing_classes, test_token=rules.test_token):
+    court = rules.describe_court(spec)
+    num_judges = sum(spec.compute_class in judge.machine.classes for judge in court.judges)
+    report_seconds = spec.rounds.audit_seconds * (1 + 1 / spec.training.local_steps)
+    if not court.slashes:
         sentences.append(
             "A cheating worker is dropped and forfeits the round's pay, but is not slashed, because this network "
             "has not enabled slashing for this compute class."
         )
-    elif (num_judges := _count_judges(spec, rules)) <= rules.countersignatures:
+    elif num_judges <= rules.countersignatures:
         sentences.append(
             f"A cheating worker is dropped, but not slashed, because a slash needs {1 + rules.countersignatures} "
             f"verifiers that can replay this job, and the network now has {num_judges}."
         )
-    elif 2 * spec.rounds.audit_seconds > (limit := REPLAY_SHARE * rules.slashable_period):
+    elif report_seconds > (limit := REPLAY_SHARE * rules.slashable_period):
         sentences.append(
             "A cheating worker is dropped, but probably not slashed, because a second verifier needs "
-            f"{format_duration(2 * spec.rounds.audit_seconds)} for a report, and this network allows "
+            f"{format_duration(report_seconds)} for a report, and this network allows "
             f"{format_duration(limit)}."
         )
     return sentences
@@ -187,7 +218,7 @@ def _describe_audits(spec: JobSpec, rules: NetworkRules, surcharge: int) -> list
 
 def _describe_slow_verifier(spec: JobSpec, workload: JobWorkload) -> list[str]:
     training = spec.training
-    if not has_slow_verifier(workload, training):
+    if spec.is_swarm or not has_slow_verifier(workload, training):
         return []
     audit = format_duration(workload.audit_seconds(training.batch_size))
     step = format_duration(workload.step_seconds(training.batch_size, training.bits))
@@ -197,13 +228,6 @@ def _describe_slow_verifier(spec: JobSpec, workload: JobWorkload) -> list[str]:
         f"A verifier needs {audit} for a step, and a worker {step}. The time and the price include the waits for "
         f"about {audits}, with those of flagged steps, and {evaluations}."
     ]
-
-
-def _count_judges(spec: JobSpec, rules: NetworkRules) -> int:
-    """Return how many admitted verifiers have the job's compute class and its model."""
-    admitted, online = rules.admitted, rules.online
-    listings = [listing for listing in map(online.find_verifier, admitted) if listing is not None]
-    return sum(spec.compute_class in item.machine.classes and online.serves_model(item) for item in listings)
 
 
 def _describe_verifiers(terms: Terms, workload: JobWorkload) -> list[str]:

@@ -57,7 +57,10 @@ class TrainOptions(spec.Hyperparameters):
         3, "Number of training epochs.", group=COMMON, inherit="never"
     )
     steps: spec.Steps | None = option(
-        None, "Number of steps of all replicas together, which overrides the epochs.", group=COMMON, inherit="never"
+        None,
+        "Number of steps of all replicas together, which overrides the epochs. A swarm rounds it up to whole updates.",
+        group=COMMON,
+        inherit="never",
     )
     batch_size: Annotated[int, Field(ge=1, le=1_000_000)] | None = option(
         None, "Examples per step, or completions per step in GRPO. Default: about 8, and more on a GPU.", group=COMMON

@@ -321,8 +321,8 @@ class TrainingSection(Hyperparameters):
 
     @property
     def merged_bits(self) -> GradientBits:
-        """The bit width of a swarm's merged update. A mean has finer steps than its terms, so 2 bits are too few."""
-        return 4 if self.bits == 2 else self.bits
+        """The bit width of a swarm's merged update."""
+        return merged_bits(self.bits)
 
     @property
     def main_metric(self) -> Literal["loss", "reward"]:
@@ -544,6 +544,11 @@ def describe_errors(error: ValidationError) -> list[str]:
             sentence = f"{location:.80} is {value:.60}: {sentence}"
         problems.append(escape_controls(sentence[:300]))
     return problems
+
+
+def merged_bits(bits: GradientBits) -> GradientBits:
+    """Return the bit width of the mean of such updates. It has finer steps than its terms, so 2 bits are too few."""
+    return 4 if bits == 2 else bits
 
 
 def max_text_bytes(model: ModelSection, training: TrainingSection) -> int:

@@ -1,7 +1,7 @@
 """Estimates of the peak memory of a run, in bytes. They assume that every sequence has the full length.
 
 The `stage_` functions are for a process that trains one pipeline stage. The `replay_` functions are for one that holds
-all stages and follows every replica, and so can replay any step. They count the base model, the activations of a pass,
+all stages, and so can replay any step of any replica. They count the base model, the activations of a pass,
 and *vectors*: fp32 copies of a stage's trained weights, or tensors of that size. *Device* is the GPU, and *host* the
 main memory. `group` is the number of microbatches with which the layers are streamed (see `streaming`), or RESIDENT.
 """
@@ -66,10 +66,14 @@ _WEIGHTS_PER_SCALE_BYTE: Final = 128
 _RECURRENT_COPIES: Final = 24
 # Flat vectors for training a stage: the module, its gradient and masks, two checkpoints, and an update on its way.
 _STAGE_VECTORS: Final = 12
-# Flat vectors for replays: the module and its masks, the agreed and the next checkpoint, and the file of one.
-_PIPELINE_VECTORS: Final = 12
-# For each replica (copy of the model), there is also a checkpoint, and a step for a later replay.
-_REPLICA_VECTORS: Final = 5
+# A swarm's worker also writes the file of each new checkpoint, to compare its digest.
+_SWARM_STAGE_VECTORS: Final = 17
+# Flat vectors for replays: the module and its masks, three checkpoints, the file of one, and a step for a later replay.
+_PIPELINE_VECTORS: Final = 17
+# A swarm's are the module and its masks, and the weights of this round, of the previous one and of an evaluation.
+_SWARM_VECTORS: Final = 4
+# Its checkpoints are on the disk. The merge reads, advances and writes one stage at a time.
+_MERGE_VECTORS: Final = 12
 # A replay needs this many more vectors of its stage.
 _REPLAY_VECTORS: Final = 4
 # Of all these, a GPU holds the module's weights, the step's gradient and that of one microbatch.
@@ -146,7 +150,8 @@ def replay_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
 
 def replay_device_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
     """Return the GPU memory of the most expensive replay."""
-    vectors = _DEVICE_VECTORS * sum(_vector_bytes(spec, stage) for stage in range(spec.parallelism.stages))
+    sizes = [_vector_bytes(spec, stage) for stage in range(spec.parallelism.stages)]
+    vectors = sum(sizes) + (_DEVICE_VECTORS - 1) * (max(sizes) if spec.is_swarm else sum(sizes))
     base = base_bytes(spec, precision=spec.training.precision, group=group)
     return GPU_RUNTIME_BYTES + base + vectors + _largest_pass_bytes(spec, "cuda", group)
 
@@ -154,6 +159,14 @@ def replay_device_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
 def replay_host_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
     """Return the main memory of replays on a GPU."""
     return _replay_state_bytes(spec, group) + _pinned_bytes(spec, group)
+
+
+def round_update_bytes(spec: TrainSpec) -> int:
+    """Return the main memory in which one process keeps all updates of a swarm's round, and their mean."""
+    if not spec.is_swarm:
+        return 0
+    vectors = sum(_vector_bytes(spec, stage) for stage in range(spec.parallelism.stages))
+    return (spec.parallelism.replicas + 1) * _decoded_bytes(spec, vectors)
 
 
 def generation_bytes(model: ModelSection, *, rows: int, length: int, precision: Precision, device_type: str) -> int:
@@ -173,17 +186,31 @@ def generation_bytes(model: ModelSection, *, rows: int, length: int, precision: 
 
 def _stage_state_bytes(spec: TrainSpec, stage: int, group: int) -> int:
     tensors = 2 * _boundary_bytes(spec) + _waiting_bytes(spec, stage, group)
-    return PROGRAM_BYTES + spec.data.size + _STAGE_VECTORS * _vector_bytes(spec, stage) + tensors
+    copies = _SWARM_STAGE_VECTORS if spec.is_swarm else _STAGE_VECTORS
+    return PROGRAM_BYTES + spec.data.size + copies * _vector_bytes(spec, stage) + tensors + _local_rows_bytes(spec)
 
 
 def _replay_state_bytes(spec: TrainSpec, group: int) -> int:
     stages = range(spec.parallelism.stages)
     vectors = [_vector_bytes(spec, stage) for stage in stages]
-    copies = _PIPELINE_VECTORS + _REPLICA_VECTORS * spec.parallelism.replicas
-    # The pipeline's tensors of two steps are held, and a replay computes those of one stage again.
-    tensors = (2 * len(stages) + 1) * _boundary_bytes(spec)
+    if spec.is_swarm:  # The other replicas' tensors are on the disk.
+        state = _SWARM_VECTORS * sum(vectors) + _decoded_bytes(spec, sum(vectors)) + _MERGE_VECTORS * max(vectors)
+    else:
+        state = _PIPELINE_VECTORS * sum(vectors) + _REPLAY_VECTORS * max(vectors)
+    # The pipeline's tensors of two steps are held, or in a swarm of one. A replay computes those of one stage again.
+    tensors = ((1 if spec.is_swarm else 2) * len(stages) + 1) * _boundary_bytes(spec)
     tensors += max(_waiting_bytes(spec, stage, group) for stage in stages)
-    return PROGRAM_BYTES + spec.data.size + copies * sum(vectors) + _REPLAY_VECTORS * max(vectors) + tensors
+    return PROGRAM_BYTES + spec.data.size + state + tensors + _local_rows_bytes(spec)
+
+
+def _decoded_bytes(spec: TrainSpec, vector_bytes: int) -> int:
+    """Return the size of an update in memory, where a quantized element takes a byte."""
+    return vector_bytes if spec.training.bits == 32 else vector_bytes // _FLOAT_BYTES
+
+
+def _local_rows_bytes(spec: TrainSpec) -> int:
+    """Return the size of the tokens and the targets of an update's further local steps, with one copy."""
+    return 16 * (spec.training.local_steps - 1) * spec.training.batch_size * spec.model.seq_len
 
 
 def _waiting_bytes(spec: TrainSpec, stage: int, group: int) -> int:
@@ -225,6 +252,8 @@ def _pass_bytes(spec: TrainSpec, stage: int, device_type: str, *, group: int = R
     workspace = _decoding_bytes(model, device_type, portable=portable)
     if portable:
         workspace += _tile_bytes(spec) + model.num_layers * model.layer_weights // _WEIGHTS_PER_SCALE_BYTE
+    if spec.training.local_steps > 1:
+        workspace += 2 * _vector_bytes(spec, stage)  # These are the moments of the inner AdamW.
     if OBJECTIVES[spec.training.objective].uses_reference_model:
         activations += _vector_bytes(spec, stage)  # The reference model may have an adapter.
     if stage < spec.parallelism.stages - 1:

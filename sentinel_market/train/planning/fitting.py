@@ -52,6 +52,7 @@ def fit_workload(spec: TrainSpec, hardware: Hardware, *, all_stages: bool) -> Wo
         objective=spec.training.objective,
         sampling=spec.training.sampling,
         microbatch_size=spec.training.microbatch_size,
+        local_steps=spec.training.local_steps,
         activation_checkpointing=streaming is not None or needs_activation_checkpointing(spec, stage=0),
         portable=spec.compute_class.kind == "portable",
         streaming=streaming,

@@ -1,6 +1,6 @@
 """Chooses the batch size, the learning rate and the evaluations that suit the data and the machine.
 
-All functions are pure, and never change a value that the options give.
+All functions are pure, and keep each value that the options give. Only the steps are rounded up to whole updates.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ _MIN_STEPS: Final = 24
 _MIN_STEPS_WHEN_ENLARGED: Final = 50
 _MIN_STEPS_WHEN_BUSY: Final = 200
 """Over this many steps a GPU idles for a few minutes at most, which is not worth giving up updates for."""
+_MAX_SWARM_GROWTH: Final = 8
+"""A swarm's batch is that of all replicas together, so a model soon learns less from a larger one."""
 _MICROBATCH_TOKENS: Final = 1024
 """On a CPU a larger microbatch needs more memory, and is hardly faster."""
 _PORTABLE_MICROBATCH_TOKENS: Final = 2048
@@ -67,7 +69,8 @@ def choose_batch_size(workload: Workload, data: DataShape, options: TrainOptions
     sequence_seconds = workload.compute_seconds(workload.microbatch_size) / workload.microbatch_size
     if workload.hardware.has_gpu:
         # A GPU idles while the CPU runs the optimizer, and in a microbatch that is not full.
-        busy_seconds = workload.optimizer_seconds() / OVERHEAD_SHARE
+        idle_seconds = workload.optimizer_seconds() if workload.local_steps == 1 else 0.0
+        busy_seconds = (idle_seconds + workload.inner_seconds(workload.hardware)) / OVERHEAD_SHARE
         busy_size = workload.microbatch_size * math.ceil(busy_seconds / sequence_seconds / workload.microbatch_size)
         affordable_size = sequences_read // max(_MIN_STEPS_WHEN_BUSY, given_steps)
         batch_size = max(batch_size, min(busy_size, affordable_size, MAX_BATCH_SIZE))
@@ -78,7 +81,11 @@ def choose_batch_size(workload: Workload, data: DataShape, options: TrainOptions
     group = workload.streaming.group if workload.streaming else 1
     size_that_fills = math.ceil((workload.parallelism.stages - 1) * group * workload.microbatch_size / OVERHEAD_SHARE)
     largest_size = min(MAX_BATCH_SIZE, sequences_read // max(_MIN_STEPS_WHEN_ENLARGED, given_steps))
-    return max(1, batch_size, min(max(size_that_hides_upload, size_that_fills), largest_size))
+    batch_size = max(1, batch_size, min(size_that_hides_upload, largest_size))
+    if workload.is_swarm:
+        usual_size = max(data.sequences_for(_EXAMPLES_PER_STEP), workload.microbatch_size)
+        batch_size = min(batch_size, _MAX_SWARM_GROWTH * usual_size)
+    return max(batch_size, min(size_that_fills, largest_size))
 
 
 def choose_learning_rate(workload: Workload) -> float:
@@ -117,7 +124,7 @@ def plan_training(
     upload_seconds: float = 0.0,
     evaluation_speed: float = 1.0,
 ) -> TrainingSection:
-    """Return the training settings, with the workload's precision and microbatches.
+    """Return the training settings, with the workload's precision, microbatches and local steps.
 
     Args:
         upload_seconds: The time to send a step's gradient to another machine. A default step takes at least as long.
@@ -125,9 +132,10 @@ def plan_training(
     """
     batch_size = choose_batch_size(workload, data, options, upload_seconds=upload_seconds)
     sequences_per_epoch = data.sequences * (workload.sampling.group_size if workload.sampling else 1)
-    local_steps = given_or(options.local_steps, 1)
+    local_steps = workload.local_steps
     round_steps = options.replicas * local_steps
     steps = options.steps or round_steps * math.ceil(sequences_per_epoch * options.epochs / batch_size / round_steps)
+    steps += -steps % local_steps
     learning_rate = options.learning_rate or choose_learning_rate(workload)
     num_evaluations, eval_sequences = choose_evaluation(
         workload, data, options, trained_sequences=int(evaluation_speed * steps * batch_size)

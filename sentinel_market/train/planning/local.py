@@ -15,7 +15,7 @@ from sentinel_market.train.config.hardware import MAX_RATE, Hardware
 from sentinel_market.train.config.options import PORTABLE, TrainOptions, given_or
 from sentinel_market.train.config.spec import ComputeClass, ParallelismSection, TrainingSection, TrainSpec
 from sentinel_market.train.engine.checks import require_portable
-from sentinel_market.train.engine.memory import RESIDENT
+from sentinel_market.train.engine.memory import RESIDENT, round_update_bytes
 from sentinel_market.train.engine.placement import MemoryPlan, choose_memory_plan, list_memory_plans
 from sentinel_market.train.engine.self_test import require_implementation
 from sentinel_market.train.planning import summary
@@ -91,8 +91,10 @@ def plan_locally(run: PreparedRun, training: TrainingSection | None = None) -> L
 
 
 def list_local_plans(spec: TrainSpec, *, on_gpu: bool) -> tuple[MemoryPlan, ...]:
-    """Return the memory plans of one process that trains all stages."""
-    return list_memory_plans(spec, on_gpu=on_gpu, all_stages=spec.parallelism.stages > 1)
+    """Return the memory plans of one process that trains all stages, and a swarm's replicas in turn."""
+    single = replace(spec, parallelism=replace(spec.parallelism, replicas=1))
+    plans = list_memory_plans(single, on_gpu=on_gpu, all_stages=spec.parallelism.stages > 1)
+    return tuple(plan._replace(host_bytes=plan.host_bytes + round_update_bytes(spec)) for plan in plans)
 
 
 def measure_hardware(device: str, *, portable: bool) -> Hardware:
@@ -143,6 +145,7 @@ def _choose_spec(
         precision=options.precision or compute_class.default_precision,
         objective=options.objective,
         sampling=request.sampling,
+        local_steps=given_or(options.local_steps, 1),
         portable=compute_class.kind == "portable",
     )
 
@@ -169,6 +172,9 @@ def _fit(spec: TrainSpec, hardware: Hardware) -> Workload:
 def _estimate_seconds(workload: Workload, spec: TrainSpec) -> float:
     training = spec.training
     stage_seconds = max(workload.compute_seconds(training.batch_size), disk_seconds(workload.streaming))
-    stepping = spec.parallelism.stages * training.steps * (stage_seconds + workload.optimizer_seconds())
+    # The CPU quantizes and merges each of a swarm's updates, and takes one more optimizer step in each round.
+    host_seconds = workload.optimizer_seconds() * (1 + spec.is_swarm / spec.parallelism.replicas) / training.local_steps
+    step_seconds = stage_seconds + workload.inner_seconds(workload.hardware) + host_seconds
+    stepping = spec.parallelism.stages * training.steps * step_seconds
     evaluation = workload.evaluation_seconds(training, workload.hardware, stage_seconds=stage_seconds)
     return stepping + count_evaluations(training) * evaluation

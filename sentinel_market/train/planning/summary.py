@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import textwrap
 from collections.abc import Mapping, Sequence
 from typing import Final
@@ -81,6 +82,8 @@ def _describe_training(spec: TrainSpec, shape: DataShape) -> list[str]:
     epochs = training.steps * training.rows_per_step / shape.sequences
     read = f"{epochs:.1f} epochs" if epochs >= 0.995 else f"{100 * epochs:.2g} % of an epoch"
     sentences = [f"{format_count(training.steps, 'step')} of {examples} ({read})."]
+    if spec.is_swarm:
+        sentences.append(_describe_swarm(spec))
     if training.objective != DEFAULT_OBJECTIVE:
         sentences.append(f"The objective is {training.describe_objective()}.")
     if sampling:
@@ -91,6 +94,15 @@ def _describe_training(spec: TrainSpec, shape: DataShape) -> list[str]:
     if spec.start.steps:
         sentences.append(f"It resumes from the checkpoint after step {spec.start.steps:,}.")
     return sentences
+
+
+def _describe_swarm(spec: TrainSpec) -> str:
+    training, num_replicas = spec.training, spec.parallelism.replicas
+    rounds = format_count(math.ceil(training.steps / (num_replicas * training.local_steps)), "round")
+    batch = f"The global batch is {num_replicas * training.batch_size:,} sequences."
+    if training.local_steps == 1:
+        return f"{num_replicas} replicas share them in {rounds} of one synchronous step each. {batch}"
+    return f"{num_replicas} replicas share them in {rounds} of {training.local_steps:,} local steps each. {batch}"
 
 
 def _wrap(sentences: Sequence[str]) -> list[str]:

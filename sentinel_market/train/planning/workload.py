@@ -38,6 +38,9 @@ _WEIGHT_READING_TOKENS_ON_CPU: Final = 24
 _WEIGHT_READING_TOKENS_ON_GPU: Final = 80
 _OPTIMIZER_SECONDS_PER_PARAMETER: Final = 1.5e-8
 """Quantizing, AdamW and digests run on one CPU thread. This is measured."""
+_INNER_SECONDS_PER_PARAMETER_ON_CPU: Final = 1e-8
+_INNER_FLOPS_PER_PARAMETER_ON_GPU: Final = 14_000
+"""The operations of a local step's AdamW move about 170 bytes for each parameter."""
 _GRADER_SECONDS_PER_BYTE: Final = 5e-7
 """This is measured with the slowest built-in reward, on its worst text."""
 
@@ -65,6 +68,7 @@ class Workload:
         hardware: The machine that trains a stage.
         sampling: The settings of an objective that samples. Every completion counts with its greatest length.
         microbatch_size: The number of sequences in one forward pass.
+        local_steps: The steps in one update of a swarm's replica.
         activation_checkpointing: Whether a backward pass computes each layer again.
         portable: Whether the run computes in the portable class.
         streaming: None if the machine holds all layers.
@@ -79,9 +83,15 @@ class Workload:
     objective: ObjectiveName
     sampling: SamplingSection | None = None
     microbatch_size: int = 1
+    local_steps: int = 1
     activation_checkpointing: bool = False
     portable: bool = False
     streaming: Streaming | None = None
+
+    @property
+    def is_swarm(self) -> bool:
+        """Whether several replicas share the model."""
+        return self.parallelism.replicas > 1
 
     @property
     def trained_length(self) -> int:
@@ -174,8 +184,17 @@ class Workload:
         return seconds
 
     def optimizer_seconds(self) -> float:
-        """Return how long the CPU works on one stage's gradient after each step."""
+        """Return how long the CPU works on one stage's gradient after each update."""
         return self.num_trained * _OPTIMIZER_SECONDS_PER_PARAMETER
+
+    def inner_seconds(self, machine: Hardware) -> float:
+        """Return how long the device runs AdamW in each local step, or 0 without local steps."""
+        if self.local_steps == 1:
+            return 0.0
+        if not machine.has_gpu:
+            return self.num_trained * _INNER_SECONDS_PER_PARAMETER_ON_CPU
+        moving = self.num_trained * _INNER_FLOPS_PER_PARAMETER_ON_GPU / machine.half_flops
+        return max(moving, self.launch_seconds(machine))
 
     def evaluation_seconds(self, training: TrainingSection, machine: Hardware, *, stage_seconds: float) -> float:
         """Return the time of one held-out loss on a machine that needs `stage_seconds` for a step of one stage."""

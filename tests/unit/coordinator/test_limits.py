@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,13 @@ from sentinel_market.coordinator.storage.limits import (
     compute_storage_limits,
     max_message_bytes,
 )
-from sentinel_market.protocol.costs.storage import Usage, checkpoint_bytes, find_storage_excess, plan_storage
+from sentinel_market.protocol.costs.storage import (
+    StoragePlan,
+    Usage,
+    checkpoint_bytes,
+    find_storage_excess,
+    plan_storage,
+)
 from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.market import Report, RoundRecord, Work
 from sentinel_market.protocol.messages import (
@@ -110,6 +117,19 @@ def test_a_70b_job_fits_in_the_default_caps(steps: int, stages: int, bits: int) 
         compute_storage_limits(Role.VERIFIER, terms, spec, settings=SETTINGS, is_accepted=True).party == plan.verifier
     )
     assert checkpoint_bytes(spec) < min(SETTINGS.max_blob_bytes, SETTINGS.max_unaccepted_job_bytes)
+
+
+def test_a_swarm_stores_its_workers_updates_for_a_few_rounds_and_the_merged_ones_until_a_checkpoint() -> None:
+    def plan(**rounds: int) -> StoragePlan:
+        spec = make_70b_spec(steps=6000)
+        shape = replace(spec.parallelism, replicas=16)
+        return plan_storage(replace(spec, parallelism=shape, rounds=replace(spec.rounds, **rounds)))
+
+    update_bytes = 80 * 2_588_672
+    often, rarely = plan(checkpoint_steps=100), plan(checkpoint_steps=200)
+    assert 2 * update_bytes < often.worker.size == rarely.worker.size < 8 * update_bytes
+    assert rarely.verifier.size - often.verifier.size > 150 * update_bytes  # A single replica may be staffed.
+    assert plan(keep_history=True).worker.size > 6000 * update_bytes
 
 
 def test_only_a_kept_history_makes_the_plan_grow_with_the_steps() -> None:

@@ -54,7 +54,7 @@ def quote_online(*listings: Listing, slashing: tuple[str, ...] = (), test_token:
         ([VERIFIER, WORKER, OTHER_WORKER], {}, PORTABLE),
         ([GPU_VERIFIER, GPU_WORKER], {}, GPU),
         ([VERIFIER, OTHER_WORKER], {}, PORTABLE),
-        ([VERIFIER, WORKER, OTHER_WORKER], {"replicas": 2}, PORTABLE),
+        ([VERIFIER, WORKER, OTHER_WORKER], {"replicas": 2, "audit": "all"}, PORTABLE),
         ([VERIFIER, OTHER_VERIFIER, WORKER], {"num_verifiers": 2}, PORTABLE),
         ([OTHER_VERIFIER, VERIFIER, WORKER], {}, CPU),
         ([VERIFIER, listing(1, 10**6), OTHER_WORKER], {}, PORTABLE),

@@ -50,7 +50,7 @@ def test_the_worker_is_paid_for_its_waits() -> None:
     assert hourly == pytest.approx(request.rules.online.workers[0].hourly_price, rel=0.1)
 
 
-@pytest.mark.parametrize("options", [{}, {"slowdown": 3}, {"audit": "all"}, {"replicas": 2}])
+@pytest.mark.parametrize("options", [{}, {"slowdown": 3}, {"audit": "all"}, {"replicas": 2, "audit": "all"}])
 def test_the_time_limits_allow_for_the_verifier(options: dict[str, Any]) -> None:
     planned = plan(**options)
     spec, workload = planned.spec, planned.workload

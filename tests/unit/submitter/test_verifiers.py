@@ -92,7 +92,7 @@ def test_each_verifier_accepts_the_terms_where_gas_and_storage_cost_money() -> N
             terms,
             hourly_price=member.hourly_price,
             paid_seconds=estimates.verifier_seconds(spec, member.machine),
-            evaluation_seconds=evaluation_seconds(estimates.workload_on(spec, member.machine), spec),
+            start_seconds=evaluation_seconds(estimates.workload_on(spec, member.machine), spec),
             gas_price=rules.gas_price,
         )
     assert terms.deposit == rules.min_deposit

@@ -53,13 +53,13 @@ def test_a_job_is_refused_if_it_pays_too_little_or_can_stall_for_too_long(short:
     )
     least = {
         "verifier_price": price,
-        "start_fee": fees.min_start_fee(spec, 1, **costs, evaluation_seconds=5),
+        "start_fee": fees.min_start_fee(spec, 1, **costs, start_seconds=5),
     }
     terms = replace(accepted_job(stages=2).terms, **{name: least[name] - (name == short) for name in least})
     subject = {"verifier_price": "price of a step", "start_fee": "start fee"}.get(short, short)
 
     with pytest.raises(ConfigError, match=subject) if short else nullcontext():
-        require_fair_terms(spec, terms, **costs, paid_seconds=10, evaluation_seconds=5)
+        require_fair_terms(spec, terms, **costs, paid_seconds=10, start_seconds=5)
 
 
 def test_only_verifiers_in_contact_and_in_the_right_state_count_for_the_threshold() -> None:

@@ -48,9 +48,11 @@ def switches(own: Standstill, other: Opening, *, has_left_before: bool = False) 
 
 def test_a_deposit_above_that_of_the_network_is_refused() -> None:
     job = accepted_job()
-    require_worthwhile(job, make_spec(), JobPolicy(), account="", max_deposit=job.terms.deposit)
+    require_worthwhile(job, make_spec(), JobPolicy(), account="", grace_period=1200, max_deposit=job.terms.deposit)
     with pytest.raises(ConfigError, match="deposit"):
-        require_worthwhile(job, make_spec(), JobPolicy(), account="", max_deposit=job.terms.deposit - 1)
+        require_worthwhile(
+            job, make_spec(), JobPolicy(), account="", grace_period=1200, max_deposit=job.terms.deposit - 1
+        )
 
 
 def test_a_job_whose_highest_price_is_below_the_minimum_pay_is_refused(lora: ModelSection) -> None:
@@ -60,7 +62,9 @@ def test_a_job_whose_highest_price_is_below_the_minimum_pay_is_refused(lora: Mod
     def check(highest_price: int) -> int:
         job = accepted_job()
         job = replace(job, terms=replace(job.terms, highest_price=highest_price))
-        return require_worthwhile(job, spec, policy, account="", max_deposit=job.terms.deposit).min_price
+        return require_worthwhile(
+            job, spec, policy, account="", grace_period=1200, max_deposit=job.terms.deposit
+        ).min_price
 
     min_price = check(policy.hourly_price)
     assert check(min_price) == min_price

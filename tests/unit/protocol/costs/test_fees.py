@@ -27,8 +27,8 @@ def test_the_estimate_of_a_record_is_just_above_the_measured_gas() -> None:
 
 def test_the_start_fee_pays_for_a_job_that_records_no_step() -> None:
     gas = GAS["acceptance"] + GAS["first record"] + GAS["first record, with a drop and last"]
-    without_set_up = fees.min_start_fee(make_spec(), 3, UNIT_PER_GAS, hourly_price=0, evaluation_seconds=0)
-    with_set_up = fees.min_start_fee(make_spec(), 3, UNIT_PER_GAS, hourly_price=3600, evaluation_seconds=0)
+    without_set_up = fees.min_start_fee(make_spec(), 3, UNIT_PER_GAS, hourly_price=0, start_seconds=0)
+    with_set_up = fees.min_start_fee(make_spec(), 3, UNIT_PER_GAS, hourly_price=3600, start_seconds=0)
     assert gas <= without_set_up < with_set_up
 
 
@@ -43,11 +43,19 @@ def test_the_start_fee_pays_for_a_job_that_records_no_step() -> None:
     ids=["rounds of one step", "long rounds", "rounds of one second", "workers wait for their pay"],
 )
 def test_a_verifiers_price_pays_for_all_records(steps: int, rounds: RoundsSection, steps_per_record: int) -> None:
-    spec = replace(make_spec(steps=steps, replicas=4), rounds=rounds)  # Three replicas may stay vacant.
+    spec = replace(make_spec(steps=steps), rounds=rounds)
     price = fees.min_verifier_price(spec, 3, UNIT_PER_GAS, hourly_price=0, busy_seconds=1)
     gas = math.ceil(steps / steps_per_record) * GAS["later record"]
     assert gas <= price * steps <= 1.5 * gas
     assert fees.min_verifier_price(spec, 3, UNIT_PER_GAS, hourly_price=3600, busy_seconds=7) == price + 7
+
+
+@pytest.mark.parametrize("local_steps", [1, 50])
+def test_a_swarms_verifier_is_paid_for_a_record_of_each_update(local_steps: int) -> None:
+    rounds = RoundsSection(steps=100, seconds=1)
+    spec = replace(make_spec(steps=1000, replicas=4, local_steps=local_steps), rounds=rounds)  # Three may stay vacant.
+    price = fees.min_verifier_price(spec, 3, UNIT_PER_GAS, hourly_price=0, busy_seconds=1)
+    assert GAS["later record"] <= price * local_steps <= 1.5 * GAS["later record"]
 
 
 @pytest.mark.parametrize("days", [0, 1, 365])

@@ -1,0 +1,99 @@
+"""The rule that makes skipping work a loss in a swarm. The quote and the verifiers' acceptance both apply it.
+
+A swarm's round has no last audit, so only the slash deters. The functions are pure. Like `estimates`, they need torch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import Final
+
+from sentinel_market.node.estimates import memory_plans, workload_on
+from sentinel_market.protocol.costs.hardware import downlink
+from sentinel_market.protocol.costs.storage import evidence_bytes
+from sentinel_market.protocol.costs.workload import JobWorkload
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.limits import REPLAY_SHARE
+from sentinel_market.protocol.listing import Listing, Machine
+from sentinel_market.protocol.rounds import audit_rate
+from sentinel_market.utils.amounts import show_amount
+from sentinel_market.utils.errors import Obstacle
+from sentinel_market.utils.text import format_duration
+
+USUAL_AUDITS: Final = 4
+"""These draws for each slot deter if the stake is the slot's pay at the highest price, as it is by default."""
+_MARGIN: Final = 2
+"""The expected slash of a false update is at least this many times its pay."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class CourtState:
+    """A network's means to slash in one job.
+
+    Attributes:
+        slashes: Whether it slashes in the job's compute class.
+        judges: The admitted verifiers that are online, and serve the job's model.
+        countersignatures, slashable_period: See `Deployment`.
+    """
+
+    slashes: bool
+    judges: tuple[Listing, ...]
+    countersignatures: int
+    slashable_period: int
+
+
+def find_weak_deterrence(
+    spec: JobSpec, court: CourtState, *, verifiers: Collection[str], stake: int, highest_price: int
+) -> Obstacle | None:
+    """Return an obstacle if a swarm's worker could profit from skipping updates. Amounts are in base units."""
+    if not relies_on_slash(spec):
+        return None
+    if not court.slashes:
+        return Obstacle(
+            f"a swarm's random audits need a slash, and this network has none in the class {spec.compute_class}",
+            "use --audit all, or another --compute-class",
+        )
+    limit = REPLAY_SHARE * court.slashable_period
+    able = {judge.account for judge in court.judges if _can_judge(spec, judge.machine, limit)}
+    # Any verifier of the job may be the reporter, which cannot countersign.
+    if (num_judges := len(able) - any(account in able for account in verifiers)) < court.countersignatures:
+        return Obstacle(
+            f"a swarm's random audits need a slash, and {num_judges} other verifiers online can replay its evidence "
+            f"within {format_duration(limit)}, where the court needs {court.countersignatures}",
+            "use --audit all or a shorter update, or ask the network's owner for more verifiers or --slashable-minutes",
+        )
+    if spec.verification.num_audits < (needed := count_deterring_audits(spec, stake, highest_price)):
+        return Obstacle(
+            f"{spec.verification.num_audits} random audits of a slot do not deter skipping, with a stake of "
+            f"{show_amount(stake)} and {show_amount(highest_price)} for a step",
+            f"use --num-audits {needed}, or a higher --stake",
+        )
+    return None
+
+
+def relies_on_slash(spec: JobSpec) -> bool:
+    """Return whether a job is a swarm in which some updates are not audited."""
+    return spec.is_swarm and audit_rate(spec) < 1
+
+
+def count_deterring_audits(spec: JobSpec, stake: int, highest_price: int) -> int:
+    """Return a swarm's smallest `num_audits` that deters, or the one that draws every update if that is smaller."""
+    steps, num_replicas = spec.training.steps, spec.parallelism.replicas
+    # An update of H steps is drawn at the rate num_audits * replicas * H / steps, and pays H times the price.
+    deterring = -(-_MARGIN * highest_price * steps // (num_replicas * max(1, stake // 2)))
+    return min(deterring, -(-steps // (num_replicas * spec.training.local_steps)))
+
+
+def judging_seconds(workload: JobWorkload, spec: JobSpec) -> float:
+    """Return how long the workload's verifier downloads a report, and replays its qualifying step and its update."""
+    replay_seconds = (1 + spec.training.local_steps) * workload.audit_seconds(spec.training.batch_size)
+    return 8 * evidence_bytes(spec) / downlink(workload.verifier) + replay_seconds
+
+
+def _can_judge(spec: JobSpec, machine: Machine, max_seconds: float) -> bool:
+    if spec.compute_class not in machine.classes:
+        return False
+    plans = memory_plans(spec, machine, "worker")  # A judge holds one stage.
+    fits = any(plan.fits(host_bytes=machine.host_bytes, device_bytes=machine.gpu_bytes) for plan in plans)
+    return fits and judging_seconds(workload_on(spec, machine), spec) <= max_seconds
