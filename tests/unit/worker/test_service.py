@@ -189,7 +189,7 @@ def test_a_worker_stops_returning_to_a_job_that_pays_few_of_its_steps_and_drops_
     worker._open_jobs.job_ids.return_value = [JOB]
     offer(job)
 
-    def train(run: TrainingRun) -> None:
+    def train(run: TrainingRun, _state: None) -> None:
         lease, cursor = run._worker.id, job.chain.get_job().recorded_steps
         for step in range(16):
             run._pay_tracker.add_step(StepId(JOB, cursor + step), 1.0)
