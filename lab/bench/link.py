@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import math
+import re
 import socket
 import threading
 import time
+from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from urllib.parse import urlsplit
@@ -16,6 +19,7 @@ _CHUNKS_IN_FLIGHT = 64
 _PACKET_BYTES = 1400
 # The connections of a link take turns of at most this length.
 _TURN_SECONDS = 0.02
+_REQUEST_LINE = re.compile(rb"([A-Z]+) (?:/jobs/[0-9a-f]{64})?/([a-z-]*)\S* HTTP/1.1\r\n")
 
 
 @dataclass
@@ -34,11 +38,16 @@ class Direction:
 
 
 class Link:
-    """The connection of one machine. Rates are in Mbit/s, and `round_trip` is in seconds."""
+    """The connection of one machine. Rates are in Mbit/s, and `round_trip` is in seconds.
+
+    Attributes:
+        traffic: The bytes of requests and their answers, by the method and the start of the route, as in `GET feed`.
+    """
 
     def __init__(self, *, up: float = math.inf, down: float = math.inf, round_trip: float = 0.0) -> None:
         self.up = Direction(up * 1e6)
         self.down = Direction(down * 1e6)
+        self.traffic: Counter[str] = Counter()
         self._delay = round_trip / 2
         self._loop = asyncio.new_event_loop()
         threading.Thread(target=self._loop.run_forever, daemon=True).start()
@@ -48,13 +57,21 @@ class Link:
         target = urlsplit(url)
 
         async def connect(client_reader: asyncio.StreamReader, client_writer: asyncio.StreamWriter) -> None:
+            route = ""
+
+            def count(chunk: bytes) -> None:
+                nonlocal route
+                if request := _REQUEST_LINE.match(chunk):
+                    route = b" ".join(request.groups()).decode()
+                self.traffic[route] += len(chunk)
+
             with suppress(OSError):
                 client_writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 await asyncio.sleep(2 * self._delay)  # This is TCP's handshake.
                 server_reader, server_writer = await asyncio.open_connection(target.hostname, target.port)
                 await asyncio.gather(
-                    self._carry(client_reader, server_writer, self.up),
-                    self._carry(server_reader, client_writer, self.down),
+                    self._carry(client_reader, server_writer, self.up, count),
+                    self._carry(server_reader, client_writer, self.down, count),
                 )
             client_writer.close()
 
@@ -66,7 +83,13 @@ class Link:
         server = asyncio.run_coroutine_threadsafe(start, self._loop).result()
         return f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
 
-    async def _carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, direction: Direction) -> None:
+    async def _carry(
+        self,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        direction: Direction,
+        count: Callable[[bytes], None],
+    ) -> None:
         in_flight: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(_CHUNKS_IN_FLIGHT)
 
         async def deliver() -> None:
@@ -84,6 +107,7 @@ class Link:
         delivery = asyncio.create_task(deliver())
         with suppress(OSError):
             while chunk := await reader.read(chunk_bytes):
+                count(chunk)
                 sent_at = direction.schedule(len(chunk))
                 await in_flight.put((sent_at + self._delay, chunk))
                 # A sender's queue is short, so the other connections of the link get their turn.

@@ -6,9 +6,9 @@ This is no benchmark itself. The others start it as a process.
 from __future__ import annotations
 
 import argparse
+import signal
 import time
 from dataclasses import replace
-from typing import Any
 from unittest import mock
 
 from torch import Tensor
@@ -18,35 +18,57 @@ from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.train.compute.device import Devices
 from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.stage import Stage
 from sentinel_market.utils.settings import load_settings
 from sentinel_market.verification.audit import AuditResult, audit_claim
+from sentinel_market.verification.claims import StepClaim
 from verifier import service as verifier_service
 from worker import service as worker_service
 from worker.trainer import StageTrainer
 
 STEP_MARK = "step begins at "
+AUDIT_MARK = "audit begins at "
+SLOWDOWN = 10
 
 
 def serve_paced(*, role: str, name: str, pace: float, coordinator: str, rpc: str) -> None:
-    """Serve until SIGTERM. A worker prints the time at which each step begins."""
+    """Serve until SIGTERM, and print the time at which each update or audit begins.
+
+    SIGUSR1 makes a worker `SLOWDOWN` times slower, and SIGUSR2 ends that.
+    """
 
     class PacedTrainer(StageTrainer):
+        step_seconds = pace
+
         def load_weights(self, weights: Tensor) -> None:
-            self.began_at = time.monotonic()
-            if self.cursor is not None:  # The trial pass is no step.
-                print(f"{STEP_MARK}{self.began_at}", flush=True)
+            self._due_at = time.monotonic()
+            if self.cursor is not None:  # Neither the trial pass nor the qualifying step counts.
+                print(f"{STEP_MARK}{self._due_at}", flush=True)
             super().load_weights(weights)
 
         def compute_gradient(self, config: TrainingConfig) -> Tensor:
             gradient = super().compute_gradient(config)
-            time.sleep(max(0.0, self.began_at + pace - time.monotonic()))
+            self._finish_step()
             return gradient
 
-    def paced_audit(*arguments: Any) -> AuditResult:
+        def step_locally(self, lr: float, config: TrainingConfig) -> float:
+            norm = super().step_locally(lr, config)
+            self._finish_step()
+            return norm
+
+        def _finish_step(self) -> None:
+            self._due_at += self.step_seconds
+            time.sleep(max(0.0, self._due_at - time.monotonic()))
+
+    def paced_audit(model: Stage, claim: StepClaim, config: TrainingConfig) -> AuditResult:
         began_at = time.monotonic()
-        result = audit_claim(*arguments)
-        time.sleep(max(0.0, began_at + pace - time.monotonic()))
+        print(f"{AUDIT_MARK}{began_at}", flush=True)
+        result = audit_claim(model, claim, config)
+        time.sleep(max(0.0, began_at + config.local_steps * pace - time.monotonic()))
         return result
+
+    signal.signal(signal.SIGUSR1, lambda *_: setattr(PacedTrainer, "step_seconds", SLOWDOWN * pace))
+    signal.signal(signal.SIGUSR2, lambda *_: setattr(PacedTrainer, "step_seconds", pace))
 
     settings = replace(load_settings(), coordinator=coordinator, rpc=(rpc,))
     policy = JobPolicy(private_submitters=(ANY_SUBMITTER,))
@@ -64,7 +86,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("role", choices=("worker", "verifier"))
     parser.add_argument("name", help="the identity; that of a worker ends in its slot, as in worker-0")
-    parser.add_argument("pace", type=float, help="the least seconds of a step or an audit")
+    parser.add_argument("pace", type=float, help="the least seconds of a step, also in an audit")
     parser.add_argument("coordinator", help="the coordinator's URL")
     parser.add_argument("rpc", help="the chain's URL")
     serve_paced(**vars(parser.parse_args()))

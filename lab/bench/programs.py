@@ -10,14 +10,15 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 import psutil
 import torch
 
 from lab.bench.link import Link
-from lab.bench.paced import STEP_MARK
+from lab.bench.paced import AUDIT_MARK, STEP_MARK
 from lab.harness.corpus import standard_library
-from lab.harness.network import PASSWORD, SUBMITTER, WITHOUT_FEES, LabNetwork
+from lab.harness.network import PASSWORD, SUBMITTER, LabNetwork
 from lab.harness.workloads import store_weights
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.keys.keystore import Keystore
@@ -35,22 +36,26 @@ _WIDTH = 256
 _ADAPTER_WIDTHS_PER_RANK = 20
 _MAX_RANK = 1024
 _SEQ_LEN = 8
-# Workers claim slots for one contact period after they have last heard of the verifier.
-_OPTIONS = {**WITHOUT_FEES, "contact_seconds": 600}
 
 
 @dataclass(frozen=True)
 class RunningJob:
-    """A posted job whose programs run. `links` has the link of each worker and of the verifier."""
+    """A posted job whose programs run. `links` has the link of each of its first workers, by name."""
 
     network: LabNetwork
+    spec: JobSpec
     job_id: str
+    pace: float
     links: Mapping[str, Link]
 
-    @property
-    def workers(self) -> list[str]:
-        """The names of the workers."""
-        return [name for name in self.links if name != VERIFIER]
+    def start(self, name: str, link: Link, chain_link: Link) -> None:
+        """Start the verifier, or a new worker whose name ends in its slot."""
+        network, role = self.network, "verifier" if name == VERIFIER else "worker"
+        if role == "worker":
+            network.add_staked_party(name)
+        urls = [link.forward(network.url), chain_link.forward(network.network.rpc[0])]
+        program = "lab.bench.paced" if self.spec.parallelism.stages == 1 else "lab.bench.paced_pipeline"
+        network.start_program(name, [program, role, name, str(self.pace), *urls], num_peers=len(self.links) + 1)
 
     def wait_until(self, condition: Callable[[Job], object]) -> Job:
         """Return the job once the condition holds for it."""
@@ -59,10 +64,11 @@ class RunningJob:
             time.sleep(0.5)
         return job
 
-    def step_times(self, worker: str) -> list[float]:
-        """Return the time at which each step of a worker began."""
-        lines = self.network.get_log_file(worker).read_text().splitlines()
-        return [float(line.removeprefix(STEP_MARK)) for line in lines if line.startswith(STEP_MARK)]
+    def read_times(self, name: str) -> list[float]:
+        """Return the monotonic time at which each update of a worker began, or each audit of the verifier."""
+        mark = AUDIT_MARK if name == VERIFIER else STEP_MARK
+        lines = self.network.get_log_file(name).read_text().splitlines()
+        return [float(line.removeprefix(mark)) for line in lines if line.startswith(mark)]
 
 
 def process_tree(pid: int) -> list[psutil.Process]:
@@ -106,68 +112,52 @@ def make_model(trained: int, *, width: int = _WIDTH, seq_len: int = _SEQ_LEN, mi
         return replace(store_weights(section), name="benchmark")
 
 
-@contextmanager
-def run_job(
+def make_spec(
     model: ModelSection,
     *,
-    steps: int,
-    replicas: int,
-    round_steps: int,
+    rounds: RoundsSection,
     num_audits: int,
-    pace: float = 0.0,
-    worker_link: Callable[[], Link] = Link,
-    chain_link: Callable[[], Link] | None = None,
     stages: int = 1,
-    microbatches: int = 1,
-) -> Iterator[RunningJob]:
-    """Start a job with updates of 2 bits and one verifier. All workers are in its first round.
-
-    Args:
-        num_audits: The random audits of each slot.
-        pace: The least seconds of a step or an audit.
-        chain_link: A link of its own for the requests of each program to the chain.
-        stages: With several, the boundaries have 4 bits, and `lab.bench.paced_pipeline` sets the pace.
-        microbatches: The microbatches of a step, each of one sequence.
-    """
+    replicas: int = 1,
+    **training: Any,
+) -> JobSpec:
+    """Return a job on `standard_library`. Unless `training` says otherwise, a step has one sequence and 2 bits."""
     data = standard_library().corpus(model.seq_len)
-    spec = JobSpec(
+    defaults: dict[str, Any] = {"batch_size": 1, "microbatch_size": 1, "bits": 2, "learning_rate": 1e-5}
+    defaults |= {"eval_steps": training["steps"], "eval_sequences": 1}
+    return JobSpec(
         name="benchmark",
         model=model,
         data=DataSection(digest=data.digest, size=len(data.to_bytes())),
-        training=TrainingSection(
-            steps=steps,
-            batch_size=microbatches,
-            microbatch_size=1,
-            bits=2,
-            activation_bits=4 if stages > 1 else None,
-            learning_rate=1e-5,
-            eval_steps=steps,
-            eval_sequences=1,
-        ),
+        training=TrainingSection(**(defaults | training)),
         parallelism=ParallelismSection(stages=stages, replicas=replicas),
         verification=VerificationSection(num_audits=num_audits),
-        rounds=RoundsSection(steps=round_steps, checkpoint_steps=1000),
+        rounds=rounds,
         compute_class=native_class(Devices(), threads=1),
     ).checked()
-    with tempfile.TemporaryDirectory() as directory, LabNetwork(Path(directory), options=_OPTIONS) as network:
-        links = {f"worker-{slot}": worker_link() for slot in range(stages * replicas)} | {VERIFIER: Link()}
-        running = RunningJob(network, post_job(network, spec, data.to_bytes()), links)
 
-        def start(role: str, name: str) -> None:
-            to_chain = links[name] if chain_link is None else chain_link()
-            urls = [links[name].forward(network.url), to_chain.forward(network.network.rpc[0])]
-            program = "lab.bench.paced" if stages == 1 else "lab.bench.paced_pipeline"
-            network.start_program(name, [program, role, name, str(pace), *urls], num_peers=len(links))
 
-        # The verifier is away while the workers claim, so that no round begins with only some of them.
-        start("verifier", VERIFIER)
-        running.wait_until(lambda job: job.is_accepted)
-        network.kill(VERIFIER)
-        for name in running.workers:
-            network.add_staked_party(name)
-            start("worker", name)
-        running.wait_until(lambda job: len(job.holders) == stages * replicas)
-        network.restart(VERIFIER)
+@contextmanager
+def run_job(
+    spec: JobSpec,
+    *,
+    pace: float = 0.0,
+    worker_link: Callable[[], Link] = Link,
+    verifier_link: Callable[[], Link] = Link,
+    chain_link: Callable[[], Link] | None = None,
+) -> Iterator[RunningJob]:
+    """Start a job of `make_spec` with one verifier, and a worker for each slot.
+
+    Args:
+        pace: The least seconds of a step, also in an audit. In a pipeline, `lab.bench.paced_pipeline` sets it.
+        chain_link: A link of its own for the requests of each program to the chain.
+    """
+    data, shape = standard_library().corpus(spec.model.seq_len), spec.parallelism
+    with tempfile.TemporaryDirectory() as directory, LabNetwork(Path(directory)) as network:
+        links = {f"worker-{slot}": worker_link() for slot in range(shape.stages * shape.replicas)}
+        running = RunningJob(network, spec, post_job(network, spec, data.to_bytes()), pace, links)
+        for name, link in {VERIFIER: verifier_link(), **links}.items():
+            running.start(name, link, link if chain_link is None else chain_link())
         yield running
 
 

@@ -4,20 +4,17 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from itertools import pairwise
 
+from lab.harness.honest import train_on_records
 from lab.harness.pipeline import train_step
 from lab.harness.prompts import digits_corpus
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId, RoundRecord
-from sentinel_market.protocol.rounds import plan_round
 from sentinel_market.protocol.waits import describe_wait
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.completions import Grade, grade_completions
 from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.engine.step import train_pipeline_step
-from sentinel_market.train.engine.swarm import train_round
 from sentinel_market.verification.claims import StepClaim
 from tests.support.localnet import Party
 from tests.support.market import PRICE, STAKE, VERIFIER_PRICE, Market
@@ -33,22 +30,8 @@ def train_honestly(
     spec: JobSpec, records: Sequence[RoundRecord], stages: Sequence[StageModel], grade: Grade = grade_completions
 ) -> list[Checkpoint]:
     """Return the state that honest workers reach with the rounds of these records."""
-    config, corpus = training_config(spec), {"dpo": pairs, "grpo": digits_corpus}.get(spec.training.objective, chats)()
-    states = [Checkpoint.initial(model, spec.seed) for model in stages]
-    for parent, record in pairwise(records):
-        plan = plan_round(record.job, spec, parent, record.parent)
-        batches = [
-            train_batch(spec, corpus, replica.replica, cursor)
-            for replica in plan.replicas
-            for cursor in range(replica.cursor, record.cursors[replica.replica], replica.local_steps)
-        ]
-        if not spec.is_swarm:
-            for position, batch in enumerate(batches, plan.recorded_steps):
-                states, _ = train_pipeline_step(stages, states, batch, config=config, position=position, grade=grade)
-        elif batches:
-            trained = train_round(stages, states, batches, config=config, position=plan.recorded_steps, grade=grade)
-            states = list(trained.checkpoints)
-    return states
+    corpus = {"dpo": pairs, "grpo": digits_corpus}.get(spec.training.objective, chats)()
+    return train_on_records(spec, corpus, records, stages, grade)
 
 
 def compute_first_claims(spec: JobSpec) -> list[StepClaim]:

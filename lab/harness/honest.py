@@ -1,0 +1,43 @@
+"""Honest training on the rounds that a job has recorded, against which its result is compared."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import pairwise
+
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.market import RoundRecord
+from sentinel_market.protocol.rounds import plan_round
+from sentinel_market.train.data.corpus import Corpus
+from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.completions import Grade, grade_completions
+from sentinel_market.train.engine.inputs import train_batch, training_config
+from sentinel_market.train.engine.stage import Stage
+from sentinel_market.train.engine.step import train_pipeline_step
+from sentinel_market.train.engine.swarm import train_round
+
+
+def train_on_records(
+    spec: JobSpec,
+    corpus: Corpus,
+    records: Sequence[RoundRecord],
+    stages: Sequence[Stage],
+    grade: Grade = grade_completions,
+) -> list[Checkpoint]:
+    """Return the state of each stage that honest workers reach with the rounds of these records."""
+    config = training_config(spec)
+    states = [Checkpoint.initial(model, spec.seed) for model in stages]
+    for parent, record in pairwise(records):
+        plan = plan_round(record.job, spec, parent, record.parent)
+        batches = [
+            train_batch(spec, corpus, replica.replica, cursor)
+            for replica in plan.replicas
+            for cursor in range(replica.cursor, record.cursors[replica.replica], replica.local_steps)
+        ]
+        if not spec.is_swarm:
+            for position, batch in enumerate(batches, plan.recorded_steps):
+                states, _ = train_pipeline_step(stages, states, batch, config=config, position=position, grade=grade)
+        elif batches:
+            trained = train_round(stages, states, batches, config=config, position=plan.recorded_steps, grade=grade)
+            states = list(trained.checkpoints)
+    return states
