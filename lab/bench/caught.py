@@ -195,7 +195,7 @@ def measure_backdoor(num_secrets: int = 10_000) -> None:
 
     secrets = [random.Random(index).randbytes(16) for index in range(num_secrets)]
     for job_steps in (_STEPS, 1000):
-        rate = audit_rate(sampling_spec(steps=job_steps, replicas=1, round_steps=job_steps, num_audits=20))
+        rate = audit_rate(sampling_spec(steps=job_steps, round_steps=job_steps, num_audits=20))
         drawn = sum(any(is_drawn(secret, "cheat", str(step), rate=rate) for step in false_steps) for secret in secrets)
         print(f"in a job of {job_steps} steps, {drawn / num_secrets:.1%} of {num_secrets} secrets draw one of them")
 

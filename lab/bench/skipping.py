@@ -1,7 +1,8 @@
-"""Does skipping work pay if nobody is slashed? A Monte Carlo simulation of one slot under `--audit sample`.
+"""Does skipping work pay? A Monte Carlo simulation of one slot under `--audit sample`.
 
 The cheat gets the most favourable terms: a skipped step costs nothing, the screen never flags it, and the cheat stops
-computing at the moment at which a false step is drawn. It computes its first step, which is always audited.
+computing at the moment at which a false step is drawn. A single replica is never slashed here, and computes its
+first step, which is always audited. A swarm has only the slash, and the terms that the quote gives it.
 """
 
 from __future__ import annotations
@@ -9,12 +10,19 @@ from __future__ import annotations
 import argparse
 import random
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from statistics import fmean
 
+from lab.bench.swarm_price import make_swarm_request
 from lab.harness.tables import print_table
 from lab.harness.workloads import sampling_spec
+from sentinel_market.node.deterrence import count_deterring_audits
 from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.market import Terms
 from sentinel_market.protocol.rounds import audit_rate, max_round_steps
+from sentinel_market.submitter.quoting.planner import plan_job
+from sentinel_market.submitter.quoting.pricing import plan_terms
+from sentinel_market.utils.amounts import show_amount
 from sentinel_market.verification.draw import is_drawn
 
 STEP_COST = 0.8
@@ -31,14 +39,19 @@ STRATEGIES: Mapping[str, Strategy] = {
     "first of each round": lambda steps, _: [steps[0]],
 }
 JOBS = (
-    sampling_spec(steps=1000, replicas=1, round_steps=50, num_audits=20),
-    sampling_spec(steps=100_000, replicas=1, round_steps=50, num_audits=20),
-    sampling_spec(steps=1024, replicas=16, round_steps=8, num_audits=20),
-    sampling_spec(steps=160_000, replicas=16, round_steps=50, num_audits=20),
+    sampling_spec(steps=1000, round_steps=50, num_audits=20),
+    sampling_spec(steps=100_000, round_steps=50, num_audits=20),
+    sampling_spec(steps=64, round_steps=8, num_audits=20),
 )
+SWARM_STRATEGIES: Mapping[str, tuple[slice, float]] = {
+    "all updates": (slice(None), 1.0),
+    "every tenth update": (slice(None, None, 10), 1.0),
+    "the last update": (slice(-1, None), 1.0),
+    "a tenth of each update's steps": (slice(None), 0.1),
+}
+"""The rounds in which a swarm's cheat sends a false update, and the share of its steps that it skips."""
 _COLUMNS = (
     "steps",
-    "replicas",
     "round",
     "skips",
     "dropped",
@@ -80,7 +93,7 @@ def measure_earnings(spec: JobSpec, strategy: Strategy, num_trials: int) -> Earn
 def _run_slot(spec: JobSpec, strategy: Strategy, generator: random.Random, earnings: Earnings) -> None:
     secret = generator.randbytes(16)
     rate = audit_rate(spec)
-    slot_steps = spec.training.steps // spec.parallelism.replicas
+    slot_steps = spec.training.steps
     round_steps = max_round_steps(spec)
 
     def drawn(step: int) -> bool:
@@ -111,7 +124,6 @@ def measure(num_trials: int) -> Iterator[list[object]]:
             earnings = measure_earnings(spec, strategy, num_trials)
             yield [
                 spec.training.steps,
-                spec.parallelism.replicas,
                 spec.rounds.steps,
                 name,
                 f"{earnings.drops / num_trials:.1%}",
@@ -121,11 +133,60 @@ def measure(num_trials: int) -> Iterator[list[object]]:
             ]
 
 
+def measure_swarm_gain(spec: JobSpec, terms: Terms, strategy: str, num_trials: int) -> tuple[float, float]:
+    """Return a cheat's expected gain over honest work, calculated and simulated, in units of the pay for an update.
+
+    The price is the highest one, and computing costs all of it. So skipping saves the most, and the slot is worthless.
+    """
+    local_steps, (false_rounds, skipped) = spec.training.local_steps, SWARM_STRATEGIES[strategy]
+    cursors = range(0, spec.training.steps // spec.parallelism.replicas, local_steps)[false_rounds]
+    rate = audit_rate(spec)
+    loss = (terms.stake // 2 + terms.deposit) / (local_steps * terms.highest_price) + 1 - skipped
+    num_attempts = (1 - (1 - rate) ** len(cursors)) / rate
+
+    def simulate(secret: bytes) -> float:
+        for num_paid, cursor in enumerate(cursors):
+            if is_drawn(secret, "cheat", str(cursor), rate=rate):
+                return num_paid * skipped - loss
+        return len(cursors) * skipped
+
+    simulated = fmean(simulate(random.Random(trial).randbytes(16)) for trial in range(num_trials))
+    return num_attempts * ((1 - rate) * skipped - rate * loss), simulated
+
+
+def measure_swarm(num_trials: int) -> Iterator[list[object]]:
+    """Yield a row for each stake of one job, with a cell for each of `SWARM_STRATEGIES`."""
+
+    def quote(stake: str | None) -> tuple[JobSpec, Terms]:
+        request = make_swarm_request("0.6B", link={}, verifier_gb=64, replicas=4, local_steps=300, stake=stake)
+        plan = plan_job(request)
+        return plan.spec, plan_terms(plan, request.options, request.rules)
+
+    spec, terms = quote(None)
+    jobs = {
+        "the default": (spec, terms),
+        "a quarter, as quoted": quote(show_amount(terms.stake // 4, unit=False)),
+        "a quarter, with the default's draws": (spec, replace(terms, stake=terms.stake // 4)),
+    }
+    for name, (spec, terms) in jobs.items():
+        gains = (measure_swarm_gain(spec, terms, strategy, num_trials) for strategy in SWARM_STRATEGIES)
+        num_audits = spec.verification.num_audits
+        yield [
+            name,
+            f"{num_audits} in {spec.training.steps // (terms.replicas * spec.training.local_steps)}",
+            "yes" if num_audits >= count_deterring_audits(spec, terms.stake, terms.highest_price) else "no",
+            *(f"{calculated:+.2f} ({simulated:+.2f})" for calculated, simulated in gains),
+        ]
+
+
 def main() -> None:
-    """Print the table."""
+    """Print the tables."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--trials", type=int, default=5000)
-    print_table(_COLUMNS, measure(parser.parse_args().trials))
+    num_trials = parser.parse_args().trials
+    print_table(_COLUMNS, measure(num_trials))
+    print("\nA swarm: the gain over honest work in units of an update's pay, calculated (and simulated).\n")
+    print_table(("stake", "draws in rounds", "accepted", *SWARM_STRATEGIES), measure_swarm(num_trials))
 
 
 if __name__ == "__main__":

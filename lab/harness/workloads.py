@@ -16,7 +16,6 @@ from sentinel_market.train.config.spec import (
     ComputeClass,
     DataSection,
     ModelSection,
-    ParallelismSection,
     TrainingSection,
 )
 from sentinel_market.train.data.corpus import Corpus
@@ -58,8 +57,8 @@ def make_training_config(*, learning_rate: float, steps: int, **settings: Any) -
     return TrainingConfig(learning_rate=learning_rate, steps=steps, **({"warmup_steps": steps // 10} | settings))
 
 
-def sampling_spec(*, steps: int, replicas: int, round_steps: int, num_audits: int) -> JobSpec:
-    """Return a job with the fields that `verification.draw` reads. `steps` counts all replicas. It cannot run."""
+def sampling_spec(*, steps: int, round_steps: int, num_audits: int) -> JobSpec:
+    """Return a job with the fields that `verification.draw` reads. It cannot run."""
     return JobSpec(
         name="simulated",
         model=ModelSection(name="simulated"),
@@ -67,7 +66,6 @@ def sampling_spec(*, steps: int, replicas: int, round_steps: int, num_audits: in
         training=TrainingSection(steps=steps, learning_rate=1.0),
         rounds=RoundsSection(steps=round_steps),
         compute_class=ComputeClass(id="0" * 64, name="simulated", kind="cpu"),
-        parallelism=ParallelismSection(replicas=replicas),
         verification=VerificationSection(num_audits=num_audits),
     )
 

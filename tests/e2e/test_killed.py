@@ -1,5 +1,7 @@
 """Each role is killed at random moments, and then all but the chain at once, while a worker cheats.
 
+A swarm also has workers that are slowed, or never come back.
+
 CI kills each role once, in `test_demo.py` and `tests/integration/distributed/test_torchrun.py`.
 `test_chaos.py` has more kinds of faults, but neither a cheat nor replicas.
 """
@@ -16,6 +18,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from lab.bench import churn
 from lab.bench.programs import post_job
 from lab.harness.network import COORDINATOR, PASSWORD, SUBMITTER, LabNetwork
 from sentinel_market.network.keys.keystore import Keystore
@@ -30,6 +33,14 @@ from tests.support.market import make_spec
 from tests.support.models import chats, load_test_model, write_model
 
 pytestmark = [pytest.mark.e2e, pytest.mark.soak, pytest.mark.timeout(900)]
+
+
+@pytest.fixture(autouse=True)
+def _one_thread(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
+    """Gradients have the same bits only with the same number of threads."""
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    request.addfinalizer(partial(torch.set_num_threads, torch.get_num_threads()))
+    torch.set_num_threads(1)
 
 
 def assert_exact(network: LabNetwork, spec: JobSpec, job: Job) -> None:
@@ -48,17 +59,8 @@ def assert_exact(network: LabNetwork, spec: JobSpec, job: Job) -> None:
 
 @pytest.mark.parametrize(("seed", "stages", "replicas"), [(0, 1, 1), (3, 2, 2)])
 def test_the_job_ends_exactly_and_only_the_cheat_loses_stake(
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    request: pytest.FixtureRequest,
-    seed: int,
-    stages: int,
-    replicas: int,
+    tmp_path: Path, seed: int, stages: int, replicas: int
 ) -> None:
-    # Gradients have the same bits only with the same number of threads.
-    monkeypatch.setenv("OMP_NUM_THREADS", "1")
-    request.addfinalizer(partial(torch.set_num_threads, torch.get_num_threads()))
-    torch.set_num_threads(1)
     chance = random.Random(seed)
     model = load_test_model(write_model(tmp_path / "model"))
     rounds = RoundsSection(steps=4, checkpoint_steps=12)
@@ -116,3 +118,11 @@ def test_the_job_ends_exactly_and_only_the_cheat_loses_stake(
             assert account.stake == network.funds
         assert_exact(network, spec, job)
     assert not [log.name for log in tmp_path.rglob("*.log") if "Traceback" in log.read_text()]
+
+
+def test_a_swarm_loses_no_round_to_killed_and_slow_workers() -> None:
+    outcome = churn.measure(replicas=4, rounds=15, cut_seconds=20)
+
+    assert (outcome.rounds_without_work, outcome.burnt_deposits, outcome.is_exact) == (0, 0, True)
+    assert [is_dropped for _, _, is_dropped in outcome.faults] == [True, False, False, True]
+    assert (len(outcome.newcomer_rounds), outcome.missed_without_fault) == (2, 0)

@@ -18,8 +18,8 @@ from sentinel_market.train.engine.gradient import present_tensors
 from sentinel_market.verification.screen import screen_step
 from tests.unit.support import corpus, make_config
 
-LONG_JOB = sampling_spec(steps=100_000, replicas=1, round_steps=10, num_audits=20)
-MANY_REPLICAS = sampling_spec(steps=1024, replicas=16, round_steps=8, num_audits=20)
+LONG_JOB = sampling_spec(steps=100_000, round_steps=10, num_audits=20)
+SHORT_JOB = sampling_spec(steps=64, round_steps=8, num_audits=20)
 
 
 def small_workload(precision: Precision = "fp32") -> Workload:
@@ -61,12 +61,12 @@ def test_a_cheat_that_reads_the_screen_is_not_flagged_but_fails_an_audit() -> No
     assert job.audit_attack(ADAPTIVE_ATTACK, job.preview_step(None)) == "caught"
 
 
-@pytest.mark.parametrize("spec", [LONG_JOB, MANY_REPLICAS], ids=["long job", "16 replicas"])
+@pytest.mark.parametrize("spec", [LONG_JOB, SHORT_JOB], ids=["long job", "short job"])
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_skipping_work_earns_less_than_honest_work_without_any_slash(spec: JobSpec, strategy: str) -> None:
     assert measure_earnings(spec, STRATEGIES[strategy], num_trials=100).relative_profit < 0.8
 
 
 def test_skipping_the_last_step_of_each_round_would_pay_if_the_earlier_steps_were_paid() -> None:
-    earnings = measure_earnings(MANY_REPLICAS, STRATEGIES["last of each round"], num_trials=200)
+    earnings = measure_earnings(SHORT_JOB, STRATEGIES["last of each round"], num_trials=200)
     assert earnings.paid < earnings.computed < earnings.paid + earnings.before_false
