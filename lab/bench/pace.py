@@ -21,7 +21,7 @@ from lab.bench.programs import VERIFIER, make_model, make_spec, run_job
 from lab.bench.swarm_price import make_swarm_request
 from sentinel_market.protocol.costs.hardware import downlink
 from sentinel_market.protocol.costs.workload import count_audits
-from sentinel_market.protocol.job import RoundsSection
+from sentinel_market.protocol.job import RoundsSection, VerificationSection
 from sentinel_market.protocol.listing import Machine
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.request import JobPlan
@@ -55,7 +55,7 @@ class PipelineCase:
 
 @dataclass(frozen=True, kw_only=True)
 class SwarmCase:
-    """Full training of 0.6B on RTX 4090s, as the quote plans it. Each slot has one draw, and a stake to match.
+    """Full training of 0.6B on RTX 4090s, as the quote plans it, but with one draw a slot in so short a job.
 
     The model is `_SIZE_SCALE` times smaller. Steps, audits and transfers are `time_scale` times shorter. Round trips,
     polls and the chain are not, so they count that many times. The hosts' work on the parameters shrinks with the
@@ -146,10 +146,7 @@ def plan_swarm(case: SwarmCase) -> JobPlan:
         batch_size=_BATCH_SIZE,
         bits=2,
         local_steps=case.local_steps,
-        epochs=None,
         steps=(case.rounds if case.is_whole else 100) * _REPLICAS * case.local_steps,
-        num_audits=1,
-        stake="1000",
     )
     if case.verifier_rate is not None:
         online, link = request.rules.online, {"uplink": case.verifier_rate, "max_downlink": case.verifier_rate}
@@ -157,7 +154,8 @@ def plan_swarm(case: SwarmCase) -> JobPlan:
             item.model_copy(update={"machine": item.machine.model_copy(update=link)}) for item in online.verifiers
         ]
         request = replace(request, rules=replace(request.rules, online=replace(online, verifiers=tuple(listed))))
-    return plan_job(request)
+    plan = plan_job(request)
+    return replace(plan, spec=replace(plan.spec, verification=VerificationSection(num_audits=1)))
 
 
 def measure_swarm(case: SwarmCase) -> str:
@@ -211,7 +209,7 @@ def measure_swarm(case: SwarmCase) -> str:
     if case.is_whole:
         seconds = scale * (ended_at - starts[0]) + case.rounds * host_seconds
         lines.append(
-            f"The run took {seconds:.0f} s with {len(audits)} audits, and the quote has {plan.seconds} s with "
+            f"The run took {seconds:.0f} s with {len(audits)} audits, and the quote has {plan.seconds:.0f} s with "
             f"{count_audits(plan.spec) / case.local_steps:.1f}: quote / run is {plan.seconds / seconds:.2f}."
         )
     return "\n".join(lines)
