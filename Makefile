@@ -144,7 +144,7 @@ demo: setup ## fine-tune a small public model on this machine while workers chea
 bench: setup ## demos over several seeds and their figures; options in ARGS, e.g. make bench ARGS='--seeds 0-9'
 	@$(BIN)/python -m lab.bench.seeds $(ARGS)
 
-bench-programs: setup ## the real programs: pace on a home link, cost of replicas, cost against plain peft; about half an hour
+bench-programs: setup ## the real programs: pace on a home link, traffic with more replicas, cost against plain peft; about an hour
 	@$(BIN)/python -m lab.bench.pace
 	@$(BIN)/python -m lab.bench.scaling
 	@$(BIN)/python -m lab.bench.cost
