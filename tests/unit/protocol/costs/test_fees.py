@@ -11,6 +11,7 @@ import pytest
 
 from sentinel_market.protocol.costs import fees
 from sentinel_market.protocol.job import RoundsSection
+from sentinel_market.train.config.spec import shard_bytes
 from tests.unit.coordinator.support import make_spec
 
 GAS = {name: int(gas) for name, gas in json.loads((Path(__file__).parents[3] / "vectors/gas.json").read_text()).items()}
@@ -69,9 +70,10 @@ def test_the_storage_fee_pays_for_the_whole_quota_until_the_deadline(days: int, 
 
 
 def test_the_storage_fee_pays_for_the_week_in_which_the_data_is_kept() -> None:
-    def fee_beyond_quota(data_bytes: int) -> int:
+    def fee_beyond_quota(data_bytes: int, shards: int = 0) -> int:
         spec = make_spec()
-        spec = replace(spec, data=replace(spec.data, size=data_bytes))
+        spec = replace(spec, data=replace(spec.data, size=data_bytes, shards=shards))
         return fees.storage_fee(spec, 2, 0, 10**9) - fees.planned_storage_bytes(spec, 2)
 
     assert fee_beyond_quota(3000) - fee_beyond_quota(2000) == 7 * 1000
+    assert fee_beyond_quota(2000, shards=3) - fee_beyond_quota(2000) == 7 * 3 * shard_bytes(make_spec().model.seq_len)
