@@ -8,9 +8,9 @@ from typing import Any
 
 from eth_abi.exceptions import DecodingError
 from web3.contract.contract import Contract, ContractEvent
-from web3.exceptions import Web3Exception
 from web3.types import FilterParams, LogReceipt
 
+from sentinel_market.network.chain.abis import decode_values
 from sentinel_market.network.chain.rpc import FallbackProvider
 
 
@@ -65,10 +65,12 @@ class LogReader:
         return decoded
 
     def _decode_log(self, event: ContractEvent, log: LogReceipt) -> ChainEvent:
-        web3_log: Any = {**log, "transactionIndex": None}  # The provider drops unused fields.
+        """Decode without `ContractEvent.process_log`, which takes several times the CPU for a swarm's record."""
+        inputs: Any = event.abi["inputs"]
         try:
-            args = event.process_log(web3_log)["args"]
-        except (DecodingError, Web3Exception, OverflowError):
+            args = decode_values([field for field in inputs if field["indexed"]], b"".join(log["topics"][1:]))
+            args |= decode_values([field for field in inputs if not field["indexed"]], log["data"])
+        except (DecodingError, ValueError, OverflowError):
             # The events have no strings, so no user can make one undecodable. The node is at fault.
             raise self._provider.reject_answer(f"its event {event.event_name} cannot be decoded") from None
         return ChainEvent(
