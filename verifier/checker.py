@@ -162,7 +162,12 @@ class StepChecker:
         if step.updates[0].signed.digest not in self._screened:
             self._screened.add(step.updates[0].signed.digest)
             self._screen_logs[step.replica] = screen_log
-            self._baselines = update_baselines(self._baselines, screening.observations, target_rate=self._target_rate)
+            self._baselines = update_baselines(
+                self._baselines,
+                screening.observations,
+                target_rate=self._target_rate,
+                num_replicas=self._config.replicas,
+            )
             if screening.flags:
                 self.flagged.add(step.replica)
                 log.info(

@@ -52,6 +52,8 @@ MAX_FENCE = 12.0
 
 # The thresholds are computed from the metrics of this many recent tensors of a stream.
 _WINDOW_SIZE = 32
+# The tensors of a swarm's round come from the same weights, so they vary too little to fill a window alone.
+_WINDOW_ROUNDS = 8
 # A false positive multiplies the fence of its stream by about this factor.
 _FENCE_GROWTH = 1.5
 _MIN_FENCE = 3.0
@@ -181,6 +183,7 @@ def update_baselines(
     observations: Sequence[Observation],
     *,
     target_rate: float = TARGET_FALSE_POSITIVE_RATE,
+    num_replicas: int = 1,
 ) -> dict[TensorStream, Baseline]:
     """Return new baselines that include the observations of one accepted step.
 
@@ -189,8 +192,10 @@ def update_baselines(
 
     Args:
         target_rate: The share of honest steps that the thresholds aim to flag.
+        num_replicas: The replicas that share the baselines.
     """
     updated = dict(baselines)
+    window_size = max(_WINDOW_SIZE, _WINDOW_ROUNDS * num_replicas)
     for observation in observations:
         baseline = updated.get(observation.stream) or Baseline(observation.mean, observation.quantiles)
         decay = _BACKWARD_DECAY if observation.stream.is_backward else _FORWARD_DECAY
@@ -198,7 +203,7 @@ def update_baselines(
             baseline,
             mean=observation.mean.lerp(baseline.mean, decay),
             quantiles=observation.quantiles.lerp(baseline.quantiles, decay),
-            window=(*baseline.window, observation.metrics)[-_WINDOW_SIZE:],
+            window=(*baseline.window, observation.metrics)[-window_size:],
         )
     return updated | _adapt_fences(updated, observations, target_rate)
 

@@ -67,6 +67,14 @@ def test_the_thresholds_forget_old_steps() -> None:
     assert screen_step(baselines, loss_step(1000.0)).flags
 
 
+@pytest.mark.parametrize(("num_replicas", "is_flagged"), [(1, True), (16, False)])
+def test_a_swarms_thresholds_span_several_rounds(num_replicas: int, is_flagged: bool) -> None:
+    baselines: Baselines = {}
+    for updates in [loss_step(4.0)] * 32 + [loss_step(1.0)] * 32:
+        baselines = update_baselines(baselines, screen_step(baselines, updates).observations, num_replicas=num_replicas)
+    assert bool(screen_step(baselines, loss_step(10.0)).flags) == is_flagged
+
+
 def test_a_false_input_gradient_is_flagged_at_its_source_and_not_in_the_stage_before() -> None:
     def backward_step(scale: float) -> list[Update]:
         outputs = [MicrobatchOutput(input_gradient=scale * torch.randn(2, 64, 32)) for _ in range(2)]
