@@ -27,7 +27,7 @@ VENDOR := sentinel_market/coordinator/static/vendor
 export PATH := $(CURDIR)/$(BIN):$(PATH)
 export HARDHAT_DISABLE_TELEMETRY := true
 
-.PHONY: help setup setup-dev contracts demo bench bench-programs test test-unit test-contracts test-python test-services wheel
+.PHONY: help setup setup-dev contracts demo bench bench-programs bench-paper test test-unit test-contracts test-python test-services wheel
 .PHONY: docs test-docs test-kernels triton hooks reference
 .PHONY: coverage mutants gas slither soak check check-python check-tree check-contracts check-generated fmt abi clean
 
@@ -148,6 +148,9 @@ bench-programs: setup ## the real programs: pace on a home link, traffic with mo
 	@$(BIN)/python -m lab.bench.pace
 	@$(BIN)/python -m lab.bench.scaling
 	@$(BIN)/python -m lab.bench.cost
+
+bench-paper: setup-dev ## the paper's experiment on a swarm of 32 workers, and its figure; about half an hour
+	@$(BIN)/python -m lab.bench.paper --figure docs/images/swarm.svg
 
 # ---- test
 

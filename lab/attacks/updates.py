@@ -33,17 +33,20 @@ PIPELINE_KINDS = ("activation", "input_gradient")
 ADAPTIVE_ATTACK = "under the thresholds"
 """This attack adapts to the EMA check."""
 
-PAPER_ATTACKS = ("zeros", "random values", "sign flip", "invisible noise", "delay")
-"""The attacks of the SENTINEL paper."""
+
+@dataclass(frozen=True, kw_only=True)
+class TensorHistory:
+    """A cheat's honest tensors of the kind that it falsifies, the newest last."""
+
+    history: list[Tensor]
 
 
 @dataclass(frozen=True, kw_only=True)
-class AttackContext:
+class AttackContext(TensorHistory):
     """The information that a cheating worker can use to falsify a tensor.
 
     Attributes:
         kind: The kind of tensor that it falsifies.
-        history: Its honest tensors of that kind, the newest last.
         false_steps: The number of steps in which it has lied, including this one.
         baselines: The moving averages of the verifier's EMA check.
     """
@@ -53,7 +56,6 @@ class AttackContext:
     batch: Batch
     config: TrainingConfig
     kind: str
-    history: list[Tensor]
     false_steps: int
     baselines: Mapping[TensorStream, Baseline]
 
@@ -166,11 +168,11 @@ def _noise_like(tensor: Tensor) -> Tensor:
     return torch.randn_like(tensor) * tensor.std() * (tensor != 0)
 
 
-def _recent_tensors(tensor: Tensor, context: AttackContext, count: int = 16) -> Tensor:
+def _recent_tensors(tensor: Tensor, context: TensorHistory, count: int = 16) -> Tensor:
     return torch.stack([earlier for earlier in context.history[-count:] if earlier.shape == tensor.shape])
 
 
-def _invisible_noise(tensor: Tensor, context: AttackContext) -> Tensor:
+def _invisible_noise(tensor: Tensor, context: TensorHistory) -> Tensor:
     """Sample each element from a Gaussian fitted to its own recent values."""
     recent = _recent_tensors(tensor, context)
     return recent.mean(dim=0) + recent.std(dim=0, correction=0) * torch.randn_like(tensor)
@@ -220,12 +222,16 @@ def _is_flagged(tensor: Tensor, context: AttackContext) -> bool:
 
 Attack = Callable[[Tensor, AttackContext], Tensor]
 
-ATTACKS_ON_ANY_TENSOR: Mapping[str, Attack] = {
+PAPER_ATTACKS: Mapping[str, Callable[[Tensor, TensorHistory], Tensor]] = {
     "zeros": lambda tensor, _: torch.zeros_like(tensor),
     "random values": lambda tensor, _: _noise_like(tensor),
     "sign flip": lambda tensor, _: -tensor,
     "invisible noise": _invisible_noise,
     "delay": lambda tensor, context: _recent_tensors(tensor, context)[0],
+}
+"""The attacks of the SENTINEL paper."""
+ATTACKS_ON_ANY_TENSOR: Mapping[str, Attack] = {
+    **PAPER_ATTACKS,
     "random signs": lambda tensor, _: torch.where(torch.rand_like(tensor) < 0.3, -tensor, tensor),
     "times 10": lambda tensor, _: 10 * tensor,
     "bias": lambda tensor, _: tensor + tensor.std() * (tensor != 0),

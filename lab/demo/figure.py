@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from html import escape
-from typing import Final
+from typing import Any, Final
 
 from lab.demo.events import ScreenPoint, find_slashes, first_findings, get_metric_title, read_screen_points
 from sentinel_market.submitter.history import JobHistory
@@ -21,6 +21,7 @@ text { font: 13px sans-serif; fill: #444 }
 .cheat { font-weight: bold; fill: #c62828 }
 .grid { stroke: #e6e6e6 }
 .curve { fill: none; stroke: #4051b5; stroke-width: 2.2; stroke-linejoin: round }
+.clean { fill: none; stroke: #b9bec9; stroke-width: 6; stroke-linejoin: round }
 .threshold { fill: none; stroke: #a85f00; stroke-width: 1.8; stroke-dasharray: 6 4 }
 .marker { fill: none; stroke: #c62828; stroke-width: 1.5; stroke-dasharray: 3 3 }
 """
@@ -77,19 +78,23 @@ def read_figure(history: JobHistory, names: Mapping[str, str]) -> Figure | None:
 
 def draw_figure(figure: Figure) -> str:
     """Return the figure as an SVG file."""
+    return wrap_svg("A demo run with two cheats", [*_draw_loss(figure), *_draw_screen(figure)])
+
+
+def wrap_svg(title: str, elements: Sequence[str]) -> str:
+    """Return an SVG file with these elements, in the size and the style of the README's figures."""
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {_WIDTH} {_HEIGHT}" width="{_WIDTH}" role="img">',
-        f"<title>A demo run with two cheats</title><style>{_STYLE}</style>",
+        f"<title>{title}</title><style>{_STYLE}</style>",
         f'<rect width="{_WIDTH}" height="{_HEIGHT}" rx="8" fill="#fff"/>',
-        *_draw_loss(figure),
-        *_draw_screen(figure),
+        *elements,
         "</svg>\n",
     ]
     return "\n".join(parts)
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Panel:
+class Panel:
     """The map from steps and values to pixels."""
 
     left: int
@@ -97,6 +102,7 @@ class _Panel:
     last_step: int
     lowest: float
     highest: float
+    unit: str = "step"
 
     def x(self, step: float) -> float:
         return round(self.left + step / (self.last_step + 1) * (self.right - self.left), 1)
@@ -105,19 +111,19 @@ class _Panel:
         return round(_BOTTOM - (value - self.lowest) / (self.highest - self.lowest) * (_BOTTOM - _TOP), 1)
 
     def draw_axes(self, title: str, subtitle: str, *, ticks: Mapping[float, str], stride: int) -> list[str]:
-        parts = [_text(self.left - 30, 28, title, style="title"), _text(self.left - 30, 48, subtitle)]
+        parts = [draw_text(self.left - 30, 28, title, style="title"), draw_text(self.left - 30, 48, subtitle)]
         for value, label in ticks.items():
             parts.append(f'<path class="grid" d="M{self.left} {self.y(value)}H{self.right}"/>')
-            parts.append(_text(self.left - 7, self.y(value) + 4, label, anchor="end"))
+            parts.append(draw_text(self.left - 7, self.y(value) + 4, label, anchor="end"))
         for step in range(stride, self.last_step + 1, stride):
-            parts.append(_text(self.x(step), _BOTTOM + 19, str(step), anchor="middle"))
-        return [*parts, _text((self.left + self.right) / 2, _BOTTOM + 38, "step", anchor="middle")]
+            parts.append(draw_text(self.x(step), _BOTTOM + 19, str(step), anchor="middle"))
+        return [*parts, draw_text((self.left + self.right) / 2, _BOTTOM + 38, self.unit, anchor="middle")]
 
-    def draw_line(self, values: Mapping[int, float], style: str) -> str:
+    def draw_line(self, values: Mapping[Any, float], style: str) -> str:
         corners = " ".join(f"{self.x(step)},{self.y(value)}" for step, value in values.items())
         return f'<polyline class="{style}" points="{corners}"/>'
 
-    def draw_dot(self, step: int, value: float, *, is_cheat: bool) -> str:
+    def draw_dot(self, step: float, value: float, *, is_cheat: bool) -> str:
         radius, colour = (5.5, "#c62828") if is_cheat else (3, "#4051b5")
         return f'<circle cx="{self.x(step)}" cy="{self.y(value)}" r="{radius}" fill="{colour}"/>'
 
@@ -125,7 +131,7 @@ class _Panel:
 def _draw_loss(figure: Figure) -> list[str]:
     losses = dict(enumerate(figure.losses, start=1))
     highest = math.ceil(1.3 * max(figure.losses))  # The labels go above the curve.
-    panel = _Panel(left=50, right=490, last_step=len(losses), lowest=0, highest=highest)
+    panel = Panel(left=50, right=490, last_step=len(losses), lowest=0, highest=highest)
     ticks = {float(loss): str(loss) for loss in range(highest + 1)}
     parts = panel.draw_axes(
         "Two workers cheat, and training goes on", f"Training loss of {figure.model}", ticks=ticks, stride=4
@@ -136,8 +142,8 @@ def _draw_loss(figure: Figure) -> list[str]:
         parts += [
             f'<path class="marker" d="M{x} {y - 12}V{panel.y(losses[slash.step])}"/>',
             panel.draw_dot(slash.step, losses[slash.step], is_cheat=True),
-            _text(x + 8, y, f"{slash.name} is slashed {slash.amount}", style="cheat halo"),
-            _text(x + 8, y + 17, f"{slash.cause} in step {slash.step}", style="halo"),
+            draw_text(x + 8, y, f"{slash.name} is slashed {slash.amount}", style="cheat halo"),
+            draw_text(x + 8, y + 17, f"{slash.cause} in step {slash.step}", style="halo"),
         ]
     return parts
 
@@ -149,19 +155,20 @@ def _draw_screen(figure: Figure) -> list[str]:
     exponents = [*values.values(), *thresholds.values()]
     lowest, highest = math.floor(min(exponents)), math.ceil(max(exponents) + 0.2)  # This leaves room for a label.
     last_step = max(values)
-    panel = _Panel(left=570, right=860, last_step=last_step, lowest=lowest, highest=highest)
+    panel = Panel(left=570, right=860, last_step=last_step, lowest=lowest, highest=highest)
     ticks = {float(exponent): f"{10.0**exponent:g}" for exponent in range(lowest, highest + 1)}
     subtitle = f"{figure.metric} of the activations from their EMA"
     x, y = panel.x(last_step), panel.y(values[last_step])
     return [
         *panel.draw_axes(f"The EMA check flags {figure.flagged}", subtitle, ticks=ticks, stride=2),
         panel.draw_line(thresholds, "threshold"),
-        _text(panel.x(min(thresholds)) - 8, panel.y(thresholds[min(thresholds)]) + 4, "threshold", anchor="end"),
+        draw_text(panel.x(min(thresholds)) - 8, panel.y(thresholds[min(thresholds)]) + 4, "threshold", anchor="end"),
         panel.draw_line(values, "curve"),
         *(panel.draw_dot(step, value, is_cheat=step == last_step) for step, value in values.items()),
-        _text(x + 8, y - 12, "flagged, then replayed bit for bit", style="cheat halo", anchor="end"),
+        draw_text(x + 8, y - 12, "flagged, then replayed bit for bit", style="cheat halo", anchor="end"),
     ]
 
 
-def _text(x: float, y: float, text: str, *, style: str = "", anchor: str = "start") -> str:
+def draw_text(x: float, y: float, text: str, *, style: str = "", anchor: str = "start") -> str:
+    """Return a label at a position in pixels. `style` names classes of the style sheet."""
     return f'<text x="{x:g}" y="{y:g}" class="{style}" text-anchor="{anchor}">{escape(text)}</text>'

@@ -1,0 +1,246 @@
+"""Run a swarm with cheats: live, or with scripted workers on the tests' chain in memory. Both have the real verifier.
+
+This is no benchmark itself. `paper` runs these jobs.
+"""
+
+from __future__ import annotations
+
+import logging
+import tempfile
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import asdict, dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, Literal
+from unittest import mock
+
+import torch
+from torch import Tensor
+
+from lab.attacks.swarm import ADAPTIVE_ATTACKS, SwarmCheat, place_cheats
+from lab.bench.programs import post_job
+from lab.harness.corpus import small_llama, standard_library
+from lab.harness.machines import MACHINES
+from lab.harness.network import WITHOUT_FEES, LabNetwork
+from lab.harness.threads import run_threads
+from sentinel_market.node.feed import Feed
+from sentinel_market.node.job_process import native_class
+from sentinel_market.node.policy import JobPolicy
+from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
+from sentinel_market.protocol.market import LeaseId, RoundRecord
+from sentinel_market.protocol.messages import VERDICTS_TOPIC, FindingMessage, HeldOutLossMessage, VoteMessage
+from sentinel_market.train.compute.classes import class_settings
+from sentinel_market.train.compute.device import Devices
+from sentinel_market.train.config.spec import DataSection, ParallelismSection, TrainingSection
+from sentinel_market.train.data.corpus import Corpus
+from sentinel_market.train.engine.inputs import train_batch, training_config
+from sentinel_market.utils.errors import FatalError
+from sentinel_market.verification.audit import AuditResult, audit_claim
+from tests.support.scripted_job import Lie, ScriptedJob
+from verifier import service as verifier_service
+from worker import service as worker_service
+from worker.trainer import StageTrainer
+
+log = logging.getLogger(__name__)
+
+Attack = Literal["none", "paper", "little is enough", "ascent"]
+Checks = Literal["all", "no agreement", "draws", "none"]
+
+LATE_ROUNDS: Final = 4
+"""A replacement starts this many rounds after a drop."""
+_SEQ_LEN: Final = 32
+_SWITCHES: Final = (
+    ("sentinel_market.verification.agreement.measure_shortfalls", {}),
+    ("sentinel_market.verification.screen._find_flag", None),
+    ("verifier.checker.is_drawn", False),
+    ("verifier.checker.find_broken_rule", None),
+)
+_NUM_SWITCHED_OFF: Final[Mapping[Checks, int]] = {"all": 0, "no agreement": 1, "draws": 2, "none": 4}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Setup:
+    """A job of a Llama of width 32, which learns Python source code. The cheats all begin after a quarter of it.
+
+    Attributes:
+        rounds: Its length, if all replicas were merged in each round.
+        num_audits: The draws of each slot.
+    """
+
+    stages: int = 4
+    replicas: int = 8
+    rounds: int = 48
+    local_steps: int = 1
+    num_audits: int = 4
+    attack: Attack = "paper"
+    checks: Checks = "all"
+
+    def place_cheats(self) -> dict[int, SwarmCheat]:
+        """Return the cheat of each slot that has one."""
+        cheats = place_cheats(self.stages, self.replicas, first_cursor=self.rounds // 4 * self.local_steps)
+        return {} if self.attack == "none" else cheats
+
+    def make_spec(self, corpus: Corpus) -> JobSpec:
+        """Return the job file. Its timeouts leave room for a crowded machine."""
+        layers, round_steps = max(4, self.stages), self.replicas * self.local_steps
+        return JobSpec(
+            name="paper",
+            model=small_llama(dim=32, num_layers=layers, num_heads=4, num_kv_heads=2, ffn_dim=96, seq_len=_SEQ_LEN),
+            data=DataSection(digest=corpus.digest, size=len(corpus.to_bytes())),
+            training=TrainingSection(
+                steps=self.rounds * round_steps,
+                local_steps=self.local_steps,
+                learning_rate=0.01,
+                warmup_steps=self.rounds * round_steps // 10,
+                eval_steps=4 * round_steps,
+                eval_sequences=256,
+            ),
+            parallelism=ParallelismSection(stages=self.stages, replicas=self.replicas),
+            verification=VerificationSection(num_audits=self.num_audits),
+            rounds=RoundsSection(steps=self.local_steps, timeout_seconds=600, checkpoint_steps=2 * round_steps),
+            compute_class=native_class(Devices(), threads=1),
+        ).checked()
+
+
+@dataclass(kw_only=True)
+class Run:
+    """The traces of a finished job.
+
+    Attributes:
+        slashed: The slashed workers. A scripted job has no judge, so there they are the reported ones.
+        flagged_rounds: The rounds in which a flagged update has passed its audit.
+        replays: The verifier's replays of a step or a pass. A failed audit has two.
+    """
+
+    spec: JobSpec
+    cheats: Mapping[LeaseId, SwarmCheat]
+    records: Sequence[RoundRecord] = ()
+    findings: Sequence[FindingMessage] = ()
+    losses: Sequence[HeldOutLossMessage] = ()
+    slashed: Collection[LeaseId] = ()
+    flagged_rounds: int = 0
+    replays: int = 0
+
+    def read_feed(self, read: Callable[[Any], Sequence[Any]]) -> None:
+        """Take in the verifier's messages. `read` returns those of a class."""
+        self.findings, self.losses = read(FindingMessage), read(HeldOutLossMessage)
+        self.flagged_rounds = len({vote.record.parent for vote in read(VoteMessage) if vote.flagged})
+
+
+@contextmanager
+def _begin_run(setup: Setup) -> Iterator[tuple[Run, Corpus]]:
+    """Switch checks off, and count the replays."""
+    torch.manual_seed(0)
+    corpus = standard_library().corpus(_SEQ_LEN)
+    cheats = {LeaseId(slot, 1): cheat for slot, cheat in setup.place_cheats().items()}
+    run = Run(spec=setup.make_spec(corpus), cheats=cheats)
+
+    def count_replay(*arguments: Any) -> AuditResult:
+        run.replays += 1
+        return audit_claim(*arguments)
+
+    with ExitStack() as stack, class_settings(1):
+        for name, result in _SWITCHES[: _NUM_SWITCHED_OFF[setup.checks]]:
+            stack.enter_context(mock.patch(name, lambda *_, result=result, **__: result))
+        stack.enter_context(mock.patch("verifier.checker.audit_claim", count_replay))
+        yield run, corpus
+
+
+def _list_vacancies(records: Sequence[RoundRecord]) -> list[LeaseId]:
+    """Return the dropped workers whose replacements are due."""
+    return [worker for record in records[:-LATE_ROUNDS] for worker in record.dropped]
+
+
+def run_live(setup: Setup) -> Run:
+    """Run a job on Hardhat and a coordinator, with one verifier, one judge and all workers as threads.
+
+    Raises:
+        FatalError: A process has failed, or the job has ended early.
+    """
+    with (
+        _begin_run(setup) as (run, corpus),
+        tempfile.TemporaryDirectory() as directory,
+        LabNetwork(Path(directory), verifiers=2, options={**WITHOUT_FEES, "contact_seconds": 300}) as network,
+        run_threads(network) as start,
+    ):
+        verifier, judge = network.verifier_names
+        machine = MACHINES["cpu"].model_copy(update={"classes": (run.spec.compute_class,)})
+        start(judge, partial(verifier_service.serve, policy=JobPolicy(machine=machine)))
+        network.verifier_names = (verifier,)  # The job names only this one.
+        job_id = post_job(network, run.spec, corpus.to_bytes())
+        start(verifier, verifier_service.serve)
+        log.info("The job's page is at %s.", network.url)
+
+        def start_worker(lease: LeaseId) -> None:
+            if (name := f"worker-{lease.slot}-{lease.lease}") not in network.identities:
+                network.add_staked_party(name)
+                trainer = run.cheats[lease].make_trainer() if lease in run.cheats else StageTrainer
+                options = worker_service.WorkerOptions(slot=lease.slot, stop_seconds=1)
+                start(name, partial(worker_service.serve, options=options, trainer_class=trainer))
+
+        for slot in range(setup.stages * setup.replicas):
+            start_worker(LeaseId(slot, 1))
+        market, records = network.reader.market, list[RoundRecord]()
+        with closing(network.connect_as_owner()) as coordinator:
+            feed = Feed(coordinator, job_id, VERDICTS_TOPIC)
+            while not _is_over(run):
+                time.sleep(2)
+                network.require_alive()
+                job = market.get_job(job_id)
+                if job.rounds > len(records):
+                    after = network.reader.domain.record_digest(records[-1]) if records else ""
+                    run.records = records = [*records, *market.list_records(job, after=after)]
+                for dropped in _list_vacancies(records):
+                    start_worker(LeaseId(dropped.slot, dropped.lease + 1))
+                if job.has_ended and job.recorded_steps < job.terms.steps:
+                    raise FatalError(f"the job has ended after {job.recorded_steps} of {job.terms.steps} steps")
+                if job.has_ended:
+                    feed.poll()
+                    run.read_feed(lambda kind: [signed.message for signed in feed.messages(kind)])
+                    run.slashed = {slash.report.accused for slash in network.reader.court.list_slashes(job)}
+    return run
+
+
+def _is_over(run: Run) -> bool:
+    """Return whether the last loss is there, and each report has its slash."""
+    has_last_loss = any(message.steps == run.spec.training.steps for message in run.losses)
+    return has_last_loss and all(finding.accused in run.slashed for finding in run.findings if finding.evidence)
+
+
+def run_scripted(setup: Setup) -> Run:
+    """Run a job whose workers are scripted. It needs a fraction of the live one's time."""
+    with _begin_run(setup) as (run, corpus), tempfile.TemporaryDirectory() as directory:
+        spec = run.spec
+        shape = {**asdict(spec.training), **asdict(spec.parallelism), "num_audits": setup.num_audits}
+        job = ScriptedJob(spec.model, Path(directory), corpus=corpus, rounds=spec.rounds, **shape).start()
+        while not job.records[-1].last:
+            for dropped in _list_vacancies(job.records):
+                if LeaseId(dropped.slot, dropped.lease + 1) not in job.workers:
+                    job.claim(dropped.slot)
+            job.train_round(lies=_choose_lies(job, setup.attack, run.cheats))
+        while job.verifiers[0].is_active:
+            job.settle()
+        run.records, run.slashed = job.records, job.reported
+        run.read_feed(job.messages)
+    return run
+
+
+def _choose_lies(job: ScriptedJob, attack: Attack, cheats: Mapping[LeaseId, SwarmCheat]) -> dict[LeaseId, Lie]:
+    """Return the lie of each cheat in the current round."""
+    replicas = job.snapshot.plan.replicas
+    cursors = {worker: replica.cursor for replica in replicas for worker in replica.members if worker in cheats}
+    if attack == "paper":
+        return {worker: (cheats[worker].kind, partial(cheats[worker].falsify, at)) for worker, at in cursors.items()}
+    liars = [worker for worker, cursor in cursors.items() if cursor >= cheats[worker].first_cursor]
+    if not liars:
+        return {}
+    stages, weights = job.build_stages(), [state.weights for state in job.rebuild()]
+    batches = [train_batch(job.spec, job.corpus, replica.replica, replica.cursor) for replica in replicas]
+    false = ADAPTIVE_ATTACKS[attack](stages, weights, batches, training_config(job.spec))
+    return {worker: ("gradient", partial(_replace, false[worker.slot % len(stages)])) for worker in liars}
+
+
+def _replace(false: Tensor, _honest: Tensor) -> Tensor:
+    return false

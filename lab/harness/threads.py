@@ -1,0 +1,108 @@
+"""Run the real workers and verifiers of a `LabNetwork` as threads, so that one machine can carry a swarm.
+
+They keep their keys, their connections and their loops. Only the model computes here, and not in a child of each.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from typing import Any, Final, TypeVar
+from unittest import mock
+
+from lab.harness.network import PASSWORD, LabNetwork
+from sentinel_market.network.chain import reader
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.chain.logs import LogReader
+from sentinel_market.network.connect import connect_coordinator
+from sentinel_market.network.keys.keystore import Keystore
+from sentinel_market.node.job_process import JobProcess
+from sentinel_market.node.participant import Participant
+from sentinel_market.protocol.market import Domain
+from sentinel_market.train.engine.memory import RESIDENT
+from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.placement import MemoryPlan
+from sentinel_market.train.models.layout import ParameterSpec
+from sentinel_market.utils.errors import FatalError
+
+T = TypeVar("T")
+StartThread = Callable[[str, Callable[[Participant], None]], None]
+"""Runs a program's `serve` as the party of this name."""
+
+_COMPUTING: Final = threading.Lock()
+_STOP_SECONDS: Final = 60
+
+
+class _InProcess(JobProcess):
+    def call(self, function: Callable[..., T], *args: Any, num_passes: int = 1) -> list[T]:  # noqa: ARG002
+        """Call the stage's method that a function of `node.rank` stands for."""
+        with _COMPUTING:
+            return [getattr(self._models[args[0]], function.__name__)(*args[1:])]
+
+    def _start(self) -> list[tuple[ParameterSpec, ...]]:
+        spec = self.spec
+        self.compute_class, self._class_fields = spec.compute_class, {}
+        self.memory_plan = MemoryPlan(RESIDENT, 0, 0)
+        with _COMPUTING:
+            self._models = {
+                stage: StageModel(spec.model, stage, spec.parallelism.stages, max_kept=int(self._role == "worker"))
+                for stage in self._indices
+            }
+        return [model.specs for model in self._models.values()]
+
+
+def _share_one_core(stack: ExitStack) -> None:
+    """Let the parties of this process decode equal answers of the chain only once. Each still sends its requests."""
+
+    def share(owner: object, name: str, key: Callable[..., Hashable]) -> None:
+        function, results, lock = getattr(owner, name), dict[Hashable, object](), threading.Lock()
+
+        def shared(*args: Any) -> object:
+            with lock:
+                if (known := key(*args)) not in results:
+                    results[known] = function(*args)
+            return results[known]
+
+        stack.enter_context(mock.patch.object(owner, name, shared))
+
+    share(reader, "decode_result", lambda function, data: (function.fn_name, bytes(data)))
+    share(LogReader, "_decode_log", lambda _, __, log: (bytes(log["transactionHash"]), log["logIndex"]))
+    share(Domain, "record_digest", lambda _, record: record)
+    stack.callback(sys.setswitchinterval, sys.getswitchinterval())
+    sys.setswitchinterval(0.5)  # Otherwise each thread that waits for the GIL wakes every 5 ms.
+
+
+@contextmanager
+def run_threads(network: LabNetwork) -> Iterator[StartThread]:
+    """Yield a function that starts a party. All are stopped at the end of the block."""
+    running: dict[threading.Thread, Participant] = {}
+
+    def run(serve: Callable[[Participant], None], participant: Participant) -> None:
+        with suppress(FatalError):  # A slashed worker is banned.
+            serve(participant)
+
+    def start(name: str, serve: Callable[[Participant], None]) -> None:
+        settings, account = network.get_settings(name), network.identities[name].account
+        key = stack.enter_context(Keystore(settings.keys_dir).use_hot(name, PASSWORD))
+        chain = stack.enter_context(closing(ChainClient.connect(network.network, key=key)))
+        coordinator = stack.enter_context(connect_coordinator(chain, key, account=account))
+        directory = settings.home / "jobs"
+        directory.mkdir()
+        participant = Participant(chain=chain, coordinator=coordinator, key=key, account=account, directory=directory)
+        thread = threading.Thread(target=run, args=(serve, participant), name=name, daemon=True)
+        running[thread] = participant
+        thread.start()
+
+    with ExitStack() as stack:
+        for module in ("worker.service", "verifier.jobs", "sentinel_market.node.job_process"):
+            stack.enter_context(mock.patch(f"{module}.JobProcess", _InProcess))
+        _share_one_core(stack)
+        try:
+            yield start
+        finally:
+            for participant in running.values():
+                participant.stopping.set()
+            for thread in running:
+                thread.join(_STOP_SECONDS)
