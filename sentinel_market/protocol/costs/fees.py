@@ -35,10 +35,10 @@ _KEPT_CHECKPOINTS: Final = 3
 _GIGABYTE_DAY: Final = 10**9 * 86_400
 
 
-def record_cost(spec: JobSpec, num_verifiers: int, gas_price: int) -> int:
-    """Return the gas cost of one round record for the verifier that sends it."""
-    num_slots = spec.parallelism.stages * spec.parallelism.replicas
-    gas = _RECORD_GAS + _SLOT_GAS * num_slots + _VERIFIER_GAS * num_verifiers
+def record_cost(spec: JobSpec, num_verifiers: int, gas_price: int, *, num_staffed: int) -> int:
+    """Return the gas cost of a round record that pays `num_staffed` replicas, for the verifier that sends it."""
+    stage_gas = _SLOT_GAS * num_staffed + _UNPAID_SLOT_GAS * (spec.parallelism.replicas - num_staffed)
+    gas = _RECORD_GAS + stage_gas * spec.parallelism.stages + _VERIFIER_GAS * num_verifiers
     return _divide_up(gas * gas_price, 1_000_000)
 
 
@@ -51,7 +51,8 @@ def setup_seconds(spec: JobSpec) -> float:
 def min_start_fee(spec: JobSpec, num_verifiers: int, gas_price: int, *, hourly_price: int, start_seconds: float) -> int:
     """Return a verifier's lowest start fee: the gas of unpaid records, its set-up, and `workload.start_seconds`."""
     seconds = setup_seconds(spec) + start_seconds
-    return _UNPAID_RECORDS * record_cost(spec, num_verifiers, gas_price) + step_price(hourly_price, seconds)
+    record = record_cost(spec, num_verifiers, gas_price, num_staffed=spec.parallelism.replicas)
+    return _UNPAID_RECORDS * record + step_price(hourly_price, seconds)
 
 
 def min_verifier_price(
@@ -64,9 +65,9 @@ def min_verifier_price(
     """
     # Each record is priced as if only one replica worked, because a submitter can leave the others vacant.
     num_records = count_records(spec, step_seconds=planned_step_seconds(spec))
-    stage_gas = _SLOT_GAS + _UNPAID_SLOT_GAS * (spec.parallelism.replicas - 1)
-    record_gas = _RECORD_GAS + stage_gas * spec.parallelism.stages + _VERIFIER_GAS * num_verifiers
-    gas_share = _divide_up(num_records * record_gas * gas_price, 1_000_000 * spec.training.steps)
+    gas_share = _divide_up(
+        record_cost(spec, num_verifiers, num_records * gas_price, num_staffed=1), spec.training.steps
+    )
     return step_price(hourly_price, busy_seconds) + gas_share
 
 

@@ -205,7 +205,12 @@ def find_storage_excess(spec: JobSpec, num_verifiers: int, caps: StorageCaps) ->
     smaller = "a lower --lora-rank" if spec.model.method == "lora" else "--method lora, or a smaller model"
     needs = [
         ("bytes of data", spec.data.size, caps.max_blob_bytes, "less data"),
-        ("bytes before its acceptance", inputs, caps.max_unaccepted_job_bytes, "less data"),
+        (
+            "bytes before its acceptance",
+            inputs,
+            caps.max_unaccepted_job_bytes,
+            "less data, or a coordinator with a higher --max-unaccepted-gb",
+        ),
         ("bytes for its submitter", plan.submitter.size, caps.max_job_bytes // (2 * (1 + num_verifiers)), "less data"),
         ("bytes for a stage's checkpoint", _stage_checkpoint_bytes(spec), caps.max_blob_bytes, smaller),
         # This holds the step's gradient, losses, completions and activations, so it bounds each blob of a worker.

@@ -19,7 +19,9 @@ from sentinel_market.train.engine.batches import batch_index
 from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.utils.errors import ConfigError
 from tests.support.models import make_job_spec, with_corpus
-from verifier.acceptance import Inspection, _inspect
+from tests.support.scripted_job import StartJob
+from tests.unit.coordinator.support import make_listing
+from verifier.acceptance import Inspection, _inspect, _read_court
 
 NUM_ROWS, SHORT, LONG = 1024, 2, 16
 
@@ -31,11 +33,15 @@ def make_rows(long_rows: Any) -> Sequences:
     return Sequences(tokens, targets)
 
 
-def inspect(spec: JobSpec, corpus: Corpus, stated: dict[str, int], **figures: int) -> Inspection:
+def inspect(
+    spec: JobSpec, corpus: Corpus, stated: dict[str, int], *, disk_bytes: int = 10**9, **figures: int
+) -> Inspection:
     spec = with_corpus(spec, corpus)
     machine = MACHINES["cpu"].model_copy(update={"classes": ()} | figures)
     spec = replace(spec, data=replace(spec.data, **stated))
-    return _inspect(spec, corpus.to_bytes(), Devices(), machine, ModelPolicy(public_only=False, max_disk_bytes=0))
+    return _inspect(
+        spec, corpus.to_bytes(), Devices(), machine, ModelPolicy(public_only=False, max_disk_bytes=disk_bytes)
+    )
 
 
 @pytest.mark.parametrize(
@@ -84,6 +90,31 @@ def test_evaluations_must_fit_between_the_steps(lora: ModelSection) -> None:
     inspect(rare, corpus, {}, fp32_flops=10**7)
     with pytest.raises(ConfigError, match="held-out"):
         inspect(frequent, corpus, {}, fp32_flops=10**7)
+
+
+def test_a_swarms_round_must_fit_the_disk(lora: ModelSection) -> None:
+    corpus = Corpus(make_rows([]), make_rows([]))
+    inspect(make_job_spec(lora), corpus, {}, disk_bytes=0)
+    with pytest.raises(ConfigError, match="of disk"):
+        inspect(make_job_spec(lora, replicas=2), corpus, {}, disk_bytes=0)
+
+
+def test_only_admitted_verifiers_that_serve_the_model_can_judge(
+    post_job: StartJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = post_job(replicas=2, num_verifiers=3)
+    own, unwilling, worker = (party.account for party in job.parties)
+    serving = {"role": "verifier", "private_submitters": ("*",)}
+    listings = [
+        make_listing(own).model_copy(update=serving),
+        make_listing("0x" + "1" * 40).model_copy(update=serving),
+        make_listing(unwilling).model_copy(update=serving | {"private_submitters": ()}),
+        make_listing(worker).model_copy(update=serving | {"role": "worker"}),
+    ]
+    monkeypatch.setattr(job.parties[0].coordinator, "get_listings", lambda: listings)
+    private = replace(job.spec, model=replace(job.spec.model, digest="0" * 64))
+
+    assert _read_court(job.parties[0], job.chain.get_job(), private).judges == (listings[0],)
 
 
 def test_a_checkpoint_must_be_uploaded_before_the_workers_give_up(lora: ModelSection) -> None:

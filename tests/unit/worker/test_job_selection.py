@@ -72,6 +72,15 @@ def test_a_job_whose_highest_price_is_below_the_minimum_pay_is_refused(lora: Mod
         check(min_price - 1)
 
 
+def test_a_swarm_whose_round_outlasts_the_grace_period_is_refused(lora: ModelSection) -> None:
+    spec, job = make_job_spec(lora, replicas=2), accepted_job(replicas=2)
+    spec = replace(spec, rounds=replace(spec.rounds, record_seconds=1000))
+    policy = JobPolicy(machine=make_listing(VERIFIERS[0]).machine)
+    require_worthwhile(job, spec, policy, account="", grace_period=1200, max_deposit=job.terms.deposit)
+    with pytest.raises(ConfigError, match="grace period"):
+        require_worthwhile(job, spec, policy, account="", grace_period=1000, max_deposit=job.terms.deposit)
+
+
 def test_work_that_can_start_comes_first_and_otherwise_all_workers_agree() -> None:
     openings = [
         best_opening(accepted_job([0, 2], stages=3, number=6), hourly_pay=2),

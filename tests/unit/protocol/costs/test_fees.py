@@ -23,7 +23,7 @@ DAY = 86_400
 
 def test_the_estimate_of_a_record_is_just_above_the_measured_gas() -> None:
     dearest = max(gas for name, gas in GAS.items() if "record" in name or name == "acceptance")
-    assert dearest <= fees.record_cost(make_spec(), 3, UNIT_PER_GAS) <= 1.25 * dearest
+    assert dearest <= fees.record_cost(make_spec(), 3, UNIT_PER_GAS, num_staffed=1) <= 1.25 * dearest
 
 
 def test_the_start_fee_pays_for_a_job_that_records_no_step() -> None:
