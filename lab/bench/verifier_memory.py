@@ -8,7 +8,9 @@ The figure is the sum of the peaks of private memory, as in `lab.bench.memory`, 
 from __future__ import annotations
 
 import argparse
+import os
 import re
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
@@ -53,6 +55,7 @@ from sentinel_market.train.engine.placement import make_stage
 from sentinel_market.train.engine.stage import Stage
 from sentinel_market.train.engine.step import Update, compute_pipeline_updates, with_activations, with_output_gradients
 from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.startup import with_deterministic_settings
 from sentinel_market.verification.claims import StepClaim, digest_claim
 from sentinel_market.verification.qualifying import compute_qualifying_claim
 
@@ -177,6 +180,8 @@ def main() -> None:
     parser.add_argument("--local-steps", type=int, default=1)
     parser.add_argument("--layers", type=int, default=4, help="each has 3.4 million parameters")
     arguments = parser.parse_args()
+    if (environment := with_deterministic_settings(os.environ)) != dict(os.environ):  # torch reads it when it loads.
+        os.execve(sys.executable, sys.orig_argv, environment)
     apply_settings(1)
     model = small_llama(dim=512, num_layers=arguments.layers, num_heads=8, num_kv_heads=8, ffn_dim=1536, seq_len=16)
     corpus, rows = standard_library().corpus(model.seq_len), []
