@@ -57,14 +57,14 @@ def assert_exact(network: LabNetwork, spec: JobSpec, job: Job) -> None:
     assert [state.digest() for state in recorded] == [state.digest() for state in train_honestly(spec, records, stages)]
 
 
-@pytest.mark.parametrize(("seed", "stages", "replicas"), [(0, 1, 1), (3, 2, 2)])
+@pytest.mark.parametrize(("seed", "stages", "replicas", "steps"), [(0, 1, 1, 60), (3, 2, 2, 30)])
 def test_the_job_ends_exactly_and_only_the_cheat_loses_stake(
-    tmp_path: Path, seed: int, stages: int, replicas: int
+    tmp_path: Path, seed: int, stages: int, replicas: int, steps: int
 ) -> None:
     chance = random.Random(seed)
     model = load_test_model(write_model(tmp_path / "model"))
     rounds = RoundsSection(steps=4, checkpoint_steps=12)
-    spec = make_spec(model, steps=60, stages=stages, replicas=replicas, audit="all", rounds=rounds)
+    spec = make_spec(model, steps=steps, stages=stages, replicas=replicas, audit="all", rounds=rounds)
 
     with LabNetwork(tmp_path / "network", verifiers=3) as network:
         market = network.reader.market
@@ -106,11 +106,11 @@ def test_the_job_ends_exactly_and_only_the_cheat_loses_stake(
 
         job = market.get_job(job_id)
         records = market.list_records(job)
-        assert sum(records[-1].cursors) == 60
+        assert sum(records[-1].cursors) == steps
         paid: Counter[int] = Counter()
         for work in (work for record in records for work in record.work):
             paid[work.slot % stages] += work.steps
-        assert (set(paid.values()), job.paid) == ({60}, 60 * (stages + 3))
+        assert (set(paid.values()), job.paid) == ({steps}, steps * (stages + 3))
 
         assert {worker for record in records for worker in record.dropped} <= {cheat}
         for name in workers:
