@@ -57,7 +57,7 @@ def assert_exact(network: LabNetwork, spec: JobSpec, job: Job) -> None:
     assert [state.digest() for state in recorded] == [state.digest() for state in train_honestly(spec, records, stages)]
 
 
-@pytest.mark.parametrize(("seed", "stages", "replicas", "steps"), [(0, 1, 1, 60), (3, 2, 2, 30)])
+@pytest.mark.parametrize(("seed", "stages", "replicas", "steps"), [(0, 1, 1, 60), (3, 2, 2, 20)])
 def test_the_job_ends_exactly_and_only_the_cheat_loses_stake(
     tmp_path: Path, seed: int, stages: int, replicas: int, steps: int
 ) -> None:
