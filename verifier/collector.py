@@ -75,19 +75,20 @@ class StepSource:
     """The messages and blobs of one step, as the feed and the coordinator have them.
 
     Attributes:
+        plan: The replica's plan for the round.
         members: The worker of each stage.
         cursor: The number of batches that the replica has read before this step.
     """
 
-    def __init__(self, session: JobSession, replica: ReplicaPlan, members: Sequence[Lease], cursor: int) -> None:
-        self.replica = replica
+    def __init__(self, session: JobSession, plan: ReplicaPlan, members: Sequence[Lease], cursor: int) -> None:
+        self.plan = plan
         self.members = members
         self.cursor = cursor
         self._session = session
 
     def find(self, expected: ExpectedMessage) -> SignedPart | None:
         """Return a message, or None if it has not arrived."""
-        feed, worker, run = self._session.feed, self.members[expected.stage], self.replica.run
+        feed, worker, run = self._session.feed, self.members[expected.stage], self.plan.run
         if expected.kind == "update":
             return feed.find_step_message(UpdateMessage, worker, run, cursor=self.cursor)
         part = expected.kind, expected.microbatch
@@ -96,7 +97,7 @@ class StepSource:
     def find_failure(self, stage: int) -> Signed[DivergedMessage] | None:
         """Return a stage's report that this step gave NaN or Inf, or that a reward failed."""
         feed = self._session.feed
-        return feed.find_step_message(DivergedMessage, self.members[stage], self.replica.run, cursor=self.cursor)
+        return feed.find_step_message(DivergedMessage, self.members[stage], self.plan.run, cursor=self.cursor)
 
     def fetch(self, digest: str, max_bytes: int) -> bytes | None:
         """Return a blob, as `JobSession.fetch_blob` does."""
@@ -120,6 +121,7 @@ class StepCollector:
         previous: For each stage, the digest that its update must name as its predecessor.
 
     Attributes:
+        missing: The messages that are not decoded yet, in causal order.
         tensors: The claims about single microbatches that have passed between stages.
         compute_ms: The milliseconds that each stage's worker states for the step.
     """
@@ -149,27 +151,22 @@ class StepCollector:
         # Both are indexed by stage and then by microbatch. They are filled in as the tensors arrive.
         self._inputs = [list(batch.microbatches) for _ in stages]
         self._outputs = [[MicrobatchOutput()] * len(batch.microbatches) for _ in stages]
-        self._expected = list_messages(len(stages), len(batch.microbatches))
+        self.missing = list_messages(len(stages), len(batch.microbatches))
 
     @property
     def awaited_stage(self) -> int | None:
         """The stage whose message is due next, or None if the step is complete."""
-        return self._source.choose_awaited(self._expected)
-
-    @property
-    def num_missing(self) -> int:
-        """The number of messages that have not arrived."""
-        return len(self._expected)
+        return self._source.choose_awaited(self.missing)
 
     def complete_step(self) -> SignedStep:
         """Return the step, once no stage is awaited."""
         updates = [self._updates[model.stage] for model in self._stages]
         source = self._source
-        return SignedStep(replica=source.replica.replica, cursor=source.cursor, updates=updates, tensors=self.tensors)
+        return SignedStep(replica=source.plan.replica, cursor=source.cursor, updates=updates, tensors=self.tensors)
 
     def awaited_stage_has_failed(self) -> bool:
         """Return whether the awaited worker has said that this step gave NaN or Inf, or that a reward failed."""
-        return self._source.find_failure(self._expected[0].stage) is not None
+        return self._source.find_failure(self.missing[0].stage) is not None
 
     def collect(self) -> None:
         """Download and decode the messages that have arrived.
@@ -178,14 +175,14 @@ class StepCollector:
             MalformedError: The message of the awaited stage does not match the plan.
             CoordinatorUnavailableError: The coordinator does not answer.
         """
-        while self._expected:
-            expected = self._expected[0]
+        while self.missing:
+            expected = self.missing[0]
             if (signed := self._source.find(expected)) is None:
                 return
             take = self._take_update if expected.kind == "update" else self._take_tensor
             if not take(expected, signed):
                 return
-            self._expected.pop(0)
+            self.missing.pop(0)
 
     def _take_tensor(self, expected: ExpectedMessage, signed: SignedPart) -> bool:
         """Check a tensor that one stage sent to another, and store it. Return False if its blob is missing."""
@@ -218,7 +215,7 @@ class StepCollector:
         stage, message, source = expected.stage, signed.message, self._source
         assert isinstance(message, UpdateMessage)
         model = self._stages[stage]
-        if (message.previous, message.replica) != (self._previous[stage], source.replica.replica):
+        if (message.previous, message.replica) != (self._previous[stage], source.plan.replica):
             if self._session.feed.has_signed_twice(source.members[stage]):
                 raise MalformedError(SECOND_COPY)
             raise MalformedError("the update does not follow the previous one")

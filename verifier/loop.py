@@ -166,6 +166,7 @@ class JobVerifier:
         self._sender = RecordSender(context.session.participant, context.session.feed)
         self._contact_seconds = context.session.participant.chain.network.contact_seconds
         self._clock = context.session.participant.clock
+        # The clocks wait for messages, and an update covers all its local steps.
         timeouts = replace(self._spec.rounds, step_seconds=self._spec.update_seconds)
         self._clocks = WorkerClocks(timeouts, self._contact_seconds, self._clock)
         self._warnings = WarningLog(log)
@@ -325,7 +326,7 @@ class JobVerifier:
             failure = self._shards.find_failure(QUALIFYING_BATCHES, snapshot.job)
         for tracker in current.trackers:
             tracker.lacks_data = False
-            if tracker.is_open and (own := self._shards.find_failure(self._shards.list_batches(tracker), snapshot.job)):
+            if tracker.is_open and (own := self._shards.find_failure(tracker.batches, snapshot.job)):
                 tracker.lacks_data, failure = True, failure or own
         current.shard_failure = failure
 
@@ -375,9 +376,7 @@ class JobVerifier:
         keys = {snapshot.leases[wait.worker].key for wait in waits}
         is_reported = any(seen.key in keys and seen.status.reason for seen in self._context.presence.statuses)
         overdue = {wait.worker for wait in waits if wait.is_overdue} | (current.late & current.late_before)
-        batches = [
-            self._shards.list_batches(tracker) for tracker in current.trackers if tracker.awaited_worker in overdue
-        ]
+        batches = [tracker.batches for tracker in current.trackers if tracker.awaited_worker in overdue]
         if not overdue.isdisjoint(self._newcomers.list_awaited(snapshot)):
             batches.append(QUALIFYING_BATCHES)
         has_lost_shard = self._shards.find_lost(batches)
@@ -394,6 +393,7 @@ class JobVerifier:
             worker for worker, cursor in self._peers.find_disputed(snapshot, tracker) if cursor == tracker.cursor
         }
         status = tracker.check_next_step(current.suspects | accused)
+        # Before an awaited worker is blamed or called late, look for a false or malformed message that holds it up.
         is_late_twice = is_cut and tracker.awaited_worker in current.late_before
         if (accused or is_late_twice) and status is StepStatus.INCOMPLETE:
             status = tracker.audit_awaited_inputs()
@@ -467,12 +467,7 @@ class JobVerifier:
         directions = {tracker.replica_plan.replica: tracker.directions for tracker in current.accepted}
         flags = self._context.checker.find_disagreeing(directions)
         for tracker in current.trackers if current.can_compute else ():
-            status = StepStatus.ACCEPTED
-            if isinstance(tracker, SoloTracker):
-                status = tracker.audit_before_record()
-            elif isinstance(tracker, SwarmTracker) and (flag := flags.get(tracker.replica_plan.replica)):
-                status = tracker.audit_flagged(flag)
-            if status is StepStatus.REFUSED:
+            if tracker.audit_before_record(flags.get(tracker.replica_plan.replica, "")) is StepStatus.REFUSED:
                 self._publish_fault(tracker)
                 return False
             if self._lacks_audits(current, tracker, snapshot):
@@ -512,23 +507,12 @@ class JobVerifier:
             members = tracker.replica_plan.members
             if (fault := tracker.fault) is not None:
                 (faulty if tracker.dismissed_worker is None else dismissed)[members[fault.stage]] = fault.reason
-            if (wait := self._find_wait(tracker, snapshot)) is None:
-                if tracker.is_open:
-                    expected.difference_update(members)
-                continue
-            expected.update(members)
-            if wait.is_overdue and wait.worker in dismissed:
-                timed_out[wait.worker] = STAYED
-            elif wait.is_overdue and (
-                tracker.has_tried_awaited_step or not self._is_job_suspect(current, wait, snapshot)
-            ):
-                timed_out[wait.worker] = wait.deadline.reason
-            elif (
-                wait.is_liable
-                and wait.worker in current.late & current.late_before
-                and self._clocks.is_slowest(wait.worker, members)  # Another stage may have used up the round.
-            ):
-                timed_out[wait.worker] = LATE_TWICE
+            if (wait := self._find_wait(tracker, snapshot)) is not None:
+                expected.update(members)
+                if reason := self._find_timeout(current, tracker, wait, snapshot):
+                    timed_out[wait.worker] = reason
+            elif tracker.is_open:
+                expected.difference_update(members)
         state = RoundState(
             results=[self._payable_result(current, tracker, snapshot) for tracker in trackers],
             faulty=faulty,
@@ -543,6 +527,18 @@ class JobVerifier:
             late=current.late,
         )
         return decide_round_ends(self._spec, snapshot.plan, snapshot.job, state=state)
+
+    def _find_timeout(self, current: _Round, tracker: ReplicaTracker, wait: _Wait, snapshot: JobSnapshot) -> str | None:
+        """Return the reason to drop the worker that holds up a replica, or None if it has more time."""
+        if wait.is_overdue and wait.worker == tracker.dismissed_worker:
+            return STAYED
+        if wait.is_overdue and (tracker.has_tried_awaited_step or not self._is_job_suspect(current, wait, snapshot)):
+            return wait.deadline.reason
+        is_late_twice = wait.is_liable and wait.worker in current.late & current.late_before
+        # Another stage may have used up the round.
+        if is_late_twice and self._clocks.is_slowest(wait.worker, tracker.replica_plan.members):
+            return LATE_TWICE
+        return None
 
     def _payable_result(self, current: _Round, tracker: ReplicaTracker, snapshot: JobSnapshot) -> ReplicaResult:
         """Return a replica's accepted steps, or zero steps if it is too late to pay them, or a due audit is missing.

@@ -3,6 +3,8 @@
 `verifier.loop` makes a tracker for each replica at the start of a round, and calls `check_next_step` on it. A job's
 only replica has a `SoloTracker`, which applies each accepted gradient itself. So it has the workers' weights bit for
 bit without downloading them. Each replica of a swarm has a `verifier.swarm.SwarmTracker`.
+
+With local steps, "the next step" is a whole update: it is checked at once, and advances the cursor by all its steps.
 """
 
 from __future__ import annotations
@@ -12,7 +14,6 @@ import secrets
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import Protocol
 
 from torch import Tensor
 
@@ -24,6 +25,7 @@ from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import DIVERGED_REASON
 from sentinel_market.protocol.rounds import ReplicaPlan, ReplicaResult
 from sentinel_market.train.data.corpus import Corpus
+from sentinel_market.train.engine.batches import batch_index
 from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.step import train_pipeline_step
@@ -31,7 +33,7 @@ from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.errors import MalformedError, RewardError
 from sentinel_market.verification.screen_log import ScreenLog
 from verifier.checker import StageFault, StepChecker
-from verifier.collector import SignedStep, StepCollector, StepSource
+from verifier.collector import ExpectedMessage, SignedStep, StepCollector, StepSource
 from verifier.qualification import Qualifications
 
 
@@ -64,14 +66,6 @@ class StepStatus(enum.Enum):
     ACCEPTED = enum.auto()
     REFUSED = enum.auto()
     FAILED = enum.auto()
-
-
-class _Arrivals(Protocol):
-    @property
-    def awaited_stage(self) -> int | None: ...
-
-    @property
-    def num_missing(self) -> int: ...
 
 
 class ReplicaTracker(ABC):
@@ -117,6 +111,12 @@ class ReplicaTracker(ABC):
         return self.replica_plan.cursor + self.steps
 
     @property
+    def batches(self) -> range:
+        """The indices of the batches that the next step reads."""
+        start = batch_index(self.cursor, self.replica_plan.replica, self._config.replicas, self._config.local_steps)
+        return range(start, start + self._config.local_steps)
+
+    @property
     def screen_log(self) -> ScreenLog:
         """The screen's metrics of the newest accepted steps."""
         plan = self.replica_plan
@@ -131,7 +131,7 @@ class ReplicaTracker(ABC):
     @property
     def awaited_worker(self) -> LeaseId | None:
         """The worker that holds up the next step: it has all its inputs, and its output has not arrived. Or None."""
-        stage = self._arrivals.awaited_stage if self.is_open else None
+        stage = self._source.choose_awaited(self._missing) if self.is_open else None
         return None if stage is None else self.replica_plan.members[stage]
 
     @property
@@ -142,7 +142,7 @@ class ReplicaTracker(ABC):
     @property
     def awaited_message(self) -> tuple[int, int]:
         """A value that changes with each message that arrives."""
-        return self.cursor, self._arrivals.num_missing
+        return self.cursor, len(self._missing)
 
     @property
     def has_tried_awaited_step(self) -> bool:
@@ -227,6 +227,10 @@ class ReplicaTracker(ABC):
         return self.audit_awaited_inputs()
 
     @abstractmethod
+    def audit_before_record(self, flag: str, /) -> StepStatus:
+        """Run the audit that precedes a vote, if one is due. `flag` is the result of `find_disagreeing`, or ""."""
+
+    @abstractmethod
     def _take_step(self, step: SignedStep) -> StageFault | None:
         """Take in a step that has passed its checks, or return the fault if it cannot be applied."""
 
@@ -234,21 +238,22 @@ class ReplicaTracker(ABC):
     def _run_step(self) -> None:
         """Compute the next step in all stages, as its workers do. Raises NonFiniteError or RewardError."""
 
-    @abstractmethod
-    def _open_source(self) -> StepSource:
-        """Return the source of the next step's messages."""
+    @property
+    def _source(self) -> StepSource:
+        """The source of the next step's messages."""
+        return StepSource(self._context.session, self.replica_plan, self.members, self.cursor)
 
     @property
     def _step(self) -> StepCollector:
         """The next step, as far as it is decoded."""
         if self._collector is None:
-            self._collector = self._make_collector(self._open_source(), self._newest_updates)
+            self._collector = self._make_collector(self._newest_updates)
         return self._collector
 
     @property
-    def _arrivals(self) -> _Arrivals:
-        """The next step, as far as it has arrived."""
-        return self._step
+    def _missing(self) -> Sequence[ExpectedMessage]:
+        """The messages of the next step that have not arrived."""
+        return self._step.missing
 
     def _collect(self) -> StepStatus:
         """Decode the messages that have arrived. Return REFUSED if one is malformed, and otherwise INCOMPLETE."""
@@ -289,8 +294,8 @@ class ReplicaTracker(ABC):
             self.failure = str(error)
         return self.failure is None
 
-    def _make_collector(self, source: StepSource, previous: Sequence[str]) -> StepCollector:
-        context = self._context
+    def _make_collector(self, previous: Sequence[str]) -> StepCollector:
+        context, source = self._context, self._source
         return StepCollector(
             context.session,
             context.stages,
@@ -318,7 +323,7 @@ class SoloTracker(ReplicaTracker):
         self._num_candidates = 0
         self._candidate: SignedStep | None = None
 
-    def audit_before_record(self) -> StepStatus:
+    def audit_before_record(self, _flag: str) -> StepStatus:
         """Audit one unaudited step at random, however many were drawn, since a worker can tell those by their time."""
         if (candidate := self._candidate) is not None and self.result().steps > 0:
             if fault := self._context.checker.audit_step(candidate):
@@ -349,6 +354,3 @@ class SoloTracker(ReplicaTracker):
     def _run_step(self) -> None:
         batch = self._step.batch
         train_pipeline_step(self._context.stages, self.states, batch, config=self._config, position=self.cursor)
-
-    def _open_source(self) -> StepSource:
-        return StepSource(self._context.session, self.replica_plan, self.members, self.cursor)

@@ -7,13 +7,13 @@ from typing import Final
 
 from sentinel_market.protocol.market import Job
 from sentinel_market.train.data.shards import MissingShardError, ShardError
-from sentinel_market.train.engine.batches import batch_index
 from sentinel_market.train.engine.inputs import list_shards
-from verifier.replica import JobContext, ReplicaTracker
+from verifier.replica import JobContext
 
 SHARD_WAIT_SECONDS: Final = 600
 """A job ends when a shard has been missing for this long. Its submitter uploads them while it trains."""
 QUALIFYING_BATCHES: Final = range(1)
+"""A swarm's newcomers qualify on the first batch."""
 
 
 class ShardCheck:
@@ -21,7 +21,6 @@ class ShardCheck:
 
     def __init__(self, context: JobContext) -> None:
         self._context = context
-        self._spec = context.session.spec
         self._checked: set[str] = set()
         self._lost: set[str] = set()
         self._awaited: str | None = None
@@ -31,12 +30,6 @@ class ShardCheck:
         """Forget which shards were read, because their copies on the disk are deleted."""
         self._checked.clear()
         self._awaited = None
-
-    def list_batches(self, tracker: ReplicaTracker) -> range:
-        """Return the batches of a replica's next update."""
-        size = self._spec.training.local_steps
-        start = batch_index(tracker.cursor, tracker.replica_plan.replica, self._spec.parallelism.replicas, size)
-        return range(start, start + size)
 
     def find_failure(self, batches: range, job: Job) -> str | None:
         """Read the shards of these batches. Return the reason to end the job, or None.
@@ -67,7 +60,7 @@ class ShardCheck:
         return bool(lost)
 
     def _list_shards(self, batches: range) -> list[str]:
-        return list_shards(self._spec, self._context.corpus, batches)
+        return list_shards(self._context.session.spec, self._context.corpus, batches)
 
     def _is_stored(self, digest: str) -> bool:
         session = self._context.session

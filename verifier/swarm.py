@@ -59,26 +59,20 @@ def _find_spool(session: JobSession) -> Path:
 
 
 class Inbox(StepSource):
-    """The messages of a replica's step that precede the cut, with their blobs on the disk. It decodes none."""
+    """The messages of a replica's step that precede the cut, with their blobs on the disk. It decodes none.
+
+    Attributes:
+        missing: The messages that have not arrived, in causal order.
+    """
 
     def __init__(self, context: JobContext, snapshot: JobSnapshot, plan: ReplicaPlan) -> None:
         super().__init__(context.session, plan, [snapshot.leases[member] for member in plan.members], plan.cursor)
         self._snapshot = snapshot
         self._stages = context.stages
         self._config = training_config(context.session.spec)
-        self._expected = self._missing = list_messages(len(plan.members), self._config.num_microbatches)
+        self._expected = self.missing = list_messages(len(plan.members), self._config.num_microbatches)
         self._arrived: dict[ExpectedMessage, SignedPart] = {}
         self._oversized: set[ExpectedMessage] = set()
-
-    @property
-    def awaited_stage(self) -> int | None:
-        """See `StepCollector.awaited_stage`."""
-        return self.choose_awaited(self._missing)
-
-    @property
-    def num_missing(self) -> int:
-        """The number of messages that have not arrived."""
-        return len(self._missing)
 
     def download(self) -> bool:
         """Download the blobs that have arrived, and return whether the step can be accepted or refused now.
@@ -86,16 +80,17 @@ class Inbox(StepSource):
         Raises:
             CoordinatorUnavailableError: The coordinator does not answer.
         """
-        found = {expected: signed for expected in self._missing if (signed := StepSource.find(self, expected))}
+        found = {expected: signed for expected in self.missing if (signed := StepSource.find(self, expected))}
         # The cut is read afterwards, so it is known if it precedes any of those messages.
-        last_rank = self._find_last_rank()
-        found = {expected: signed for expected, signed in found.items() if self._rank(signed) < last_rank}
+        cut_rank = self._find_cut_rank()
+        found = {expected: signed for expected, signed in found.items() if self._rank(signed) < cut_rank}
         if found:
             with ThreadPoolExecutor(_DOWNLOADS, "download") as pool:
                 list(pool.map(self._take, found, found.values()))
-        self._missing = [expected for expected in self._missing if expected not in self._arrived]
-        if not self._missing or self.find_failure(self._missing[0].stage) is not None:
+        self.missing = [expected for expected in self.missing if expected not in self._arrived]
+        if not self.missing or self.find_failure(self.missing[0].stage) is not None:
             return True
+        # An oversized blob refuses the step, once all messages before it have arrived.
         return not self._oversized.isdisjoint(takewhile(self._arrived.__contains__, self._expected))
 
     def find(self, expected: ExpectedMessage) -> SignedPart | None:
@@ -103,7 +98,7 @@ class Inbox(StepSource):
 
     def find_failure(self, stage: int) -> Signed[DivergedMessage] | None:
         signed = super().find_failure(stage)
-        return signed if signed is not None and self._rank(signed) < self._find_last_rank() else None
+        return signed if signed is not None and self._rank(signed) < self._find_cut_rank() else None
 
     def fetch(self, digest: str, max_bytes: int) -> bytes | None:
         return fetch_spooled(self._session, digest, max_bytes=max_bytes)
@@ -127,7 +122,7 @@ class Inbox(StepSource):
     def _rank(self, signed: Signed[Message]) -> float:
         return self._session.feed.find_rank(signed)
 
-    def _find_last_rank(self) -> float:
+    def _find_cut_rank(self) -> float:
         cut = find_cut(self._session, self._snapshot)
         return float("inf") if cut is None else self._rank(cut)
 
@@ -152,8 +147,12 @@ class SwarmTracker(ReplicaTracker):
         self._audited_at: tuple[int, int] | None = None
 
     @property
-    def _arrivals(self) -> Inbox:
+    def _source(self) -> StepSource:
         return self._inbox
+
+    @property
+    def _missing(self) -> Sequence[ExpectedMessage]:
+        return self._inbox.missing
 
     def check_next_step(self, suspects: Collection[LeaseId]) -> StepStatus:
         if not self._inbox.download():
@@ -182,15 +181,15 @@ class SwarmTracker(ReplicaTracker):
         with self._decoding():
             return StepStatus.REFUSED if self._collect() is StepStatus.REFUSED else super().try_awaited_step()
 
-    def audit_flagged(self, flag: str) -> StepStatus:
-        """Audit all stages of the accepted step, unless they have passed. `flag` describes the screen's finding.
+    def audit_before_record(self, flag: str) -> StepStatus:
+        """Audit all stages of the accepted step if it is flagged, unless they have passed.
 
         Raises:
             CoordinatorUnavailableError: The disk has lost a blob, and the coordinator does not give it again.
         """
-        if self.audited:
+        if not flag or self.audited:
             return StepStatus.ACCEPTED
-        step = self._make_collector(self._inbox, self.replica_plan.previous)
+        step = self._make_collector(self.replica_plan.previous)
         step.collect()
         if step.awaited_stage is not None:
             raise CoordinatorUnavailableError("the coordinator lacks a blob of an accepted step")
@@ -199,9 +198,6 @@ class SwarmTracker(ReplicaTracker):
         self.audited.append(self.replica_plan.cursor)
         self.unaudited.clear()
         return StepStatus.ACCEPTED
-
-    def _open_source(self) -> StepSource:
-        return self._inbox
 
     def _take_step(self, step: SignedStep) -> StageFault | None:
         batch = step.updates[0].claim.batch

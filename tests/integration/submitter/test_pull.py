@@ -60,7 +60,7 @@ class LocalStepsCheat(StageTrainer):
 @pytest.fixture
 def no_audit_before_records(monkeypatch: pytest.MonkeyPatch) -> None:
     """Rounds of a test are so short that their one audit would leave few steps unaudited, and by chance."""
-    monkeypatch.setattr(SoloTracker, "audit_before_record", lambda _: StepStatus.ACCEPTED)
+    monkeypatch.setattr(SoloTracker, "audit_before_record", lambda *_: StepStatus.ACCEPTED)
 
 
 def follow(market: Market, job_id: str) -> JobHistory:
