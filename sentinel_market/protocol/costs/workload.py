@@ -134,7 +134,7 @@ class JobWorkload(Workload):
         """Return the size of an update. Each block of 256 elements has a scale of 32 bits."""
         return self.num_trained * (bits + 32 / 256)
 
-    def update_seconds(self, bits: GradientBits) -> float:
+    def upload_seconds(self, bits: GradientBits) -> float:
         """Return how long the upload of an update takes."""
         return self.update_bits(bits) / self.worker.uplink
 
@@ -165,8 +165,8 @@ class JobWorkload(Workload):
         busy = max(self.compute_seconds(batch_size), disk_seconds(self.streaming), sending, latency)
         busy += self.bubble_seconds(batch_size)
         if not self.is_swarm:
-            return max(busy + self.optimizer_seconds(), sending + self.update_seconds(bits))
-        exchange = self.follow_seconds(bits) + self.optimizer_seconds() + self.update_seconds(bits)
+            return max(busy + self.optimizer_seconds(), sending + self.upload_seconds(bits))
+        exchange = self.follow_seconds(bits) + self.optimizer_seconds() + self.upload_seconds(bits)
         exchange += (
             self._shard_bits(batch_size) / downlink(worker) + _ROUND_TRIPS_PER_RECORD * worker.round_trip_ms / 1000
         )

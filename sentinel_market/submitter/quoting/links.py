@@ -17,7 +17,7 @@ _COMPUTE_PER_WAIT: Final = 4
 
 def plan_job_training(workload: JobWorkload, data: DataShape, options: Options) -> TrainingSection:
     """Return the training settings. On a slow uplink the steps get larger, and then the tensors get fewer bits."""
-    upload_seconds = workload.update_seconds(options.bits or 8)
+    upload_seconds = workload.upload_seconds(options.bits or 8)
     if workload.is_swarm:  # Its transfers and its record do not overlap with compute. Local steps share them already.
         waiting = workload.pace_seconds(1, options.bits or 8) - workload.compute_seconds(1)
         upload_seconds = _COMPUTE_PER_WAIT * waiting if workload.local_steps == 1 else 0.0
@@ -40,7 +40,7 @@ def choose_bits(workload: JobWorkload, batch_size: int) -> GradientBits:
         acceptable = (1 + OVERHEAD_SHARE) * workload.pace_seconds(batch_size, 2)
         return next((bits for bits in candidates if workload.pace_seconds(batch_size, bits) <= acceptable), 2)
     for bits in candidates:
-        if 0.9 * workload.update_seconds(bits) <= workload.compute_seconds(batch_size):
+        if 0.9 * workload.upload_seconds(bits) <= workload.compute_seconds(batch_size):
             return bits
     return 2
 
