@@ -9,7 +9,7 @@ those above it:
 - `compute` has devices, compute classes, and the arithmetic that gives the same bits everywhere.
 - `models` finds, checks and stores base models.
 - `data` turns a dataset into token sequences.
-- `engine` computes one training step: `engine.step.train_step`.
+- `engine` computes one training step (`engine.step`), or one round of a swarm (`engine.swarm`).
 - `output` writes and reads result folders.
 - `evaluation` generates answers, and has the metrics, the progress and the trackers.
 - `planning` resolves the options for a model, its data and a machine.

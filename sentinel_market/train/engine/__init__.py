@@ -1,12 +1,13 @@
 """The training step as a library: forward and backward passes, gradient compression, the optimizer and checkpoints.
 
-Start at `step.train_step`, which makes two calls:
+Start at `step.train_pipeline_step`, which makes two calls for each stage:
 
 1. `step.compute_update` runs a `stage.Stage` on a `batches.Batch`, with a loss from `objectives`. It clips the gradient
    (`gradient`), and quantizes it (`codecs`). In GRPO it first samples and grades completions (`sampling`,
    `completions`). The call is deterministic, so that another machine can replay it bit for bit.
 2. `checkpoint.apply_gradient` runs the bit-exact AdamW of `optimizer` on it.
 
+In a swarm, `swarm.train_round` makes the first call for each replica, and `merge` applies the mean of their updates.
 `pipeline` has the schedule in which a stage exchanges tensors with its neighbours.
 `model` implements a stage with `transformers`, and `sharding` spreads one over several devices. `inputs` turns a spec
 into the arguments of these calls, `checks` validates it, and `memory` estimates its memory. `base_weights` computes

@@ -38,9 +38,8 @@ _CHUNK = 1 << 16
 class Checkpoint:
     """The trained weights of a stage and AdamW's two moments: fp32, shape [N] each.
 
-    `step` counts the gradients that the moments have seen, and decides their bias correction. With several replicas it
-    is smaller than the position in the learning rate schedule, which counts the steps of all replicas. With local
-    steps, `first_moment` is the velocity of the outer optimizer, and `second_moment` is not used.
+    `step` counts the gradients that the moments have seen, and decides their bias correction. In a swarm it counts
+    the rounds. With local steps, `first_moment` is the velocity of the outer optimizer, and `second_moment` is unused.
     """
 
     weights: Tensor

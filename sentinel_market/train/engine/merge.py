@@ -83,7 +83,7 @@ def merge_updates(contributions: Sequence[Contribution], config: TrainingConfig)
 def apply_merged(
     model: StageLayout, checkpoint: Checkpoint, merged: QuantizedGradient, *, config: TrainingConfig, steps: range
 ) -> Checkpoint:
-    """Return the state after a round. With one replica, `merged` is the gradient of a single step.
+    """Return the state after a round. Without a swarm, `merged` is the gradient of a single step.
 
     Args:
         steps: From the steps of all replicas before the round, to those after it.
