@@ -17,7 +17,7 @@ from sentinel_market.protocol.rounds import (
     RoundPlan,
     advance_cursors,
     build_roster,
-    count_staffed_replicas,
+    list_staffed_replicas,
 )
 
 
@@ -111,7 +111,7 @@ def _end_if_due(
     # A closed job waits only for half of its grace period, because its submitter may hold a slot and withhold a step.
     has_waited = all_finished or state.is_cut or job.time - job.closes_at >= job.ends_at - job.time
     last = steps == remaining or state.failure is not None or (job.is_closed and has_waited and not runs_ahead)
-    num_staffed = 0 if job.is_closed else min(count_staffed_replicas(spec, roster), remaining)
+    num_staffed = 0 if job.is_closed else min(len(list_staffed_replicas(spec, roster)), remaining)
     if spec.is_swarm:
         # Drops and newcomers wait for the updates that can still come, because ending the round would waste them.
         can_start = num_staffed > 0 and (plan.checkpoint is not None or _has_gathered(spec, num_staffed, state.seconds))

@@ -36,11 +36,7 @@ from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.train.engine.codecs.gradients import QuantizedGradient
 from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.metrics import step_metrics
-from sentinel_market.train.engine.payloads import (
-    decode_update,
-    encode_update,
-    max_update_bytes,
-)
+from sentinel_market.train.engine.payloads import decode_update, encode_update, max_update_bytes
 from sentinel_market.train.engine.step import Update, compute_update
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.blobs import digest_blob

@@ -96,9 +96,8 @@ class CheckpointSource:
         """
         records, same_records, recent_records = tee(records, 3)
         if held is not None:
-            with suppress(
-                BlobMissingError, MalformedError
-            ):  # The updates are deleted, or the chain has undone a record.
+            # The updates may be deleted, or the chain may have undone a record.
+            with suppress(BlobMissingError, MalformedError):
                 if (route := self._find_route_from(held, model.stage, recent_records)) is not None:
                     return self._apply_updates(model, held.state, route, after_step)
         try:

@@ -180,10 +180,8 @@ def plan_round(job_id: str, spec: JobSpec, record: RoundRecord | None, record_di
 
 def choose_replicas(spec: JobSpec, roster: Sequence[LeaseId], cursors: Sequence[int]) -> list[int]:
     """Return the replicas that work after a record. The last updates go to those that have read the fewest batches."""
-    num_stages = spec.parallelism.stages
-    staffed = [index for index in range(len(cursors)) if GAP not in roster[index * num_stages :][:num_stages]]
     num_updates = (spec.training.steps - sum(cursors)) // spec.training.local_steps
-    return sorted(sorted(staffed, key=cursors.__getitem__)[:num_updates])
+    return sorted(sorted(list_staffed_replicas(spec, roster), key=cursors.__getitem__)[:num_updates])
 
 
 def count_paid_steps(record: RoundRecord, num_stages: int) -> int:
@@ -267,10 +265,10 @@ def build_roster(
     return tuple(roster)
 
 
-def count_staffed_replicas(spec: JobSpec, roster: Sequence[LeaseId]) -> int:
-    """Return how many replicas of a roster have a worker for each stage."""
-    num_stages = spec.parallelism.stages
-    return sum(GAP not in roster[start : start + num_stages] for start in range(0, len(roster), num_stages))
+def list_staffed_replicas(spec: JobSpec, roster: Sequence[LeaseId]) -> list[int]:
+    """Return the replicas of a roster that have a worker for each stage."""
+    size = spec.parallelism.stages
+    return [start // size for start in range(0, len(roster), size) if GAP not in roster[start : start + size]]
 
 
 def build_record(

@@ -125,15 +125,15 @@ class _Trained:
     """The state of each stage, and the metrics of the steps that led to it. Ctrl-C cannot separate the two.
 
     Attributes:
-        updates: See `CheckpointManifest`.
+        merged: See `CheckpointManifest.updates`.
     """
 
     checkpoints: Sequence[Checkpoint] = field(repr=False)
     metrics: tuple[StepMetrics, ...] = ()
-    updates: Sequence[str] = ()
+    merged: Sequence[str] = ()
 
     def to_blobs(self) -> list[bytes]:
-        return with_manifest([checkpoint.to_bytes() for checkpoint in self.checkpoints], self.updates)
+        return with_manifest([checkpoint.to_bytes() for checkpoint in self.checkpoints], self.merged)
 
 
 class LocalRun:
@@ -267,9 +267,8 @@ class LocalRun:
                     "from an uninterrupted run's."
                 )
             checkpoints = [self._load_checkpoint(stage, blobs) for stage in self._stages]
-            return _Trained(
-                checkpoints, state.metrics, CheckpointManifest.from_bytes(blobs[-1]).updates
-            ), state.held_out
+            merged = CheckpointManifest.from_bytes(blobs[-1]).updates
+            return _Trained(checkpoints, state.metrics, merged), state.held_out
         if self._saved.folder.exists():
             log.warning(
                 "The checkpoint in %s is damaged or belongs to other base weights, so the run starts at step 0.",
@@ -298,10 +297,8 @@ class LocalRun:
             else:
                 checkpoints, update = train_pipeline_step(self._stages, trained.checkpoints, batches[0], **settings)
                 updates, merged = [update], []
-        metrics = average_metrics(
-            [step_metrics(update, config) | {"grad_norm": update.grad_norm} for update in updates]
-        )
-        self._trained = _Trained(checkpoints, (*trained.metrics, metrics), merged)
+        metrics = [step_metrics(update, config) | {"grad_norm": update.grad_norm} for update in updates]
+        self._trained = _Trained(checkpoints, (*trained.metrics, average_metrics(metrics)), merged)
 
         batch, update = batches[0], updates[0]
         last_step = self._sample.step - self.spec.start.steps if self._sample else 0

@@ -114,11 +114,9 @@ def _open_messages(
     for signer, message in ((earlier.signer, qualifying), (later.signer, reported)):
         if (signer, message.job, message.worker) != (report.key, report.job, report.accused):
             raise MalformedError("the accused worker has not signed the message in this slot of this job")
-    if (
-        isinstance(qualifying, UpdateMessage)
-        and qualifying.run == reported.run
-        and qualifying.cursor >= reported.cursor
-    ):
+    if isinstance(qualifying, QualificationMessage):  # It comes before all steps of its lease.
+        return qualifying, reported
+    if qualifying.run == reported.run and qualifying.cursor >= reported.cursor:
         raise MalformedError("the qualifying step does not come before the reported one")
     return qualifying, reported
 

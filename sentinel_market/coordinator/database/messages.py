@@ -165,9 +165,9 @@ class MessageRepository:
         Returns:
             The digests of the detached blobs. Other messages may still name them.
         """
-        ended = [(MESSAGES.c.replica == replica) & (MESSAGES.c.cursor < end) for replica, end in enumerate(cursors)]
-        ended.append(MESSAGES.c.topic.in_(topics))
-        return self._release(job_id, [_HAS_EXPIRING_BLOB & has_ended for has_ended in ended])
+        recorded = [(MESSAGES.c.replica == index) & (MESSAGES.c.cursor < end) for index, end in enumerate(cursors)]
+        conditions: list[ColumnElement[bool]] = [*recorded, MESSAGES.c.topic.in_(topics)]
+        return self._release(job_id, [_HAS_EXPIRING_BLOB & has_ended for has_ended in conditions])
 
     def release_updates(self, job_id: str, steps: int) -> list[str]:
         """Like `release_expired`, for a single replica's updates before this step."""

@@ -164,9 +164,7 @@ def build_case_view(
         step=step,
         headline=_describe_outcome(accusation, job, step),
         screening=no_finding if finding is None else _CAUSE_DESCRIPTIONS[finding.cause],
-        screen=None
-        if finding is None or finding.screen is None
-        else build_screen_view(finding.screen, job.terms.replicas),
+        screen=build_screen_view(finding.screen, job.terms.replicas) if finding and finding.screen else None,
         details="" if finding is None else finding.details,
         audit=_describe_audit(finding),
         reason="" if finding is None else finding.reason,
