@@ -144,6 +144,11 @@ class Terms:
     verifiers: tuple[str, ...]
     allowed_workers: tuple[str, ...] = ()
 
+    @property
+    def is_swarm(self) -> bool:
+        """Whether several replicas share the model."""
+        return self.replicas > 1
+
 
 def coordinator_fee(pay: int, fee_bps: int) -> int:
     """Return the fee on top of a job's pay, rounded as in Market.sol. `fee_bps` is in hundredths of a percent."""

@@ -133,7 +133,7 @@ def describe_wait(
     if len(serving) - len(unready) < job.terms.threshold:
         return _describe_unready(unready)
     awaited = [entry for seen in serving.values() for entry in seen.status.awaited]
-    if job.terms.replicas > 1:
+    if job.terms.is_swarm:
         if job.rounds <= 1:
             return "Waiting for the workers to qualify. The first round starts when all have, or at the job's timeout."
         # A newcomer catches up beside the rounds. So a worker without pay is named only if no replica works without it.
@@ -277,11 +277,11 @@ def _describe_awaited(
         activity = f"says: {_reason(seen)}"
     elif seen is not None and seen.status.state == "preparing":
         activity = f"has been loading the model and the data {_for(awaited.seconds)}"
-    elif job.terms.replicas > 1 and not lease.earned:
+    elif job.terms.is_swarm and not lease.earned:
         activity = f"has been catching up or computing its first update {_for(awaited.seconds)}"
     else:
         activity = f"has sent nothing {_for(awaited.seconds)}"
-    cut = " If another replica delivers, the round ends at its cut." if job.terms.replicas > 1 and lease.earned else ""
+    cut = " If another replica delivers, the round ends at its cut." if job.terms.is_swarm and lease.earned else ""
     return (
         f"Waiting for worker {short_address(lease.worker)} in slot {slot}, which {activity}. "
         f"Unless it answers, it is dropped {_within(awaited.seconds_left)}, and its slot is offered again.{cut}"

@@ -53,7 +53,7 @@ def describe_incidents(history: JobHistory) -> list[str]:
 
 def _describe_first_cut(history: JobHistory) -> list[str]:
     """Return a line for the first round of a swarm that has not waited for all replicas. There may be thousands."""
-    for round_ in history.rounds if history.job.terms.replicas > 1 else ():
+    for round_ in history.rounds if history.job.terms.is_swarm else ():
         num_merged, num_planned = len(round_.record.work) // history.job.terms.stages, len(round_.plan.replicas)
         if 0 < num_merged < num_planned and not round_.record.faulty:
             return [

@@ -120,7 +120,7 @@ def _list_paid_updates(coordinator: Coordinator, job: Job, record: RoundRecord) 
     In a swarm that is one update of each worker, however many steps it has. Its `previous` leads to nothing paid.
     """
     blobs, digests = [], [work.newest_update for work in record.work]
-    for _ in range(1 if job.terms.replicas > 1 else min((work.steps for work in record.work), default=0)):
+    for _ in range(1 if job.terms.is_swarm else min((work.steps for work in record.work), default=0)):
         if not (updates := coordinator.database.messages.list_updates(job.id, digests)):
             break
         blobs += [update.blob for update in updates]

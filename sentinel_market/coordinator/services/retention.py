@@ -109,7 +109,7 @@ async def _delete_expired(coordinator: Coordinator, job_id: str) -> str:
     record = None if job is None else await coordinator.chain.get_newest_record(job)
     if job is None or record is None:
         return job_id
-    state, is_swarm = coordinator.jobs.states.get(job_id), job.terms.replicas > 1
+    state, is_swarm = coordinator.jobs.states.get(job_id), job.terms.is_swarm
 
     def delete() -> None:
         topics = _list_ended_topics(coordinator, job, state.spec) if is_swarm and state and state.spec else []
@@ -169,7 +169,7 @@ def _has_checkpoint(coordinator: Coordinator, job_id: str, checkpoint: str) -> b
 def _delete_before(coordinator: Coordinator, job: Job, record: RoundRecord) -> None:
     """Delete the updates and the checkpoints that precede a record, but for the best checkpoint and the job's start."""
     messages = coordinator.database.messages
-    if job.terms.replicas == 1:
+    if not job.terms.is_swarm:
         updates = messages.release_updates(job.id, sum(record.cursors))
         _discard(coordinator, job.id, _select_blobs(coordinator, job.id, updates, is_update))
 

@@ -216,7 +216,7 @@ def build_job_view(job: Job, spec: JobSpec | None, progress: FeedProgress, *, fe
         held_out_curve=list(progress.held_out_curve),
         tokens_per_second=tokens_per_second,
         throughput=throughput,
-        audits=list_audits(voted) if job.terms.replicas == 1 else [],
+        audits=[] if job.terms.is_swarm else list_audits(voted),
         swarm_rounds=list_swarm_rounds(spec, voted, slashed) if spec is not None and spec.is_swarm else [],
         distances=list_distances(voted, progress.accusations, job.terms.replicas),
         events=describe_events(progress.events, voted),
