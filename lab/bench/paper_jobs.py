@@ -51,7 +51,7 @@ Checks = Literal["all", "no agreement", "draws", "none"]
 LATE_ROUNDS: Final = 4
 """A replacement starts this many rounds after a drop."""
 _SEQ_LEN: Final = 32
-_SWITCHES: Final = (
+_SWITCHES: Final[tuple[tuple[str, object], ...]] = (
     ("sentinel_market.verification.agreement.measure_shortfalls", {}),
     ("sentinel_market.verification.screen._find_flag", None),
     ("verifier.checker.is_drawn", False),
