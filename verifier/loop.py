@@ -7,7 +7,8 @@ A `RoundEnd` is a record that still lacks its checkpoint. `plan.parent` is the d
 identifies the round. The verifier signs a record once `verifier.decision` finds it due, its own audits have passed, and
 `verifier.peers` awaits no other verifier.
 
-A swarm adds `verifier.newcomers` before the roster, `verifier.cuts` for stragglers, and the merge before the vote.
+A swarm adds `verifier.newcomers` before the roster, `verifier.cuts` for stragglers, and the merge before the vote. An
+awaited worker is *overdue* after its deadline (see `verifier.timeouts`), and *late* if a cut has ended its round first.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Store the step with which each worker has qualified: the first one that passed an audit.
+"""Store the step with which each worker has qualified: its first audited one, or that of `verifier.newcomers`.
 
 Our definition of a compute class may be incomplete, so a machine can differ from its class without any fraud. Such a
 machine fails its first audit, and is only dropped. A later false step is a violation, and the report must include the

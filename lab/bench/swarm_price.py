@@ -49,11 +49,12 @@ def make_swarm_request(name: str, *, link: dict[str, int], verifier_gb: int, **o
     first, defaults = rules.online.verifiers[0], ShareOptions()
     first = first.model_copy(update={"machine": verifier.model_copy(update={"classes": first.machine.classes})})
     verifiers = first, first.model_copy(update={"account": "0x" + "9" * 40})
+    settings: dict[str, Any] = {"epochs": 1, "compute_class": "native", **options}
     return JobRequest(
         model=with_architecture(ModelSection(name=name, method="full", seq_len=SEQ_LEN), CONFIGS[name]),
         data=DataSection(digest="0" * 64, size=10**8, shards=_SEQUENCES // shard_rows(SEQ_LEN)),
         shape=DataShape(sequences=_SEQUENCES, examples=_SEQUENCES, mean_length=SEQ_LEN, held_out_sequences=64),
-        options=Options(**{"epochs": 1, "compute_class": "native"} | options),
+        options=Options(**settings),
         rules=replace(
             rules,
             online=replace(rules.online, verifiers=verifiers),

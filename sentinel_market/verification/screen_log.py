@@ -36,7 +36,7 @@ class MetricValue(NamedTuple):
 
 
 ScreenLog = Mapping[int, Mapping[tuple[TensorStream, str], MetricValue]]
-"""The last steps of one replica, as `log[cursor][stream, metric name]`.
+"""The last updates of one replica, as `log[cursor][stream, metric name]`.
 
 The cursor is the number of batches before a step. A stream is the tensors of one kind from one pipeline stage.
 """
