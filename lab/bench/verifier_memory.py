@@ -79,7 +79,7 @@ class _Worker:
         if blob is not None:
             self.coordinator.put_blob(self._job_id, blob)
             fields["blob"] = digest_blob(blob)
-        message = kind(**{"job": self._job_id, "worker": self.lease} | fields)
+        message = kind.model_validate({"job": self._job_id, "worker": self.lease} | fields)
         self.coordinator.post_message(self._job_id, sign_message(self._key, message).envelope)
 
 
