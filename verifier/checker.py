@@ -18,7 +18,7 @@ from torch import Tensor
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import Cause, ScreenHistory, StepMessage
-from sentinel_market.protocol.rounds import audit_rate
+from sentinel_market.protocol.rounds import audit_rate, number_steps
 from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.train.engine.pipeline import boundary_shape, decode_published
 from sentinel_market.train.engine.stage import Stage
@@ -88,6 +88,7 @@ class StepChecker:
         self.flagged: set[int] = set()
         # It has an empty file for each audit that has begun and not passed, so that a restart repeats that audit.
         self._folder = folder
+        self._spec = spec
         self._stages = stages
         self._qualifications = qualifications
         self._config = training_config(spec)
@@ -170,9 +171,8 @@ class StepChecker:
             )
             if screening.flags:
                 self.flagged.add(step.replica)
-                log.info(
-                    "Step %d: flagged by the EMA check, but passed its audit (%s).", step.cursor + 1, screening.flags[0]
-                )
+                number = number_steps(self._spec, step.replica, step.cursor).start
+                log.info("Step %d: flagged by the EMA check, but passed its audit (%s).", number, screening.flags[0])
         return None
 
     def has_passed(self, claim: SignedStepClaim) -> bool:

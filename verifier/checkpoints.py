@@ -149,10 +149,9 @@ class CheckpointManager:
             stages.append(saved[model.stage] if is_saved else self._write(state.to_bytes()))
             yield state
             del state
-        updates: Sequence[str] = ()
-        if self._session.spec.is_swarm and plan.checkpoint is not None and plan.recorded_steps:
-            updates = self._source.read_manifest(plan.checkpoint).updates
-        self.newest = self._write_manifest(stages, updates)
+        # A job can also start from a swarm's checkpoint, whose manifest must keep its digest.
+        named = plan.checkpoint if plan.recorded_steps else self._session.spec.start.checkpoint
+        self.newest = self._write_manifest(stages, self._source.read_manifest(named).updates if named else ())
 
     def keep_only(self, checkpoints: Collection[str | None]) -> None:
         """Delete all other checkpoints from the disk, but those that are being uploaded."""

@@ -15,7 +15,7 @@ from typing import TypeVar
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import FindingMessage, PassMessage
-from sentinel_market.protocol.rounds import ReplicaResult, advance_cursors, max_pass_wait_seconds
+from sentinel_market.protocol.rounds import ReplicaResult, advance_cursors, max_pass_wait_seconds, number_steps
 from sentinel_market.protocol.waits import verifier_statuses
 from sentinel_market.utils.text import short_address
 from verifier.replica import JobContext, ReplicaTracker
@@ -55,7 +55,8 @@ class Peers:
         for account, (worker, cursor) in findings:
             if cursor < tracker.cursor and (worker, cursor) not in tracker.unaudited and account not in self._refuted:
                 self._refuted.add(account)
-                self._write_off(account, f"has refused step {cursor + 1}, which passes its audit here")
+                number = number_steps(self._session.spec, plan.replica, cursor).start
+                self._write_off(account, f"has refused step {number}, which passes its audit here")
         return {step for account, step in findings if account not in self._refuted}
 
     def exchange_passes(self, snapshot: JobSnapshot, results: Sequence[ReplicaResult], *, watched: float) -> None:

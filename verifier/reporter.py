@@ -11,7 +11,7 @@ import logging
 from sentinel_market.node.session import JobSession
 from sentinel_market.protocol.market import Lease, LeaseId, Report
 from sentinel_market.protocol.messages import EvidenceIndex, FindingMessage, ReportMessage, to_printable
-from sentinel_market.protocol.rounds import ReplicaPlan
+from sentinel_market.protocol.rounds import ReplicaPlan, number_steps
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.text import short_address
 from verifier.checker import FailedAudit, StageFault
@@ -54,7 +54,8 @@ class Reporter:
         self._published.add((worker, replica))
         self.accused.add(worker)
         details, reason = to_printable(fault.details), to_printable(fault.reason)
-        where = f"Job {session.snapshot.job.number}, step {fault.cursor + 1}"
+        number = number_steps(session.spec, replica.replica, fault.cursor).start
+        where = f"Job {session.snapshot.job.number}, step {number}"
         log.warning("%s: rejected %s: %s (%s). %s", where, short_address(lease.worker), reason, fault.cause, details)
 
         evidence = digest_blob(blobs[-1]) if blobs else None

@@ -28,6 +28,7 @@ from sentinel_market.protocol.messages import (
     encode_metric,
     encode_metrics,
 )
+from sentinel_market.protocol.rounds import number_steps
 from sentinel_market.train.config.boundaries import Direction
 from sentinel_market.train.data.corpus import Corpus, Sequences
 from sentinel_market.train.data.shards import ShardError
@@ -138,7 +139,8 @@ class TrainingRun:
                         )
                     state = self._apply(state, update.gradient)
                 except (NonFiniteError, RewardError) as error:
-                    log.warning("Job %d: step %d has failed: %s.", self._job.number, self._cursor + 1, error)
+                    number = number_steps(spec, self._replica.replica, self._cursor).start
+                    log.warning("Job %d: step %d has failed: %s.", self._job.number, number, error)
                     self._session.publish(DivergedMessage(**self._step_fields()), label=self._step_id())
                     self._wait_until_run_is_over()
                 seconds = self._clock.now() - start - self._waited_seconds

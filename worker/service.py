@@ -568,7 +568,8 @@ class Worker:
             if finding is not None:
                 if finding.cause == "first step":
                     log.warning("%s", mismatch)
-                raise ConfigError(f"this worker's step {finding.cursor + 1} was refused: {finding.reason}")
+                step = "update" if job.terms.is_swarm else f"step {finding.cursor + 1}"
+                raise ConfigError(f"this worker's {step} was refused: {finding.reason}")
         elif lease.dropped:
             reason, finding = _read_drop(self._participant, job, lease)
             log.warning("Job %d: this worker was dropped: %s. It keeps its deposit.", job.number, reason)

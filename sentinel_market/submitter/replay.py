@@ -16,12 +16,12 @@ from pathlib import Path
 
 from sentinel_market.node.job_process import JobProcess
 from sentinel_market.protocol.market import NO_CHECKPOINT
-from sentinel_market.protocol.messages import UpdateMessage
+from sentinel_market.protocol.messages import MAX_INDEX_BYTES, UpdateMessage
 from sentinel_market.submitter.receipt import Receipt, read_receipt
 from sentinel_market.submitter.records import RecordedRound, StepId, describe_steps
 from sentinel_market.submitter.updates import UPDATES_FILE, index_updates, read_update_file, recorded_updates
 from sentinel_market.train.compute.device import Devices
-from sentinel_market.train.config.manifest import with_manifest
+from sentinel_market.train.config.manifest import CheckpointManifest, with_manifest
 from sentinel_market.train.config.spec import shard_bytes
 from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.train.engine.codecs.gradients import QuantizedGradient
@@ -120,11 +120,12 @@ class _Replay:
 
     def rebuild_checkpoints(self, drawn: Collection[StepId]) -> None:
         """Go through all rounds, and compare the state after each with its record."""
-        if self.spec.start.checkpoint:
-            checkpoints = read_checkpoints(self.folder, self.spec, self.spec.start.checkpoint)
+        merged: Sequence[str] = ()
+        if start := self.spec.start.checkpoint:
+            checkpoints = read_checkpoints(self.folder, self.spec, start)
+            merged = CheckpointManifest.from_bytes(read_blob(self.folder, start, max_bytes=MAX_INDEX_BYTES)).updates
         else:
             checkpoints = [Checkpoint.initial(model, self.spec.seed) for model in self.models]
-        merged: Sequence[str] = ()
         for round_ in self.rounds:
             if round_.record.checkpoint == NO_CHECKPOINT and not round_.record.work:  # Training has not begun.
                 continue

@@ -266,20 +266,20 @@ class LocalRun:
                     "The run began with another device, library or number of threads, so its last bits will differ "
                     "from an uninterrupted run's."
                 )
-            checkpoints = [self._load_checkpoint(stage, blobs) for stage in self._stages]
-            merged = CheckpointManifest.from_bytes(blobs[-1]).updates
-            return _Trained(checkpoints, state.metrics, merged), state.held_out
+            return self._load_trained(blobs, state.metrics), state.held_out
         if self._saved.folder.exists():
             log.warning(
                 "The checkpoint in %s is damaged or belongs to other base weights, so the run starts at step 0.",
                 self._saved.folder,
             )
-        return _Trained([self._load_checkpoint(stage, start_blobs) for stage in self._stages]), ()
+        return self._load_trained(start_blobs, ()), ()
 
-    def _load_checkpoint(self, stage: StageModel, blobs: Sequence[bytes]) -> Checkpoint:
+    def _load_trained(self, blobs: Sequence[bytes], metrics: tuple[StepMetrics, ...]) -> _Trained:
+        """Read the blobs of a checkpoint. Without any, return the initial state."""
         if not blobs:
-            return Checkpoint.initial(stage, self.spec.seed)
-        return Checkpoint.from_bytes(blobs[stage.stage], size=stage.size)
+            return _Trained([Checkpoint.initial(stage, self.spec.seed) for stage in self._stages])
+        checkpoints = [Checkpoint.from_bytes(blobs[stage.stage], size=stage.size) for stage in self._stages]
+        return _Trained(checkpoints, metrics, CheckpointManifest.from_bytes(blobs[-1]).updates)
 
     def _train_step(self) -> None:
         """Train one step, or one round of a swarm."""

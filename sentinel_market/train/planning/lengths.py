@@ -47,8 +47,8 @@ def measure_lengths(spec: TrainSpec, train: Tensor, validation: Tensor) -> DataS
 
     batches = train.numpy()[rows].reshape(num_batches, size)
     together = size if training.sampling else training.microbatch_size  # Any prompts of a step can share a pass.
-    replicas = range(min(num_replicas, num_batches))
-    mean_length = max(measure(batches[replica::num_replicas], together, _WINDOW_STEPS * size) for replica in replicas)
+    owners = np.arange(num_batches) // training.local_steps % num_replicas  # See `batch_index`.
+    mean_length = max(measure(batches[owners == replica], together, _WINDOW_STEPS * size) for replica in set(owners))
     if spec.data.shards:  # Nobody can check their lengths in advance.
         mean_length = spec.model.seq_len
     held_out = validation.numpy()[None, : training.eval_sequences]

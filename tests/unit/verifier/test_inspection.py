@@ -48,11 +48,12 @@ def inspect(
     ("settings", "long_batches", "long_rows_in_batch"),
     [
         ({"steps": 8}, range(8), 4),
+        ({"steps": 32, "replicas": 2, "local_steps": 16}, [*range(16, 32), *range(48, 64)], 4),
         ({"steps": 256}, range(256), 1),
         ({"steps": 256}, range(100, 116), 4),
         ({"steps": 256, "replicas": 8}, [batch_index(cursor, 3, 8) for cursor in range(32)], 4),
     ],
-    ids=["unread filler rows", "padding", "long steps and then a close", "one replica"],
+    ids=["unread filler rows", "local steps", "padding", "long steps and then a close", "one replica"],
 )
 def test_the_stated_length_covers_the_rows_that_the_steps_read(
     lora: ModelSection, settings: dict[str, int], long_batches: Any, long_rows_in_batch: int

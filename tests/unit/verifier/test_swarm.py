@@ -19,7 +19,8 @@ from sentinel_market.protocol.messages import (
     UpdateMessage,
     VoteMessage,
 )
-from sentinel_market.train.config.manifest import CheckpointManifest
+from sentinel_market.train.config.manifest import CheckpointManifest, with_manifest
+from sentinel_market.train.config.spec import StartSection
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.step import Update
@@ -296,6 +297,15 @@ def test_a_verifier_that_has_missed_rounds_follows_the_merged_updates(start_job:
     job.wait(10)
 
     assert job.records[-1].cursors == (6, 6)
+
+
+def test_a_job_that_continues_a_swarm_keeps_the_manifest_of_its_start(post_job: StartJob) -> None:
+    job = post_job()
+    blobs = with_manifest([Checkpoint.initial(job.build_stages()[0], 1).to_bytes()], updates=[JOB])
+    job.spec = job.storage.spec = replace(job.spec, start=StartSection(checkpoint=digest_blob(blobs[-1])))
+    job.storage.blobs |= {digest_blob(blob): blob for blob in blobs}
+
+    assert job.start().records[-1].checkpoint == job.spec.start.checkpoint
 
 
 def test_a_held_state_needs_only_the_merged_updates_since(start_job: StartJob) -> None:
