@@ -200,6 +200,8 @@ class StepChecker:
         Args:
             directions: For each replica that is to be merged, the result of `sample_direction` for each stage.
         """
+        if self._config.sampling is not None:  # Equal rewards give a gradient of zero, which `rules` checks.
+            directions = {replica: own for replica, own in directions.items() if own[0].any()}
         self._shortfalls = [
             agreement.measure_shortfalls({replica: own[stage] for replica, own in directions.items()})
             for stage in range(len(self._stages))

@@ -17,6 +17,7 @@ from sentinel_market.protocol.market import Lease
 from sentinel_market.protocol.messages import (
     ClaimDigests,
     DivergedMessage,
+    M,
     Signed,
     TensorMessage,
     UpdateMessage,
@@ -88,16 +89,13 @@ class StepSource:
 
     def find(self, expected: ExpectedMessage) -> SignedPart | None:
         """Return a message, or None if it has not arrived."""
-        feed, worker, run = self._session.feed, self.members[expected.stage], self.plan.run
         if expected.kind == "update":
-            return feed.find_step_message(UpdateMessage, worker, run, cursor=self.cursor)
-        part = expected.kind, expected.microbatch
-        return feed.find_step_message(TensorMessage, worker, run, cursor=self.cursor, part=part)
+            return self._find(UpdateMessage, expected.stage)
+        return self._find(TensorMessage, expected.stage, (expected.kind, expected.microbatch))
 
     def find_failure(self, stage: int) -> Signed[DivergedMessage] | None:
         """Return a stage's report that this step gave NaN or Inf, or that a reward failed."""
-        feed = self._session.feed
-        return feed.find_step_message(DivergedMessage, self.members[stage], self.plan.run, cursor=self.cursor)
+        return self._find(DivergedMessage, stage)
 
     def fetch(self, digest: str, max_bytes: int) -> bytes | None:
         """Return a blob, as `JobSession.fetch_blob` does."""
@@ -111,6 +109,10 @@ class StepSource:
         feed = self._session.feed
         flooding = (stage for stage, member in enumerate(self.members) if feed.has_overflowed(member, self.cursor))
         return next(flooding, missing[0].stage) if missing else None
+
+    def _find(self, kind: type[M], stage: int, part: tuple[str, int] | None = None) -> Signed[M] | None:
+        feed, worker, plan = self._session.feed, self.members[stage], self.plan
+        return feed.find_step_message(kind, worker, plan.run, replica=plan.replica, cursor=self.cursor, part=part)
 
 
 class StepCollector:
@@ -215,7 +217,7 @@ class StepCollector:
         stage, message, source = expected.stage, signed.message, self._source
         assert isinstance(message, UpdateMessage)
         model = self._stages[stage]
-        if (message.previous, message.replica) != (self._previous[stage], source.plan.replica):
+        if message.previous != self._previous[stage]:
             if self._session.feed.has_signed_twice(source.members[stage]):
                 raise MalformedError(SECOND_COPY)
             raise MalformedError("the update does not follow the previous one")

@@ -94,6 +94,9 @@ def _end_if_due(
 ) -> RoundEnd | None:
     """Return the end of the round with these drops, or None if the round should continue."""
     workers = set(state.admitted) - dropped.keys()
+    # The contract takes as many drops as there are slots. So a newcomer's waits for that of its predecessor.
+    oldest = {worker.slot: worker for worker in sorted(dropped, reverse=True)}
+    dropped = {worker: dropped[worker] for worker in oldest.values()}
     expected = set(state.expected) - dropped.keys()
     intact = [result for result in state.results if expected.issuperset(result.plan.members)]
     all_finished = all(result.steps == result.plan.steps for result in intact)
@@ -125,7 +128,7 @@ def _end_if_due(
         results=tuple(state.results),
         roster=roster,
         dropped=dropped,
-        faulty=frozenset(state.faulty),
+        faulty=frozenset(state.faulty.keys() & dropped),
         last=last,
         failure=state.failure,
         has_timeouts=any(worker in dropped for worker in state.timed_out),

@@ -206,6 +206,8 @@ class JobVerifier:
             self._publish_status(current, snapshot)
             if self._evaluator.is_behind:  # Otherwise evaluations wait until there is no step to check.
                 self._evaluator.evaluate_part(snapshot)
+                if self._spec.is_swarm:  # A single iteration can accept any number of its steps.
+                    return True
 
             # Screen and audit all steps that have arrived.
             is_running = not snapshot.job.has_ended
@@ -408,6 +410,7 @@ class JobVerifier:
 
         if status is StepStatus.ACCEPTED:
             self._clocks.excuse(members, self._spec.update_seconds)
+            self._peers.find_disputed(snapshot, tracker)  # Refute its accusers before they cause further audits.
         elif status is StepStatus.REFUSED:
             self._publish_fault(tracker)
         elif status is StepStatus.FAILED:
@@ -506,6 +509,8 @@ class JobVerifier:
             if tracker.fault is None:  # Verifiers may have found a fault before or after they accepted the step.
                 compute_ms |= tracker.compute_ms
             members = tracker.replica_plan.members
+            if current.is_cut and tracker.is_open:  # The late worker comes last, so it cannot keep its neighbours.
+                compute_ms |= dict.fromkeys(members, 0)
             if (fault := tracker.fault) is not None:
                 (faulty if tracker.dismissed_worker is None else dismissed)[members[fault.stage]] = fault.reason
             if (wait := self._find_wait(tracker, snapshot)) is not None:

@@ -161,11 +161,11 @@ class StepLink(PipelineLink):
     def _fetch(self, direction: Direction, index: int) -> _Received | None:
         """Wait for a neighbour's tensor, and decode it. A malformed one counts as one that never arrives."""
         sender, feed, step = self._senders[direction], self._session.feed, self._step
-        microbatch = self._batch.microbatches[index]
+        microbatch, replica, part = self._batch.microbatches[index], self._fields["replica"], (direction, index)
         try:
             while not self._closed.is_set():
                 signed = feed.find_step_message(
-                    TensorMessage, sender, step.run, cursor=step.cursor, part=(direction, index), wait=RETRY_SECONDS
+                    TensorMessage, sender, step.run, replica=replica, cursor=step.cursor, part=part, wait=RETRY_SECONDS
                 )
                 if signed is None:
                     continue

@@ -233,8 +233,8 @@ class TrainingRun:
 
     def _read_own_update(self, batch: Batch) -> tuple[str, QuantizedGradient] | None:
         """Return the digest and the gradient of this step's update, if the feed has it already."""
-        session = self._session
-        signed = session.feed.find_step_message(UpdateMessage, self._worker, self._replica.run, cursor=self._cursor)
+        session, run, replica = self._session, self._replica.run, self._replica.replica
+        signed = session.feed.find_step_message(UpdateMessage, self._worker, run, replica=replica, cursor=self._cursor)
         if signed is None:
             return None
         blob = self._download(signed.message.blob, max_update_bytes(self._model, self._config))

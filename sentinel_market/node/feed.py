@@ -105,6 +105,7 @@ class Feed:
         run: str,
         *,
         cursor: int,
+        replica: int = 0,
         part: tuple[str, int] | None = None,
         wait: float = 0.0,
     ) -> Signed[M] | None:
@@ -114,7 +115,7 @@ class Feed:
             part: The direction and the microbatch of a tensor message.
             wait: The time to wait for another thread's poll to deliver the message, in seconds.
         """
-        key = (kind, worker.key, worker.id, run, cursor, part)
+        key = (kind, worker.key, worker.id, run, replica, cursor, part)
         with self._lock:
             signed = self._lock.wait_for(lambda: self._steps.messages.get(key), wait)
         return cast("Signed[M] | None", signed)
@@ -174,7 +175,8 @@ class Feed:
         rank = next(self._ranks)
         if isinstance(message, StepMessage):
             part = (message.direction, message.microbatch) if isinstance(message, TensorMessage) else None
-            step = (signed.signer, message.worker, message.run, message.cursor)
+            # With the replica in the key, a record removes a message together with all that it has hidden.
+            step = (signed.signer, message.worker, message.run, message.replica, message.cursor)
             if (DivergedMessage, *step, None) in self._steps.messages:
                 return  # Otherwise the verifiers' verdicts would depend on when each has read the feed.
             key = (type(message), *step, part)

@@ -179,9 +179,14 @@ def plan_round(job_id: str, spec: JobSpec, record: RoundRecord | None, record_di
 
 
 def choose_replicas(spec: JobSpec, roster: Sequence[LeaseId], cursors: Sequence[int]) -> list[int]:
-    """Return the replicas that work after a record. The last updates go to those that have read the fewest batches."""
-    num_updates = (spec.training.steps - sum(cursors)) // spec.training.local_steps
-    return sorted(sorted(list_staffed_replicas(spec, roster), key=cursors.__getitem__)[:num_updates])
+    """Return the replicas that work after a record. The last updates go to those that have read the fewest batches.
+
+    One that has read its share rests, so a worker that keeps another behind cannot push it past the job's data.
+    """
+    steps = spec.training.steps
+    unfinished = [index for index in list_staffed_replicas(spec, roster) if cursors[index] * len(cursors) < steps]
+    num_updates = (steps - sum(cursors)) // spec.training.local_steps
+    return sorted(sorted(unfinished, key=cursors.__getitem__)[:num_updates])
 
 
 def count_paid_steps(record: RoundRecord, num_stages: int) -> int:

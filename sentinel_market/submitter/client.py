@@ -636,7 +636,7 @@ class Client:
         if spec.data.shards and job.number not in self._shard_uploads and (data := self._store.read(spec.data.digest)):
             self._shard_uploads[job.number] = transfers.ShardUpload(spec, data)
         if job.number in self._shard_uploads and job.submitter == self.identity.account:
-            self._shard_uploads[job.number].advance(self.coordinator, job, seconds=seconds)
+            self._shard_uploads[job.number].advance(self.coordinator, self.chain.market, job, seconds=seconds)
 
     def _finish(self, job: Job, statuses: Sequence[SeenStatus]) -> None:
         """Take back the rest of the budget, and raise an error with the cause if steps are missing."""

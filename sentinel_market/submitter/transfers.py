@@ -10,6 +10,7 @@ from typing import Final
 
 from tenacity import Retrying, retry_if_exception, stop_after_attempt, wait_fixed
 
+from sentinel_market.network.chain.market import Market
 from sentinel_market.network.transport.client import CoordinatorClient, RequestRefusedError
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
@@ -70,19 +71,20 @@ class ShardUpload:
         self._fetch = open_local_shards(self._corpus)
         self._newest: str | None = None
 
-    def advance(self, coordinator: CoordinatorClient, job: Job, *, seconds: float) -> None:
+    def advance(self, coordinator: CoordinatorClient, market: Market, job: Job, *, seconds: float) -> None:
         """Upload at least one pending shard, and more for this long. Start over if the coordinator has lost some.
 
         Raises:
-            CoordinatorUnavailableError: An upload has failed. The next call repeats it.
+            RecoverableError: An upload has failed, or the chain does not answer. The next call repeats it.
         """
         self.is_complete = job.has_ended or not has_local_shards(self._corpus)
         if self.is_complete or not job.is_accepted:
             return
         if self._newest is None or not coordinator.has_blob(job.id, self._newest):
-            # The replicas' cursors differ by at most one update.
-            margin = self._spec.parallelism.replicas * self._spec.training.local_steps
-            batches = range(max(0, job.recorded_steps - margin), job.terms.steps + margin)
+            # A replica can lag far behind, but none reads more than one update beyond its share.
+            record, replicas = market.newest_record(job), job.terms.replicas
+            lowest = 0 if record is None else min(record.cursors, default=0)
+            batches = range(lowest * replicas, job.terms.steps + replicas * self._spec.training.local_steps)
             first = list_shards(self._spec, self._corpus, range(1))  # A swarm's newcomers qualify on this batch.
             self._pending = deque(first + list_shards(self._spec, self._corpus, batches))
         deadline = time.monotonic() + seconds

@@ -37,14 +37,13 @@ def sample_direction(update: QuantizedGradient, offset: int) -> Tensor:
 
 
 def measure_shortfalls(directions: Mapping[int, Tensor]) -> dict[int, float]:
-    """Return how far each replica's agreement is below the median one. Updates that are zero are left out."""
-    replicas = [replica for replica, direction in directions.items() if direction.any()]
-    if len(replicas) < _MIN_REPLICAS:
+    """Return how far each replica's agreement is below the median one. A zero update agrees with no other."""
+    if len(directions) < _MIN_REPLICAS:
         return {}
-    rows = torch.stack([directions[replica] for replica in replicas])
+    rows = torch.stack(list(directions.values()))
     cosines = (rows @ rows.T).fill_diagonal_(torch.nan)
     agreements = cosines.nanquantile(0.5, dim=1, interpolation="higher")
-    return dict(zip(replicas, (agreements.quantile(0.5) - agreements).tolist(), strict=True))
+    return dict(zip(directions, (agreements.quantile(0.5) - agreements).tolist(), strict=True))
 
 
 @dataclass(frozen=True)

@@ -42,6 +42,22 @@ def test_the_first_message_of_the_workers_own_key_counts_until_a_record_passes_i
     assert find_compute_ms() is None
 
 
+@pytest.mark.parametrize("has_seen_record", [False, True])
+def test_a_message_that_names_another_replica_hides_none(start_job: StartJob, has_seen_record: bool) -> None:
+    job, updates = start_job(replicas=2), []
+    job.train(change=updates.append, settle=False)
+    (update,), lease = updates, job.chain.get_lease(JOB, FIRST)
+    job.post(job.workers[FIRST], update.model_copy(update={"replica": 1}))
+    signed = job.post(job.workers[FIRST], update)
+    feed = Feed(job.parties[0].coordinator, JOB)
+
+    feed.forget_recorded([0, int(has_seen_record)])
+    feed.poll()
+    feed.forget_recorded([0, 1])
+
+    assert feed.find_step_message(UpdateMessage, lease, update.run, cursor=0) == signed
+
+
 def test_paid_steps_add_up_and_are_counted_again_after_a_reorganization(start_job: StartJob) -> None:
     job = start_job()
     start = job.snapshot

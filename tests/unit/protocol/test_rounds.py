@@ -36,8 +36,8 @@ def decide_ends(spec: JobSpec, plan: RoundPlan, job: Job, steps: list[int], **ov
 
 def test_the_last_updates_of_a_swarm_go_to_the_replicas_that_have_read_least() -> None:
     spec = make_spec(replicas=4)
-    plan = make_plan(spec, (*first_leases(0, 1), GAP, *first_leases(3)), (25, 24, 24, 25))
-    assert [(replica.replica, replica.cursor, replica.steps) for replica in plan.replicas] == [(0, 25, 1), (1, 24, 1)]
+    plan = make_plan(spec, (*first_leases(0, 1), GAP, *first_leases(3)), (24, 24, 24, 25))
+    assert [(replica.replica, replica.cursor, replica.steps) for replica in plan.replicas] == [(0, 24, 1), (1, 24, 1)]
 
     plan = make_plan(spec, first_leases(0, 1, 2, 3), (25, 25, 24, 25))
     assert [replica.replica for replica in plan.replicas] == [2]

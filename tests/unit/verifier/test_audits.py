@@ -332,14 +332,12 @@ def test_the_audit_of_one_stage_leads_to_the_first_false_tensor_of_another(
     assert (causes(job), job.dropped) == ([(THIRD, 1, "suspect")], {THIRD})
 
 
-@pytest.mark.parametrize(
-    "field", ["previous", "replica", "blob", "loss", "metrics", "weights", "batch", "compute_class"]
-)
+@pytest.mark.parametrize("field", ["previous", "blob", "loss", "metrics", "weights", "batch", "compute_class"])
 def test_a_malformed_update_is_a_drop_that_voids_nothing(start_job: StartJob, field: str) -> None:
     job = start_job()
     job.train(2)
     job.storage.blobs[digest_blob(b"junk")] = b"junk"
-    value = {"replica": 1, "blob": digest_blob(b"junk"), "loss": 1, "metrics": (("reward", 1),)}.get(field, "ab" * 32)
+    value = {"blob": digest_blob(b"junk"), "loss": 1, "metrics": (("reward", 1),)}.get(field, "ab" * 32)
 
     def change(message: UpdateMessage) -> UpdateMessage:
         is_digest = hasattr(message.claim, field)

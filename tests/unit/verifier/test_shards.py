@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import torch
 
+from sentinel_market.submitter import transfers
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.data.corpus import Corpus, Sequences
 from sentinel_market.train.data.shards import make_shard_reader
@@ -43,6 +44,22 @@ def post_shards(post_job: StartJob, lora: ModelSection, monkeypatch: pytest.Monk
         return job, list_shards(job.spec, job.corpus, range(8))
 
     return post
+
+
+def test_the_submitter_uploads_the_lost_shards_of_a_replica_that_lags(
+    post_shards: PostShards, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job, order = post_shards(replicas=2, steps=8)
+    stored = dict(job.start().storage.blobs)
+    monkeypatch.setattr(transfers, "has_local_shards", bool)
+    monkeypatch.setattr(transfers, "open_local_shards", lambda _: stored.get)
+    job.chain.append(replace(job.records[-1], cursors=(4, 1)))
+    job.storage.lose()
+
+    upload = transfers.ShardUpload(job.spec, job.corpus.to_bytes())
+    upload.advance(job.parties[0].coordinator, job.chain, job.chain.get_job(), seconds=60)
+
+    assert job.storage.blobs.keys() >= set(order[2:])
 
 
 def test_a_malformed_shard_ends_the_job_with_the_steps_before_it(post_shards: PostShards) -> None:

@@ -16,6 +16,7 @@ from sentinel_market.protocol.messages import (
     DIVERGED_REASON,
     MISQUALIFIED_REASON,
     CutMessage,
+    HeldOutLossMessage,
     UpdateMessage,
     VoteMessage,
 )
@@ -111,11 +112,11 @@ def test_a_false_update_is_left_out_with_its_replica_and_reported(start_job: Sta
 
 
 def test_an_update_that_disagrees_with_the_others_is_audited_in_the_first_round(start_job: StartJob) -> None:
-    job = start_job(replicas=4, num_verifiers=3, batch_size=16, microbatch_size=16)
-    job.train_round(lies={THIRD: ("gradient", torch.neg)})
+    job, idle = start_job(replicas=5, num_verifiers=3, batch_size=16, microbatch_size=16), LeaseId(4, 1)
+    job.train_round(lies={THIRD: ("gradient", torch.neg), idle: ("gradient", torch.zeros_like)})
 
     assert "agreement" in job.findings[0].details
-    assert (job.dropped, job.records[-1].cursors, job.last_vote.audited) == ({THIRD}, (1, 1, 0, 1), ())
+    assert (job.dropped, job.records[-1].cursors, job.last_vote.audited) == ({THIRD, idle}, (1, 1, 0, 1, 0), ())
     assert recorded_state(job) == train_locally(job, [[(0, 0), (1, 0), (3, 0)]])
 
 
@@ -168,16 +169,62 @@ def test_a_worker_that_is_awaited_at_two_cuts_in_a_row_loses_its_slot(start_job:
     assert not job.chain.get_lease(JOB, slow).burnt
 
 
+def test_a_worker_that_misses_every_second_cut_pushes_no_replica_past_the_jobs_batches(start_job: StartJob) -> None:
+    job = start_job(replicas=2, steps=10, rounds=replace(ROUNDS, seconds=1))
+    for skip in ([FIRST], []) * 2:
+        job.train_round(skip=skip)
+        job.wait(3)
+    assert job.records[-1].cursors == (2, 4)
+
+    while not job.records[-1].last:
+        job.train_round()
+
+    assert job.records[-1].cursors == (5, 5)
+
+
+def test_a_verifier_that_accuses_all_replicas_causes_one_audit(start_job: StartJob) -> None:
+    job = start_job(replicas=2, num_verifiers=3)
+    job.verifiers[2].is_active = False
+    for worker in (FIRST, SECOND):
+        job.accuse(job.parties[2], worker)
+    job.train_round()
+
+    assert job.verifiers[0].num_runs == [2]  # The other is the qualifying step.
+
+
+def test_quick_rounds_do_not_pile_up_the_checkpoints_that_await_an_evaluation(start_job: StartJob) -> None:
+    job = start_job(replicas=2, local_steps=8, steps=160, eval_steps=16, eval_sequences=8, batch_size=1)
+    verifier = job.verifiers[0]
+    verifier.session.on_wait = float
+    for _ in range(3):
+        job.train_round(settle=False)
+        num_records = len(job.records)
+        while len(job.records) == num_records:
+            verifier.session.sync()
+            verifier.loop.advance()
+
+    assert [message.steps for message in job.messages(HeldOutLossMessage)][:2] == [0, 16]
+
+
 def test_a_stage_that_delivers_just_before_each_cut_does_not_get_its_neighbour_dropped(start_job: StartJob) -> None:
     job = start_job(replicas=2, stages=2, rounds=BRIEF)
     for _ in range(2):
-        late = job.snapshot.plan.find_replica(FIRST)
+        late = job.snapshot.plan.find_replica(SECOND)
         job.train(replica=1 - late.replica)
         job.wait(4)
-        job.train(replica=late.replica, change=lambda sent: sent if sent.worker == FIRST else None)
+        job.train(replica=late.replica, change=lambda sent: None if sent.worker == SECOND else sent)
         job.wait_for_record()
 
     assert (sum(job.records[-1].cursors), job.dropped) == (2, set())
+
+
+def test_a_silent_stage_cannot_keep_the_same_neighbour_from_its_pay(start_job: StartJob) -> None:
+    job = start_job(replicas=2, stages=2, rounds=replace(ROUNDS, seconds=1))
+    for _ in range(2):
+        job.train_round(skip=[SECOND])
+        job.wait(3)
+
+    assert job.paid_steps(FIRST) == 1
 
 
 def test_the_sender_of_a_malformed_tensor_is_blamed_at_the_cut_and_not_its_neighbour(start_job: StartJob) -> None:
@@ -262,6 +309,19 @@ def test_a_newcomer_that_does_not_qualify_is_dropped_and_not_reported(
 
     assert (job.dropped, job.reported) == ({newcomer}, [])
     assert next(vote.reasons for vote in job.messages(VoteMessage) if vote.reasons) == (reason,)
+
+
+def test_a_record_drops_one_lease_of_a_slot_at_most_because_the_contract_takes_no_more(start_job: StartJob) -> None:
+    job = start_job(replicas=3, audit="all")
+    for cheat in (SECOND, THIRD):
+        job.leave(cheat)
+        job.qualify(job.claim(cheat.slot, qualifies=False), NUDGE)
+    job.train_round(lies={SECOND: NUDGE, THIRD: NUDGE})
+    assert (job.paid_steps(), job.dropped) == (1, {SECOND, THIRD})
+
+    job.train_round()
+
+    assert job.records[-1].faulty == (LeaseId(1, 2), LeaseId(2, 2))
 
 
 def test_a_job_whose_qualifying_step_overflows_ends_without_a_drop(post_job: StartJob) -> None:
