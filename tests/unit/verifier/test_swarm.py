@@ -193,7 +193,8 @@ def test_a_verifier_that_accuses_all_replicas_causes_one_audit(start_job: StartJ
 
 
 def test_quick_rounds_do_not_pile_up_the_checkpoints_that_await_an_evaluation(start_job: StartJob) -> None:
-    job = start_job(replicas=2, local_steps=8, steps=160, eval_steps=16, eval_sequences=8, batch_size=1)
+    sizes = {"batch_size": 1, "microbatch_size": 1, "eval_sequences": 8}
+    job = start_job(replicas=2, local_steps=8, steps=160, eval_steps=16, **sizes)
     verifier = job.verifiers[0]
     verifier.session.on_wait = float
     for _ in range(3):
