@@ -5,14 +5,15 @@ from __future__ import annotations
 import argparse
 import math
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable
 from dataclasses import replace
+from functools import cache, partial
 from pathlib import Path
 from statistics import fmean
 
 import numpy as np
 
-from lab.bench.paper_jobs import Run, Setup, run_live, run_scripted
+from lab.bench.paper_jobs import Run, Setup, run_live, run_scripted, run_unverified
 from lab.demo.figure import Panel, draw_text, wrap_svg
 from lab.harness.tables import print_table
 from sentinel_market.protocol.market import LeaseId
@@ -31,26 +32,26 @@ _COLUMNS = (
 )
 
 
-def list_cases(base: Setup) -> dict[str, Setup]:
-    """Return each case by its name. Only the first runs live."""
-    local = replace(base, stages=1, local_steps=8, rounds=base.rounds // 2)
+def list_cases(base: Setup) -> dict[str, Callable[[], Run]]:
+    """Return each case by its name. Those with a number count false alarms with that many replicas."""
+    little = replace(base, stages=1, attack="little is enough")
+    ascent = replace(base, stages=1, local_steps=8, rounds=base.rounds // 2, attack="ascent")
     cases = {
-        "live": base,
-        "clean": replace(base, attack="none"),
-        "verified": base,
-        "no-agreement": replace(base, checks="no agreement"),
-        "draws": replace(base, checks="draws"),
-        "unverified": replace(base, checks="none"),
-        "little": replace(base, stages=1, attack="little is enough"),
-        "little-unverified": replace(base, stages=1, attack="little is enough", checks="none"),
-        "local-clean": replace(local, attack="none"),
-        "ascent": replace(local, attack="ascent"),
-        "ascent-unverified": replace(local, attack="ascent", checks="none"),
+        "live": partial(run_live, base),
+        "clean": partial(run_unverified, replace(base, attack="none")),
+        "unverified": partial(run_unverified, base),
+        "scripted": partial(run_scripted, base),
+        "no-agreement": partial(run_scripted, replace(base, checks="no agreement")),
+        "draws": partial(run_scripted, replace(base, checks="draws")),
     }
-    for replicas in (4, 16):
-        cases[f"clean-{replicas}"] = replace(base, replicas=replicas, attack="none")
-        cases[f"local-clean-{replicas}"] = replace(local, replicas=replicas, attack="none")
-    return cases
+    for name, setup in (("little", little), ("ascent", ascent)):
+        cases[name] = partial(run_scripted, setup)
+        cases[f"{name}-clean"] = partial(run_unverified, replace(setup, attack="none"))
+        cases[f"{name}-unverified"] = partial(run_unverified, setup)
+    for name, setup in (("synchronous", base), ("local", ascent)):
+        for replicas in (4, 16):
+            cases[f"{name}-{replicas}"] = partial(run_scripted, replace(setup, replicas=replicas, attack="none"))
+    return dict(cases)
 
 
 def describe_run(run: Run) -> list[object]:
@@ -65,6 +66,7 @@ def describe_run(run: Run) -> list[object]:
                     delays[worker] += 1
                     num_merged += worker in paid
     dropped = {worker for record in run.records for worker in record.dropped}
+    num_rounds = sum(bool(record.work) for record in run.records)
     caught = [delays[worker] for worker in run.cheats if worker in run.slashed]
     causes = Counter({finding.accused: finding.cause for finding in run.findings}.values())
     return [
@@ -74,15 +76,9 @@ def describe_run(run: Run) -> list[object]:
         f"{fmean(caught):.1f}, {max(caught)}" if caught else "",
         num_merged,
         f"{run.replays / num_updates:.1%}",
-        f"{run.flagged_rounds} of {len(run.records) - 2}",
-        f"{[*_read_curve(run).values()][-1]:.3f}",
+        f"{run.flagged_rounds} of {num_rounds}",
+        f"{run.losses[run.spec.training.steps]:.3f}",
     ]
-
-
-def _read_curve(run: Run) -> dict[float, float]:
-    """Return the held-out loss by the full rounds that the tokens so far amount to."""
-    points = (message.to_point() for message in run.losses)
-    return {point.steps / run.spec.parallelism.replicas: point.loss for point in points if point.loss is not None}
 
 
 def draw_losses(*, clean: Run, verified: Run, unverified: Run) -> str:
@@ -92,7 +88,7 @@ def draw_losses(*, clean: Run, verified: Run, unverified: Run) -> str:
     first_lie = min(cheat.first_cursor for cheat in verified.cheats.values())
     # The steep start would flatten the rest.
     curves = [
-        {at: loss for at, loss in _read_curve(run).items() if at >= first_lie / 2}
+        {steps / shape.replicas: loss for steps, loss in run.losses.items() if steps / shape.replicas >= first_lie / 2}
         for run in (clean, unverified, verified)
     ]
     losses = [loss for curve in curves for loss in curve.values()]
@@ -121,12 +117,6 @@ def draw_losses(*, clean: Run, verified: Run, unverified: Run) -> str:
     return wrap_svg("A swarm with cheats, with and without verification", parts)
 
 
-def _run_cases(cases: Mapping[str, Setup], runs: dict[str, Run]) -> Iterator[list[object]]:
-    for name, setup in cases.items():
-        runs[name] = run_live(setup) if name == "live" else run_scripted(setup)
-        yield [name, *describe_run(runs[name])]
-
-
 def main() -> None:
     """Run the cases, and print their table."""
     default = Setup()
@@ -138,10 +128,10 @@ def main() -> None:
     arguments = parser.parse_args()
     cases = list_cases(Setup(stages=arguments.stages, replicas=arguments.replicas, rounds=arguments.rounds))
     names = [*(arguments.case or cases), *(("live", "clean", "unverified") if arguments.figure else ())]
-    runs: dict[str, Run] = {}
-    print_table(_COLUMNS, _run_cases({name: cases[name] for name in names}, runs))
+    run = cache(lambda name: cases[name]())
+    print_table(_COLUMNS, ([name, *describe_run(run(name))] for name in dict.fromkeys(names)))
     if arguments.figure:
-        figure = draw_losses(clean=runs["clean"], verified=runs["live"], unverified=runs["unverified"])
+        figure = draw_losses(clean=run("clean"), verified=run("live"), unverified=run("unverified"))
         arguments.figure.write_text(figure, encoding="utf-8")
 
 

@@ -1,4 +1,4 @@
-"""Run a swarm with cheats: live, or with scripted workers on the tests' chain in memory. Both have the real verifier.
+"""Run a swarm with cheats: live, with the real verifier and scripted workers in memory, or without a verifier.
 
 This is no benchmark itself. `paper` runs these jobs.
 """
@@ -10,7 +10,7 @@ import tempfile
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal
@@ -24,6 +24,7 @@ from lab.bench.programs import post_job
 from lab.harness.corpus import small_llama, standard_library
 from lab.harness.machines import MACHINES
 from lab.harness.network import WITHOUT_FEES, LabNetwork
+from lab.harness.pipeline import evaluate_loss
 from lab.harness.threads import run_threads
 from sentinel_market.node.feed import Feed
 from sentinel_market.node.job_process import native_class
@@ -31,14 +32,18 @@ from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
 from sentinel_market.protocol.market import LeaseId, RoundRecord
 from sentinel_market.protocol.messages import VERDICTS_TOPIC, FindingMessage, HeldOutLossMessage, VoteMessage
+from sentinel_market.protocol.rounds import ReplicaPlan, ReplicaResult, RoundPlan, build_record, plan_round
 from sentinel_market.train.compute.classes import class_settings
 from sentinel_market.train.compute.device import Devices
 from sentinel_market.train.config.spec import DataSection, ParallelismSection, TrainingSection
 from sentinel_market.train.data.corpus import Corpus
-from sentinel_market.train.engine.inputs import train_batch, training_config
+from sentinel_market.train.engine.batches import Batch
+from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.inputs import held_out_batch, train_batch, training_config
+from sentinel_market.train.engine.swarm import train_round
 from sentinel_market.utils.errors import FatalError
 from sentinel_market.verification.audit import AuditResult, audit_claim
-from tests.support.scripted_job import Lie, ScriptedJob
+from tests.support.scripted_job import Lie, LocalStage, ScriptedJob
 from verifier import service as verifier_service
 from worker import service as worker_service
 from worker.trainer import StageTrainer
@@ -46,7 +51,7 @@ from worker.trainer import StageTrainer
 log = logging.getLogger(__name__)
 
 Attack = Literal["none", "paper", "little is enough", "ascent"]
-Checks = Literal["all", "no agreement", "draws", "none"]
+Checks = Literal["all", "no agreement", "draws"]
 
 LATE_ROUNDS: Final = 4
 """A replacement starts this many rounds after a drop."""
@@ -54,10 +59,8 @@ _SEQ_LEN: Final = 32
 _SWITCHES: Final[tuple[tuple[str, object], ...]] = (
     ("sentinel_market.verification.agreement.measure_shortfalls", {}),
     ("sentinel_market.verification.screen._find_flag", None),
-    ("verifier.checker.is_drawn", False),
-    ("verifier.checker.find_broken_rule", None),
 )
-_NUM_SWITCHED_OFF: Final[Mapping[Checks, int]] = {"all": 0, "no agreement": 1, "draws": 2, "none": 4}
+_NUM_SWITCHED_OFF: Final[Mapping[Checks, int]] = {"all": 0, "no agreement": 1, "draws": 2}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -109,6 +112,7 @@ class Run:
     """The traces of a finished job.
 
     Attributes:
+        losses: The held-out loss in nats, by the steps so far.
         slashed: The slashed workers. A scripted job has no judge, so there they are the reported ones.
         flagged_rounds: The rounds in which a flagged update has passed its audit.
         replays: The verifier's replays of a step or a pass. A failed audit has two.
@@ -118,14 +122,15 @@ class Run:
     cheats: Mapping[LeaseId, SwarmCheat]
     records: Sequence[RoundRecord] = ()
     findings: Sequence[FindingMessage] = ()
-    losses: Sequence[HeldOutLossMessage] = ()
+    losses: dict[int, float] = field(default_factory=dict)
     slashed: Collection[LeaseId] = ()
     flagged_rounds: int = 0
     replays: int = 0
 
     def read_feed(self, read: Callable[[Any], Sequence[Any]]) -> None:
         """Take in the verifier's messages. `read` returns those of a class."""
-        self.findings, self.losses = read(FindingMessage), read(HeldOutLossMessage)
+        self.findings = read(FindingMessage)
+        self.losses = {message.steps: message.to_point().loss for message in read(HeldOutLossMessage)}
         self.flagged_rounds = len({vote.record.parent for vote in read(VoteMessage) if vote.flagged})
 
 
@@ -205,7 +210,7 @@ def run_live(setup: Setup) -> Run:
 
 def _is_over(run: Run) -> bool:
     """Return whether the last loss is there, and each report has its slash."""
-    has_last_loss = any(message.steps == run.spec.training.steps for message in run.losses)
+    has_last_loss = run.spec.training.steps in run.losses
     return has_last_loss and all(finding.accused in run.slashed for finding in run.findings if finding.evidence)
 
 
@@ -219,7 +224,8 @@ def run_scripted(setup: Setup) -> Run:
             for dropped in _list_vacancies(job.records):
                 if LeaseId(dropped.slot, dropped.lease + 1) not in job.workers:
                     job.claim(dropped.slot)
-            job.train_round(lies=_choose_lies(job, setup.attack, run.cheats))
+            weights = [state.weights for state in job.rebuild()]
+            job.train_round(lies=_choose_lies(run, corpus, setup.attack, job.snapshot.plan, weights))
         while job.verifiers[0].is_active:
             job.settle()
         run.records, run.slashed = job.records, job.reported
@@ -227,18 +233,50 @@ def run_scripted(setup: Setup) -> Run:
     return run
 
 
-def _choose_lies(job: ScriptedJob, attack: Attack, cheats: Mapping[LeaseId, SwarmCheat]) -> dict[LeaseId, Lie]:
-    """Return the lie of each cheat in the current round."""
-    replicas = job.snapshot.plan.replicas
-    cursors = {worker: replica.cursor for replica in replicas for worker in replica.members if worker in cheats}
+def run_unverified(setup: Setup) -> Run:
+    """Run a job without a verifier, as a local run does. It has the bits of a network that accepts every update."""
+    with _begin_run(setup) as (run, corpus):
+        spec, config = run.spec, training_config(run.spec)
+        stages = [LocalStage(spec, stage) for stage in range(setup.stages)]
+        states = [Checkpoint.initial(stage, spec.seed) for stage in stages]
+        roster = tuple(LeaseId(slot, 1) for slot in range(setup.stages * setup.replicas))
+
+        def deal(replicas: Sequence[ReplicaPlan], lies: Mapping[LeaseId, Lie]) -> Iterator[Batch]:
+            for replica in replicas:
+                for stage, worker in zip(stages, replica.members, strict=True):
+                    stage.lie = lies.get(worker)
+                yield train_batch(spec, corpus, replica.replica, replica.cursor)
+            for stage in stages:
+                stage.lie = None
+
+        plan = plan_round("", spec, None, "")
+        run.records = records = [build_record(plan, [], checkpoint="", roster=roster, dropped=(), last=False)]
+        while (plan := plan_round("", spec, records[-1], "")).replicas:
+            lies = _choose_lies(run, corpus, setup.attack, plan, [state.weights for state in states])
+            batches = deal(plan.replicas, lies)
+            states = [*train_round(stages, states, batches, config=config, position=plan.recorded_steps).checkpoints]
+            results = [ReplicaResult(plan=own, steps=own.steps, newest_updates=own.previous) for own in plan.replicas]
+            records.append(build_record(plan, results, checkpoint="", roster=roster, dropped=(), last=False))
+            if (steps := sum(records[-1].cursors)) % spec.training.eval_steps == 0:
+                weights = [state.weights for state in states]
+                run.losses[steps] = evaluate_loss(stages, weights, held_out_batch(spec, corpus), config=config)
+    return run
+
+
+def _choose_lies(
+    run: Run, corpus: Corpus, attack: Attack, plan: RoundPlan, weights: Sequence[Tensor]
+) -> dict[LeaseId, Lie]:
+    """Return the lie of each cheat in a round that starts from these weights."""
+    spec, cheats = run.spec, run.cheats
+    cursors = {worker: replica.cursor for replica in plan.replicas for worker in replica.members if worker in cheats}
     if attack == "paper":
         return {worker: (cheats[worker].kind, partial(cheats[worker].falsify, at)) for worker, at in cursors.items()}
     liars = [worker for worker, cursor in cursors.items() if cursor >= cheats[worker].first_cursor]
     if not liars:
         return {}
-    stages, weights = job.build_stages(), [state.weights for state in job.rebuild()]
-    batches = [train_batch(job.spec, job.corpus, replica.replica, replica.cursor) for replica in replicas]
-    false = ADAPTIVE_ATTACKS[attack](stages, weights, batches, training_config(job.spec))
+    stages = [LocalStage(spec, stage) for stage in range(len(weights))]
+    batches = [train_batch(spec, corpus, replica.replica, replica.cursor) for replica in plan.replicas]
+    false = ADAPTIVE_ATTACKS[attack](stages, weights, batches, training_config(spec))
     return {worker: ("gradient", partial(_replace, false[worker.slot % len(stages)])) for worker in liars}
 
 
