@@ -88,13 +88,13 @@ def draw_losses(*, clean: Run, verified: Run, unverified: Run) -> str:
     first_lie = min(cheat.first_cursor for cheat in verified.cheats.values())
     # The steep start would flatten the rest.
     curves = [
-        {steps / shape.replicas: loss for steps, loss in run.losses.items() if steps / shape.replicas >= first_lie / 2}
+        {steps / shape.replicas: loss for steps, loss in run.losses.items() if steps / shape.replicas >= first_lie}
         for run in (clean, unverified, verified)
     ]
     losses = [loss for curve in curves for loss in curve.values()]
     lowest, highest = math.floor(5 * min(losses)), math.ceil(5 * max(losses))
     last = round(max(curves[0]))
-    panel = Panel(left=50, right=690, last_step=last, lowest=lowest / 5, highest=highest / 5, unit="round")
+    panel = Panel(left=50, right=680, last_step=last, lowest=lowest / 5, highest=highest / 5, unit="round")
     parts = panel.draw_axes(
         f"{len(verified.cheats)} of {num_workers} workers cheat, and {len(verified.slashed)} are slashed",
         f"Held-out loss of a tiny Llama on {shape.stages} stages by {shape.replicas} replicas, at the same tokens",
@@ -104,15 +104,15 @@ def draw_losses(*, clean: Run, verified: Run, unverified: Run) -> str:
     x, top = panel.x(first_lie), panel.y(panel.highest)
     parts.append(f'<path class="marker" d="M{x} {top}V{panel.y(panel.lowest)}"/>')
     parts.append(draw_text(x + 8, top + 16, "the attacks begin", style="cheat halo"))
-    labels = (("clean", "no cheats", -6), ("threshold", "attacked, unverified", 4), ("curve", "attacked, verified", 14))
+    labels = (("clean", "no cheats", 16), ("threshold", "attacked, unverified", 4), ("curve", "attacked, verified", -2))
     for curve, (style, label, shift) in zip(curves, labels, strict=True):
         parts.append(panel.draw_line(curve, style))
-        parts.append(draw_text(panel.x(last) + 10, panel.y(curve[last]) + shift, f"{label}: {curve[last]:.2f}"))
+        parts.append(draw_text(panel.x(last) + 10, panel.y(curve[last]) + shift, f"{label}: {curve[last]:.3f}"))
     for record in verified.records:
         if num_slashed := sum(worker in verified.slashed for worker in record.dropped):
             at = sum(record.cursors) / shape.replicas
             loss = float(np.interp(at, list(curves[2]), list(curves[2].values())))
-            parts += [panel.draw_dot(at, loss - 0.045 * index, is_cheat=True) for index in range(num_slashed)]
+            parts += [panel.draw_dot(at, loss - 0.028 * index, is_cheat=True) for index in range(num_slashed)]
     parts.append(draw_text(x + 8, panel.y(panel.lowest) - 10, "each dot is a slash", style="cheat halo"))
     return wrap_svg("A swarm with cheats, with and without verification", parts)
 
