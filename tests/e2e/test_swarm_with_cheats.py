@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.soak, pytest.mark.live, pytest.mark.t
 
 
 def test_exactly_the_cheats_are_slashed_and_the_model_learns_as_without_them() -> None:
-    setup = Setup(stages=2, replicas=4, rounds=12, num_audits=8)
+    setup = Setup(stages=2, replicas=4, rounds=20, num_audits=12)
     verified = run_live(setup)
     clean, unverified = run_unverified(replace(setup, attack="none")), run_unverified(setup)
 
@@ -21,7 +21,7 @@ def test_exactly_the_cheats_are_slashed_and_the_model_learns_as_without_them() -
     assert dropped == set(verified.slashed) == set(verified.cheats)
     assert any(work.lease == 2 for record in verified.records for work in record.work)
     assert describe_run(verified)[:2] == ["2 of 2", 0]
-    assert verified.losses[48] < clean.losses[48] + 0.1
+    assert verified.losses[80] < clean.losses[80] + 0.1
     assert draw_losses(clean=clean, verified=verified, unverified=unverified).count("<circle") == 2
 
 
