@@ -73,7 +73,7 @@ _PIPELINE_VECTORS: Final = 17
 # A swarm's are the module and its masks, and the weights of this round, of the previous one and of an evaluation.
 _SWARM_VECTORS: Final = 4
 # Its checkpoints are on the disk. The merge reads, advances and writes one stage at a time.
-_MERGE_VECTORS: Final = 12
+_MERGE_VECTORS: Final = 10
 # A replay needs this many more vectors of its stage.
 _REPLAY_VECTORS: Final = 4
 # Of all these, a GPU holds the module's weights, the step's gradient and that of one microbatch.
