@@ -31,6 +31,7 @@ from sentinel_market.utils.text import escape_controls
 
 MAX_LAYERS: Final = 1024
 MAX_BATCH_SIZE: Final = 4096
+MAX_STEPS: Final = 1_000_000
 MAX_WEIGHT_FILES: Final = 256
 WEIGHT_FILE_NAME: Final = r"^[^/\\\x00-\x1f\x7f-\x9f]{1,200}\.safetensors$"
 SHARD_TOKENS: Final = 1 << 16
@@ -69,7 +70,7 @@ Seed = Annotated[int, Field(ge=0, le=2**63 - 1)]
 LoraRank = Annotated[int, Field(ge=1, le=1024)]
 LoraAlpha = Annotated[int, Field(ge=1, le=4096)]
 SeqLen = Annotated[int, Field(ge=1, le=131_072)]
-Steps = Annotated[int, Field(ge=1, le=1_000_000)]
+Steps = Annotated[int, Field(ge=1, le=MAX_STEPS)]
 WarmupSteps = Annotated[int, Field(ge=0, le=1_000_000)]
 BatchSize = Annotated[int, Field(ge=1, le=MAX_BATCH_SIZE)]
 LearningRate = Annotated[float, Field(ge=1e-9, le=10)]

@@ -11,7 +11,7 @@ from typing import Final
 
 from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.train.config.options import TrainOptions, given_or
-from sentinel_market.train.config.spec import MAX_BATCH_SIZE, Hyperparameters, TrainingSection
+from sentinel_market.train.config.spec import MAX_BATCH_SIZE, MAX_STEPS, Hyperparameters, TrainingSection
 from sentinel_market.train.planning.plan import DataShape
 from sentinel_market.train.planning.workload import Workload
 from sentinel_market.utils.errors import ConfigError
@@ -135,7 +135,8 @@ def plan_training(
     local_steps = workload.local_steps
     round_steps = options.replicas * local_steps
     steps = options.steps or round_steps * math.ceil(sequences_per_epoch * options.epochs / batch_size / round_steps)
-    steps += -steps % local_steps
+    if steps <= MAX_STEPS:  # Round to whole updates. More steps are refused with the number that was asked for.
+        steps = local_steps * min(math.ceil(steps / local_steps), MAX_STEPS // local_steps)
     learning_rate = options.learning_rate or choose_learning_rate(workload)
     num_evaluations, eval_sequences = choose_evaluation(
         workload, data, options, trained_sequences=int(evaluation_speed * steps * batch_size)

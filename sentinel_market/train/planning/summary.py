@@ -97,12 +97,13 @@ def _describe_training(spec: TrainSpec, shape: DataShape) -> list[str]:
 
 
 def _describe_swarm(spec: TrainSpec) -> str:
-    training, num_replicas = spec.training, spec.parallelism.replicas
-    rounds = format_count(math.ceil(training.steps / (num_replicas * training.local_steps)), "round")
-    batch = f"The global batch is {num_replicas * training.batch_size:,} sequences."
-    if training.local_steps == 1:
-        return f"{num_replicas} replicas share them in {rounds} of one synchronous step each. {batch}"
-    return f"{num_replicas} replicas share them in {rounds} of {training.local_steps:,} local steps each. {batch}"
+    training = spec.training
+    num_updates = training.steps // training.local_steps
+    num_replicas = min(spec.parallelism.replicas, num_updates)  # A short job has no update for the others.
+    share = f"{num_replicas} replicas share them" if num_replicas > 1 else "One replica computes them"
+    rounds = format_count(math.ceil(num_updates / num_replicas), "round")
+    steps = "one synchronous step" if training.local_steps == 1 else f"{training.local_steps:,} local steps"
+    return f"{share} in {rounds} of {steps} each. The global batch is {num_replicas * training.batch_size:,} sequences."
 
 
 def _wrap(sentences: Sequence[str]) -> list[str]:

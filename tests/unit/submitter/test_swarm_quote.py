@@ -18,6 +18,7 @@ from sentinel_market.submitter import Options
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
+from sentinel_market.train.config.spec import MAX_STEPS
 from sentinel_market.train.planning.local import list_local_plans
 from sentinel_market.utils.errors import ConfigError
 from tests.unit.submitter.support import continue_from, quote, summary_text
@@ -64,6 +65,10 @@ def test_local_steps_need_enough_rounds_and_a_clear_gain() -> None:
     short = plan_job(request_at_home(steps=1001, batch_size=32)).spec.training
     assert (short.local_steps, short.steps) == (10, 1010)
     assert plan_job(request_at_home(link=GIGABIT, batch_size=4096)).spec.training.local_steps == 1
+
+
+def test_the_most_steps_are_rounded_down_to_whole_updates() -> None:
+    assert quote(replicas=2, local_steps=7, steps=MAX_STEPS, batch_size=1).spec.training.steps == 999_999
 
 
 def test_the_default_audits_are_the_fewest_that_deter(home: JobPlan) -> None:
@@ -153,4 +158,5 @@ def test_the_summary_shows_the_swarm() -> None:
     for part in ("20 rounds of 5 local steps", batch, "without stragglers after"):
         assert part in summary_text(local)
     assert continue_from(local, steps=42).spec.training.steps == 45
+    assert "3 replicas share them in 1 round" in summary_text(quote(replicas=8, local_steps=1, steps=3))
     assert "Pipelines of small models are slow" in summary_text(quote(replicas=2, stages=2, steps=40))
