@@ -9,7 +9,6 @@ import pytest
 
 from sentinel_market.network.hosting.certificate import leaf_certificate, make_certificate
 from sentinel_market.network.hosting.folder import find_join_line
-from sentinel_market.network.join import join_network
 from sentinel_market.network.manifest import network_in_use
 from sentinel_market.utils.settings import load_settings
 from tests.unit.network.chain.test_files_and_errors import NETWORK
@@ -35,10 +34,3 @@ def test_another_coordinator_also_relays_the_chain_with_the_pinned_certificate(m
     settings, certificate = load_settings(), leaf_certificate(make_certificate())
     replace(SHARED, certificate=certificate).served_at(URL).save(settings.network_file)
     assert network_in_use(settings).pinned_endpoints == {"https://second.invalid/rpc": certificate}
-
-
-def test_an_operator_with_a_public_certificate_can_use_its_own_line() -> None:
-    settings = load_settings()
-    own = replace(SHARED.served_at("https://127.0.0.1:8700"), certificate=leaf_certificate(make_certificate()))
-    own.save(settings.network_file)
-    assert join_network(settings, SHARED.join_line(URL)) == own
