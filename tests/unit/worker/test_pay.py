@@ -153,13 +153,13 @@ def test_progress_is_logged_after_the_first_step_and_then_once_a_minute(
     assert [message.split(",")[0] for message in caplog.messages] == ["Job 1: step 1/100", "Job 1: step 3/100"]
 
 
-def test_a_replica_that_does_more_than_its_share_counts_the_steps_of_the_job(
+def test_a_replica_that_is_ahead_counts_the_steps_of_the_whole_job(
     start_job: StartJob, caplog: pytest.LogCaptureFixture
 ) -> None:
     holder = Holder(job := start_job(replicas=2))
     caplog.set_level(logging.INFO, "worker.pay_tracker")
-    job.chain.append(replace(job.chain.records[-1], parent=job.chain.get_job().newest_record, cursors=(70, 10)))
-    add_steps(holder, range(70, 71))
+    job.chain.append(replace(job.chain.records[-1], parent=job.chain.get_job().newest_record, cursors=(40, 10)))
+    add_steps(holder, range(40, 41))
     leaves(holder)
 
-    assert "step 81/100" in caplog.text
+    assert "step 51/100" in caplog.text
