@@ -80,13 +80,13 @@ class Inbox(StepSource):
         Raises:
             CoordinatorUnavailableError: The coordinator does not answer.
         """
-        found = {expected: signed for expected in self.missing if (signed := StepSource.find(self, expected))}
+        posted = {expected: signed for expected in self.missing if (signed := StepSource.find(self, expected))}
         # The cut is read afterwards, so it is known if it precedes any of those messages.
         cut_rank = self._find_cut_rank()
-        found = {expected: signed for expected, signed in found.items() if self._rank(signed) < cut_rank}
-        if found:
+        posted = {expected: signed for expected, signed in posted.items() if self._rank(signed) < cut_rank}
+        if posted:
             with ThreadPoolExecutor(_DOWNLOADS, "download") as pool:
-                list(pool.map(self._take, found, found.values()))
+                list(pool.map(self._take, posted, posted.values()))
         self.missing = [expected for expected in self.missing if expected not in self._arrived]
         if not self.missing or self.find_failure(self.missing[0].stage) is not None:
             return True

@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import cached_property
 
 from sentinel_market.network.retry import WarningLog
-from sentinel_market.node.catch_up import CheckpointSource, HeldState
+from sentinel_market.node.catch_up import CachedState, CheckpointSource
 from sentinel_market.node.session import JobSession
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.messages import QualificationMessage
@@ -49,7 +49,7 @@ class SwarmMember:
         self._pay_tracker = pay_tracker
         self._source = CheckpointSource(session.participant.coordinator, session.job_id, session.spec, wait=self._wait)
         self._warnings = WarningLog(log)
-        self._held: HeldState | None = None
+        self._cached: CachedState | None = None
         self._has_qualified = False
 
     def catch_up(self, snapshot: JobSnapshot) -> Checkpoint | None:
@@ -64,17 +64,17 @@ class SwarmMember:
         """
         session, plan = self._session, snapshot.plan
         qualification = self._qualification  # Computing it afterwards would leave the state behind.
-        if self._held is None or self._held.checkpoint != plan.checkpoint:
+        if self._cached is None or self._cached.checkpoint != plan.checkpoint:
             try:
                 records = session.participant.chain.market.iter_records(snapshot.job)
-                state = self._source.rebuild(self._trainer, records, held=self._held, after_step=self._after_step)
+                state = self._source.rebuild(self._trainer, records, cached=self._cached, after_step=self._after_step)
             except RunEndedError:
                 return None
             except RecoverableError as error:
                 with suppress(RunEndedError):
                     self._wait(error)
                 return None
-            self._held = HeldState(state, steps=plan.recorded_steps, checkpoint=plan.checkpoint)
+            self._cached = CachedState(state, steps=plan.recorded_steps, checkpoint=plan.checkpoint)
             self._lease_manager.report_obstacle(None)
         if session.snapshot.plan.parent != plan.parent:
             return None
@@ -82,7 +82,7 @@ class SwarmMember:
             session.publish(qualification, label="qualification")
             self._has_qualified = True
             log.info("Job %d: caught up, and ready for the next round.", snapshot.job.number)
-        return self._held.state
+        return self._cached.state
 
     def _wait(self, error: RecoverableError) -> None:
         self._warnings.warn(error)

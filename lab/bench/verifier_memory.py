@@ -29,7 +29,7 @@ from lab.harness.tables import print_table
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.keys import Keystore
-from sentinel_market.node.catch_up import CheckpointSource, HeldState
+from sentinel_market.node.catch_up import CachedState, CheckpointSource
 from sentinel_market.node.snapshot import JobSnapshot, poll_job
 from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
 from sentinel_market.protocol.messages import (
@@ -157,10 +157,10 @@ def measure(spec: JobSpec, corpus: Corpus) -> list[int]:
 
         source = CheckpointSource(workers[0].coordinator, job_id, spec)
         snapshot = wait_until(lambda snapshot: len(snapshot.plan.replicas) == spec.parallelism.replicas)
-        initial = [HeldState(Checkpoint.from_weights(claim.weights), steps=0, checkpoint=None) for claim in claims]
+        initial = [CachedState(Checkpoint.from_weights(claim.weights), steps=0, checkpoint=None) for claim in claims]
         for _ in range(_ROUNDS):
             records = list(network.reader.market.iter_records(snapshot.job))
-            weights = [source.rebuild(model, records, held=initial[model.stage]).weights for model in stages]
+            weights = [source.rebuild(model, records, cached=initial[model.stage]).weights for model in stages]
             for replica in snapshot.plan.replicas:
                 _publish_update(spec, corpus, replica, stages=stages, weights=weights, workers=workers)
             rounds = snapshot.job.rounds

@@ -52,7 +52,7 @@ class Route:
 
 
 @dataclass(frozen=True)
-class HeldState:
+class CachedState:
     """A stage of a recorded checkpoint that is in memory, with the checkpoint's steps and digest."""
 
     state: Checkpoint
@@ -85,21 +85,21 @@ class CheckpointSource:
         model: StageLayout,
         records: Iterable[RoundRecord],
         *,
-        held: HeldState | None = None,
+        cached: CachedState | None = None,
         after_step: Callable[[], None] = lambda: None,
     ) -> Checkpoint:
         """Rebuild the state of a stage.
 
         Args:
-            held: An earlier state, from which the rebuild starts if the updates since lead to the record's.
+            cached: An earlier state, from which the rebuild starts if the updates since lead to the record's.
             after_step: It is called after each update, and may raise to cancel.
         """
         records, same_records, recent_records = tee(records, 3)
-        if held is not None:
+        if cached is not None:
             # The updates may be deleted, or the chain may have undone a record.
             with suppress(BlobMissingError, MalformedError):
-                if (route := self._find_route_from(held, model.stage, recent_records)) is not None:
-                    return self._apply_updates(model, held.state, route, after_step)
+                if (route := self._find_route_from(cached, model.stage, recent_records)) is not None:
+                    return self._apply_updates(model, cached.state, route, after_step)
         try:
             return self._follow_route(model, self.find_route(model.stage, records), after_step)
         except BlobMissingError:
@@ -146,13 +146,13 @@ class CheckpointSource:
             base, base_steps = self._read_stage_digest(start, stage) if start else None, 0
         return self._make_route(stage, passed, base=base, base_steps=base_steps)
 
-    def _find_route_from(self, held: HeldState, stage: int, records: Iterable[RoundRecord]) -> Route | None:
-        """Plan the rebuild from a held state, or return None if no record has its steps."""
+    def _find_route_from(self, cached: CachedState, stage: int, records: Iterable[RoundRecord]) -> Route | None:
+        """Plan the rebuild from a cached state, or return None if no record has its steps."""
         passed = []
         for record in records:
             passed.append(record)
-            if (start := self._find_steps(record).start) <= held.steps:
-                return self._make_route(stage, passed, base=None, base_steps=start) if start == held.steps else None
+            if (start := self._find_steps(record).start) <= cached.steps:
+                return self._make_route(stage, passed, base=None, base_steps=start) if start == cached.steps else None
         return None
 
     def _make_route(self, stage: int, passed: Sequence[RoundRecord], *, base: str | None, base_steps: int) -> Route:

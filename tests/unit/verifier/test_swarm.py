@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from sentinel_market.node.catch_up import CheckpointSource, HeldState
+from sentinel_market.node.catch_up import CachedState, CheckpointSource
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import (
     DIVERGED_REASON,
@@ -369,23 +369,25 @@ def test_a_job_that_continues_a_swarm_keeps_the_manifest_of_its_start(post_job: 
     assert job.start().records[-1].checkpoint == job.spec.start.checkpoint
 
 
-def test_a_held_state_needs_only_the_merged_updates_since(start_job: StartJob) -> None:
+def test_a_cached_state_needs_only_the_merged_updates_since(start_job: StartJob) -> None:
     job = start_job(replicas=2, rounds=replace(ROUNDS, checkpoint_steps=2))
     job.train_round()
-    held = HeldState(job.rebuild()[0], steps=2, checkpoint=job.records[-1].checkpoint)
+    cached = CachedState(job.rebuild()[0], steps=2, checkpoint=job.records[-1].checkpoint)
     job.train_round()
     coordinator = Mock(wraps=MemoryCoordinator(job.storage, ""))
 
-    def rebuild(state: HeldState) -> str:
+    def rebuild(state: CachedState) -> str:
         records = job.chain.iter_records(job.chain.get_job())
-        return CheckpointSource(coordinator, JOB, job.spec).rebuild(job.build_stages()[0], records, held=state).digest()
+        return (
+            CheckpointSource(coordinator, JOB, job.spec).rebuild(job.build_stages()[0], records, cached=state).digest()
+        )
 
-    assert [rebuild(held)] == recorded_state(job)
+    assert [rebuild(cached)] == recorded_state(job)
     manifest = CheckpointManifest.from_bytes(job.storage.blobs[job.records[-1].checkpoint])
     assert {call.args[1] for call in coordinator.get_blob.call_args_list} == {
         job.records[-1].checkpoint,
         *manifest.updates,
     }
-    undone = replace(held, state=replace(held.state, weights=-held.state.weights))
+    undone = replace(cached, state=replace(cached.state, weights=-cached.state.weights))
     assert [rebuild(undone)] == recorded_state(job)
     assert not {update.blob for update in job.messages(UpdateMessage)} & set(manifest.updates)
