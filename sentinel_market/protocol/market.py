@@ -6,7 +6,9 @@ are block timestamps in seconds.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass
+from functools import cached_property
 from typing import Annotated, Any, Final
 
 from pydantic import Field, with_config
@@ -261,8 +263,8 @@ class Job:
         """Whether the time for records is over."""
         return self.time >= self.ends_at
 
-    @property
-    def holders(self) -> dict[LeaseId, Lease]:
+    @cached_property
+    def holders(self) -> Mapping[LeaseId, Lease]:
         """The leases that hold a slot now."""
         return {slot.newest.id: slot.newest for slot in self.slots if slot.newest is not None and not slot.vacant}
 
