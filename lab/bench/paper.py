@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import logging
 import math
 from collections import Counter
 from collections.abc import Callable
@@ -13,6 +14,7 @@ from statistics import fmean
 
 import numpy as np
 
+from lab.bench import paper_jobs
 from lab.bench.paper_jobs import Run, Setup, run_live, run_scripted, run_unverified
 from lab.demo.figure import Panel, draw_text, wrap_svg
 from lab.harness.tables import print_table
@@ -126,6 +128,8 @@ def main() -> None:
         parser.add_argument(f"--{name}", type=int, default=getattr(default, name))
     parser.add_argument("--figure", type=Path, help="the SVG file to write; this adds the three cases that it shows")
     arguments = parser.parse_args()
+    logging.basicConfig(format="%(asctime)s %(message)s", datefmt="%H:%M:%S")
+    paper_jobs.log.setLevel(logging.INFO)
     cases = list_cases(Setup(stages=arguments.stages, replicas=arguments.replicas, rounds=arguments.rounds))
     names = [*(arguments.case or cases), *(("live", "clean", "unverified") if arguments.figure else ())]
     run = cache(lambda name: cases[name]())

@@ -25,7 +25,7 @@ from lab.harness.corpus import small_llama, standard_library
 from lab.harness.machines import MACHINES
 from lab.harness.network import WITHOUT_FEES, LabNetwork
 from lab.harness.pipeline import evaluate_loss
-from lab.harness.threads import run_threads
+from lab.harness.threads import Serve, run_threads
 from sentinel_market.node.feed import Feed
 from sentinel_market.node.job_process import native_class
 from sentinel_market.node.policy import JobPolicy
@@ -172,21 +172,23 @@ def run_live(setup: Setup) -> Run:
     ):
         verifier, judge = network.verifier_names
         machine = MACHINES["cpu"].model_copy(update={"classes": (run.spec.compute_class,)})
-        start(judge, partial(verifier_service.serve, policy=JobPolicy(machine=machine)))
+        start({judge: partial(verifier_service.serve, policy=JobPolicy(machine=machine))})
         network.verifier_names = (verifier,)  # The job names only this one.
         job_id = post_job(network, run.spec, corpus.to_bytes())
-        start(verifier, verifier_service.serve)
+        start({verifier: verifier_service.serve})
         log.info("The job's page is at %s.", network.url)
 
-        def start_worker(lease: LeaseId) -> None:
-            if (name := f"worker-{lease.slot}-{lease.lease}") not in network.identities:
-                network.add_staked_party(name)
-                trainer = run.cheats[lease].make_trainer() if lease in run.cheats else StageTrainer
-                options = worker_service.WorkerOptions(slot=lease.slot, stop_seconds=1)
-                start(name, partial(worker_service.serve, options=options, trainer_class=trainer))
+        def start_workers(leases: Sequence[LeaseId]) -> None:
+            programs: dict[str, Serve] = {}
+            for lease in leases:
+                if (name := f"worker-{lease.slot}-{lease.lease}") not in network.identities:
+                    network.add_staked_party(name)
+                    trainer = run.cheats[lease].make_trainer() if lease in run.cheats else StageTrainer
+                    options = worker_service.WorkerOptions(slot=lease.slot, stop_seconds=1)
+                    programs[name] = partial(worker_service.serve, options=options, trainer_class=trainer)
+            start(programs)
 
-        for slot in range(setup.stages * setup.replicas):
-            start_worker(LeaseId(slot, 1))
+        start_workers([LeaseId(slot, 1) for slot in range(setup.stages * setup.replicas)])
         market, records = network.reader.market, list[RoundRecord]()
         with closing(network.connect_as_owner()) as coordinator:
             feed = Feed(coordinator, job_id, VERDICTS_TOPIC)
@@ -197,8 +199,9 @@ def run_live(setup: Setup) -> Run:
                 if job.rounds > len(records):
                     after = network.reader.domain.record_digest(records[-1]) if records else ""
                     run.records = records = [*records, *market.list_records(job, after=after)]
-                for dropped in _list_vacancies(records):
-                    start_worker(LeaseId(dropped.slot, dropped.lease + 1))
+                    num_dropped = sum(len(record.dropped) for record in records)
+                    log.info("Record %d: %d steps, %d drops.", len(records), job.recorded_steps, num_dropped)
+                start_workers([LeaseId(dropped.slot, dropped.lease + 1) for dropped in _list_vacancies(records)])
                 if job.has_ended and job.recorded_steps < job.terms.steps:
                     raise FatalError(f"the job has ended after {job.recorded_steps} of {job.terms.steps} steps")
                 if job.has_ended:

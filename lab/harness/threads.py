@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import replace
 from typing import Any, Final, TypeVar
 from unittest import mock
 
 from lab.harness.network import PASSWORD, LabNetwork
-from sentinel_market.network.chain import reader
+from sentinel_market.network.chain import client, reader
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.logs import LogReader
 from sentinel_market.network.connect import connect_coordinator
@@ -28,11 +29,14 @@ from sentinel_market.train.models.layout import ParameterSpec
 from sentinel_market.utils.errors import FatalError
 
 T = TypeVar("T")
-StartThread = Callable[[str, Callable[[Participant], None]], None]
-"""Runs a program's `serve` as the party of this name."""
+Serve = Callable[[Participant], None]
+StartThreads = Callable[[Mapping[str, Serve]], None]
+"""Runs each program's `serve` as the party of its name."""
 
 _COMPUTING: Final = threading.Lock()
 _STOP_SECONDS: Final = 60
+_POLL_SECONDS: Final = 5
+"""The polls of a hundred parties would otherwise fill the core. The coordinator's hints still wake them at once."""
 
 
 class _InProcess(JobProcess):
@@ -54,7 +58,7 @@ class _InProcess(JobProcess):
 
 
 def _share_one_core(stack: ExitStack) -> None:
-    """Let the parties of this process decode equal answers of the chain only once. Each still sends its requests."""
+    """Let the parties share equal views of the chain, as a coordinator's relay does, and the work of decoding them."""
 
     def share(owner: object, name: str, key: Callable[..., Hashable]) -> None:
         function, results, lock = getattr(owner, name), dict[Hashable, object](), threading.Lock()
@@ -67,33 +71,42 @@ def _share_one_core(stack: ExitStack) -> None:
 
         stack.enter_context(mock.patch.object(owner, name, shared))
 
+    share(reader.ChainReader, "_call_once", lambda _, __, request, block: (request["to"], request["data"], block))
+    share(client, "read_deployment", lambda _: ())
     share(reader, "decode_result", lambda function, data: (function.fn_name, bytes(data)))
     share(LogReader, "_decode_log", lambda _, __, log: (bytes(log["transactionHash"]), log["logIndex"]))
     share(Domain, "record_digest", lambda _, record: record)
+    for interval in ("availability._POLL_SECONDS", "session.RETRY_SECONDS"):
+        stack.enter_context(mock.patch(f"sentinel_market.node.{interval}", _POLL_SECONDS))
     stack.callback(sys.setswitchinterval, sys.getswitchinterval())
     sys.setswitchinterval(0.5)  # Otherwise each thread that waits for the GIL wakes every 5 ms.
 
 
 @contextmanager
-def run_threads(network: LabNetwork) -> Iterator[StartThread]:
-    """Yield a function that starts a party. All are stopped at the end of the block."""
+def run_threads(network: LabNetwork) -> Iterator[StartThreads]:
+    """Yield a function that starts parties. All are stopped at the end of the block."""
     running: dict[threading.Thread, Participant] = {}
 
-    def run(serve: Callable[[Participant], None], participant: Participant) -> None:
+    def run(serve: Serve, participant: Participant) -> None:
         with suppress(FatalError):  # A slashed worker is banned.
             serve(participant)
 
-    def start(name: str, serve: Callable[[Participant], None]) -> None:
+    def connect(name: str) -> Participant:
         settings, account = network.get_settings(name), network.identities[name].account
         key = stack.enter_context(Keystore(settings.keys_dir).use_hot(name, PASSWORD))
-        chain = stack.enter_context(closing(ChainClient.connect(network.network, key=key)))
+        manifest = replace(network.network, poll_seconds=_POLL_SECONDS)
+        chain = stack.enter_context(closing(ChainClient.connect(manifest, key=key)))
         coordinator = stack.enter_context(connect_coordinator(chain, key, account=account))
         directory = settings.home / "jobs"
         directory.mkdir()
-        participant = Participant(chain=chain, coordinator=coordinator, key=key, account=account, directory=directory)
-        thread = threading.Thread(target=run, args=(serve, participant), name=name, daemon=True)
-        running[thread] = participant
-        thread.start()
+        return Participant(chain=chain, coordinator=coordinator, key=key, account=account, directory=directory)
+
+    def start(programs: Mapping[str, Serve]) -> None:
+        # They start together, because each claim makes all workers that have a slot read the job again.
+        for name, participant in [(name, connect(name)) for name in programs]:
+            thread = threading.Thread(target=run, args=(programs[name], participant), name=name, daemon=True)
+            running[thread] = participant
+            thread.start()
 
     with ExitStack() as stack:
         for module in ("worker.service", "verifier.jobs", "sentinel_market.node.job_process"):
