@@ -229,6 +229,7 @@ class Worker:
         self._next_job_id: str | None = None
         self._checked_error: Exception | None = None
         self._may_hold_slot = True
+        self._interrupted: tuple[Job, Lease] | None = None  # A failure of the network or the disk has stopped its work.
         self._trainer: StageTrainer | None = None
         self._trainer_job_id: str | None = None
 
@@ -250,12 +251,23 @@ class Worker:
         leases = participant.chain.market.list_held_leases(participant.account, block=block)
         leases = [lease for lease in leases if lease.key == participant.key.address]
         remove_old_files(participant, keep={lease.job for lease in leases})
+        self._explain_interrupted(held=leases)
         for lease in leases:
             if not participant.stopping.is_set():
                 job = participant.chain.market.get_job(lease.job, block=block)
                 with self._skipping_on_error(job):
                     self._hold_slot(job, lease)
         return bool(leases)
+
+    def _explain_interrupted(self, held: Collection[Lease]) -> None:
+        """Explain the end of a lease that was lost while the worker could not work, since it may have cost stake."""
+        if self._interrupted is None:
+            return
+        job, lease = self._interrupted
+        if all((other.job, other.id) != (job.id, lease.id) for other in held):
+            with self._skipping_on_error(job):
+                self.explain_end(job, lease, mismatch="")
+            self._interrupted = None
 
     def rest_if_unavailable(self) -> None:
         """Free the device and confirm a pause, unless a slot may still be held. This needs no network."""
@@ -439,6 +451,7 @@ class Worker:
         participant = self._participant
         self._sent_reasons.pop(job.id, None)
         self._may_hold_slot = True
+        self._interrupted = job, lease
         self._heartbeat.set_busy(True)
         self._availability.report(is_idle=False)
         try:
@@ -455,10 +468,10 @@ class Worker:
                 mismatch = self._work_and_leave(lease_manager, presence)
         finally:
             self._heartbeat.set_busy(False)
+        self._interrupted = None
+        # After a stop, the record of its last steps is still to come.
+        is_stopped = isinstance(lease_manager.reason, StoppedError)
         with suppress(RecoverableError):
-            is_stopped = isinstance(
-                lease_manager.reason, StoppedError
-            )  # The record of its last steps is still to come.
             self.explain_end(job, lease, mismatch, num_steps=0 if is_stopped else lease_manager.num_steps)
         if lease_manager.reason is not None:
             raise lease_manager.reason

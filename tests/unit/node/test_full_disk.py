@@ -93,6 +93,20 @@ def test_a_worker_keeps_its_slot_while_its_disk_fails(
     assert "disk" in read_reason(job, participant)
 
 
+def test_a_worker_that_was_dropped_while_its_disk_failed_says_so_once(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    job = start_job()
+    worker = make_worker(job.workers[FIRST], private_submitters=("*",))
+    monkeypatch.setattr("worker.service.JobProcess", fail_with(errno.ENOSPC))
+    with pytest.raises(RecoverableError):
+        worker.resume_slots()
+    job.wait_for_record()
+
+    assert not worker.resume_slots() and not worker.resume_slots()
+    assert caplog.text.count("this worker was dropped") == 1
+
+
 def test_the_submitter_reads_the_reason_of_an_awaited_worker() -> None:
     verifier = verifier_status("working", awaited=(Awaited(worker=FIRST, seconds=40, seconds_left=100),))
     statuses = [verifier, worker_status("skipping", reason="its disk is full")]
