@@ -2,7 +2,8 @@
 
 `Judge.run` is a thread of every admitted verifier. It reads the cases in the feeds of reported jobs. Verifiers take
 turns, so that normally only as many replay a step as the court needs. Each reporter gets one replay at a time, so its
-slow or bogus cases hold up nobody else's.
+slow or bogus cases hold up nobody else's. The next one starts as soon as that ends, because a swarm can have dozens of
+cases at once, and each expires with the slashable period.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import logging
 import shutil
 import threading
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Final
@@ -55,6 +56,7 @@ MAX_REPLAYS: Final = 2
 TURN_PERIODS: Final = 3
 """A verifier waits this many contact periods, and a job's `step_seconds`, for each judge before it."""
 _MAX_TURN_SHARE: Final = 1 / 40  # Of the slashable period.
+_WAKE_SECONDS: Final = 0.5
 _MAX_DOUBLINGS: Final = 8
 _MAX_MESSAGES_PER_SIGNER: Final = 1024
 _MAX_DISSENTS: Final = 2
@@ -115,7 +117,7 @@ class _Docket:
     is_settled: bool = False
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class _DueReplay:
     case: Case
     job: Job
@@ -132,6 +134,7 @@ class Judge:
         self._policy = policy
         self._deployment = participant.chain.deployment
         self._dockets: dict[str, _Docket] = {}
+        self._due: list[_DueReplay] = []  # From the last pass, without those that have started since.
         self._replays: list[_Progress] = []
         self._served_at: dict[str, float] = {}
         # The participant's own directory holds only jobs.
@@ -143,8 +146,13 @@ class Judge:
         shutil.rmtree(self._directory, ignore_errors=True)
         with ThreadPoolExecutor(MAX_REPLAYS) as threads:
             try:
-                while not self._participant.stopping.wait(self._participant.idle_seconds):
-                    self.advance(threads)
+                next_pass = 0.0
+                while not self._participant.stopping.wait(_WAKE_SECONDS):
+                    if self._clock.now() < next_pass:
+                        self.advance_replays(threads)
+                    else:
+                        self.advance(threads)
+                        next_pass = self._clock.now() + self._participant.idle_seconds
             finally:
                 for progress in self._replays:
                     progress.stopping.set()
@@ -153,9 +161,15 @@ class Judge:
         """Run one pass: publish finished rulings, send the slashes that are due, and start replays in `threads`."""
         self._end_replays()
         try:
-            self._start_replays(self._advance_jobs(), threads)
+            self._due = self._advance_jobs()
         except RecoverableError as error:
             self._warnings.warn(error)
+        self._start_replays(threads)
+
+    def advance_replays(self, threads: Executor) -> None:
+        """Replace finished replays with those that the last pass has left waiting. This reads nothing from a server."""
+        self._end_replays()
+        self._start_replays(threads)
 
     def _advance_jobs(self) -> list[_DueReplay]:
         """Advance the cases of all reported jobs, and return those to replay. An error holds up only its own job."""
@@ -253,10 +267,10 @@ class Judge:
                 docket.closed.add(case.id)
         return case.id not in docket.closed
 
-    def _start_replays(self, due: Sequence[_DueReplay], threads: Executor) -> None:
+    def _start_replays(self, threads: Executor) -> None:
         """Start replays, for the reporters that have waited longest. A case that has failed comes after new ones."""
-        order = sorted(due, key=lambda item: (self._served_at.get(item.progress.reporter, 0.0), item.progress.attempts))
-        for item in order:
+        self._due.sort(key=lambda item: (self._served_at.get(item.progress.reporter, 0.0), item.progress.attempts))
+        for item in list(self._due):
             progress = item.progress
             if len(self._replays) < MAX_REPLAYS and all(other.reporter != progress.reporter for other in self._replays):
                 self._served_at[progress.reporter] = self._clock.now()
@@ -264,6 +278,7 @@ class Judge:
                 progress.deadline = self._clock.now() + REPLAY_SHARE * self._deployment.slashable_period
                 progress.replay = threads.submit(self._replay, item)
                 self._replays.append(progress)
+                self._due.remove(item)
 
     def _replay(self, item: _DueReplay) -> Ruling:
         """Download and judge a case. Any error means that this machine cannot rule on it now."""

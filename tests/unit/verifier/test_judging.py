@@ -17,6 +17,7 @@ from sentinel_market.protocol.market import LeaseId, Report
 from sentinel_market.protocol.messages import EvidenceIndex, ReportMessage, RulingMessage, open_envelope, sign_message
 from sentinel_market.utils.errors import DeviceError, ProcessFailedError
 from sentinel_market.verification.cases import Case
+from sentinel_market.verification.judge import Ruling
 from tests.support.in_memory import CONTACT_SECONDS, JOB, SLASHABLE_SECONDS
 from tests.support.models import cpu_class
 from tests.support.scripted_job import FIRST, ROUNDS, SMALL_LIE, ScriptedJob, StartJob, scale
@@ -41,7 +42,7 @@ class Bench(Executor):
         self.participant = participant or admit(job)
         self.hangs = hangs
         self.started: list[Any] = []
-        self._judge = Judge(self.participant, JobPolicy(private_submitters=(ANY_SUBMITTER,)))
+        self.judge = Judge(self.participant, JobPolicy(private_submitters=(ANY_SUBMITTER,)))
 
     def submit(self, function: Callable[..., Any], item: Any) -> Future[Any]:
         self.started.append(item)
@@ -56,7 +57,7 @@ class Bench(Executor):
     def advance(self, passes: int = 3) -> Bench:
         """A case takes three passes: for the replay, the ruling and the slash."""
         for _ in range(passes):
-            self._judge.advance(self)
+            self.judge.advance(self)
         return self
 
 
@@ -267,6 +268,22 @@ def test_a_reporter_gets_one_replay_at_a_time_which_is_stopped_at_its_deadline(
 
     job.clock.advance(REPLAY_SHARE * SLASHABLE_SECONDS + 1)
     assert all(item.progress.stopping.is_set() for item in bench.advance().started)
+
+
+def test_a_reporter_s_next_case_is_replayed_without_waiting_for_the_next_pass(start_job: StartJob) -> None:
+    job = start_job()
+    cases = [post_report(job, job.parties[0], bytes([number])) for number in range(3)]
+    bench = Bench(job, hangs=True).advance(1)  # Later cases against one lease wait a turn.
+    bench.started[0].progress.replay.set_result(Ruling("refused", "junk"))
+    job.clock.advance(TURN_SECONDS)
+    bench.hangs = False
+    bench.advance(1)
+
+    for _ in cases:
+        bench.judge.advance_replays(bench)
+    assert [item.case.id for item in bench.started] == cases
+    bench.advance(1)
+    assert outcomes(job) == ["refused"] * 3
 
 
 def test_later_cases_against_a_lease_wait_a_turn_and_end_with_its_slash(start_job: StartJob) -> None:
