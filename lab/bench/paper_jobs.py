@@ -26,6 +26,7 @@ from lab.harness.machines import MACHINES
 from lab.harness.network import WITHOUT_FEES, LabNetwork
 from lab.harness.pipeline import evaluate_loss
 from lab.harness.threads import Serve, run_threads
+from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.node.feed import Feed
 from sentinel_market.node.job_process import native_class
 from sentinel_market.node.policy import JobPolicy
@@ -192,7 +193,7 @@ def run_live(setup: Setup) -> Run:
         market, records = network.reader.market, list[RoundRecord]()
         with closing(network.connect_as_owner()) as coordinator:
             feed = Feed(coordinator, job_id, VERDICTS_TOPIC)
-            while not _is_over(run):
+            while run.spec.training.steps not in run.losses or _has_open_case(run, network.reader, job_id):
                 time.sleep(2)
                 network.require_alive()
                 job = market.get_job(job_id)
@@ -211,10 +212,11 @@ def run_live(setup: Setup) -> Run:
     return run
 
 
-def _is_over(run: Run) -> bool:
-    """Return whether the last loss is there, and each report has its slash."""
-    has_last_loss = run.spec.training.steps in run.losses
-    return has_last_loss and all(finding.accused in run.slashed for finding in run.findings if finding.evidence)
+def _has_open_case(run: Run, chain: ChainClient, job_id: str) -> bool:
+    """Return whether a reported worker is not slashed yet, and still can be."""
+    reported = {finding.accused for finding in run.findings if finding.evidence}.difference(run.slashed)
+    earliest_end = chain.head_time() - chain.deployment.slashable_period
+    return any(chain.market.get_lease(job_id, worker).ends_at > earliest_end for worker in reported)
 
 
 def run_scripted(setup: Setup) -> Run:
