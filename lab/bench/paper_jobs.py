@@ -6,6 +6,7 @@ This is no benchmark itself. `paper` runs these jobs.
 from __future__ import annotations
 
 import logging
+import math
 import tempfile
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -42,6 +43,7 @@ from sentinel_market.train.engine.batches import Batch
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.inputs import held_out_batch, train_batch, training_config
 from sentinel_market.train.engine.swarm import train_round
+from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.errors import FatalError
 from sentinel_market.verification.audit import AuditResult, audit_claim
 from tests.support.scripted_job import Lie, LocalStage, ScriptedJob
@@ -259,7 +261,13 @@ def run_unverified(setup: Setup) -> Run:
         while (plan := plan_round("", spec, records[-1], "")).replicas:
             lies = _choose_lies(run, corpus, setup.attack, plan, [state.weights for state in states])
             batches = deal(plan.replicas, lies)
-            states = [*train_round(stages, states, batches, config=config, position=plan.recorded_steps).checkpoints]
+            try:
+                trained = train_round(stages, states, batches, config=config, position=plan.recorded_steps)
+            except NonFiniteError:
+                log.warning("Training has diverged in round %d.", len(records))
+                run.losses[spec.training.steps] = math.nan
+                break
+            states = list(trained.checkpoints)
             results = [ReplicaResult(plan=own, steps=own.steps, newest_updates=own.previous) for own in plan.replicas]
             records.append(build_record(plan, results, checkpoint="", roster=roster, dropped=(), last=False))
             if (steps := sum(records[-1].cursors)) % spec.training.eval_steps == 0:
