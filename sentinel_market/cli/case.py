@@ -87,7 +87,8 @@ def replay(context: CommandContext, folder: Path, device: str) -> int:
 def _connect(context: CommandContext, name: str) -> CoordinatorClient:
     from sentinel_market.network.connect import connect_coordinator
 
-    return connect_coordinator(context.reader, context.keystore.open_cold(name, context.get_password(name)))
+    holder, _ = context.find_identity(lambda identity: identity.name == name) or (context, None)
+    return connect_coordinator(context.reader, holder.keystore.open_cold(name, holder.get_password(name)))
 
 
 def read_cases(chain: ChainClient, coordinator: CoordinatorClient, job: Job) -> list[Case]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -22,7 +23,7 @@ from sentinel_market.utils.settings import Settings, load_settings
 if TYPE_CHECKING:  # These are slow to import, so a command imports them only when it runs.
     from sentinel_market.network.chain.client import ChainClient
     from sentinel_market.network.chain.plan import PlannedTransaction, TransactionPlan
-    from sentinel_market.network.keys import Keystore
+    from sentinel_market.network.keys import Identity, Keystore
     from sentinel_market.network.manifest import Network
 
 DEVICE_HELP: Final = "PyTorch device: cpu, cuda or cuda:1 (NVIDIA, AMD), or mps (Apple). GPUs are untested."
@@ -109,6 +110,19 @@ class CommandContext:
             return parse_amount(text, self.network.decimals)
         except ValueError as error:
             raise ConfigError(f"{error}; give a number of {self.network.symbol}") from None
+
+    def find_identity(self, matches: Callable[[Identity], bool]) -> tuple[CommandContext, Identity] | None:
+        """Return the first matching identity, with the context of this home or of the network's folder that has it."""
+        from sentinel_market.network.hosting.folder import NetworkFolder
+
+        if identity := next(filter(matches, self.keystore.identities()), None):
+            return self, identity
+        folder = NetworkFolder.in_home(self.settings)
+        if (identity := next(filter(matches, folder.keystore.identities()), None)) is None:
+            return None
+        operator = CommandContext(as_json=self.as_json)
+        operator.settings = replace(self.settings, home=folder.path, password=folder.choose_password(self.settings))
+        return operator, identity
 
     def get_password(self, name: str, *, new: bool = False) -> str:
         """Return the password from SENTINEL_PASSWORD or its file, or else ask for it on the terminal."""

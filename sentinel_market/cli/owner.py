@@ -7,7 +7,6 @@ The owner's key is looked for in this home, and in the folder of its own network
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import click
@@ -20,7 +19,6 @@ from sentinel_market.utils.errors import ConfigError
 
 if TYPE_CHECKING:  # These are slow to import.
     from sentinel_market.network.chain.registry import VerifierRegistry
-    from sentinel_market.network.keys import Identity
 
 
 @command(
@@ -87,7 +85,8 @@ def reports(context: CommandContext, key: str | None) -> None:
 
     chain = context.reader
     account = chain.registry.owner() if key is None else context.keystore.get(key).account
-    local_key = _find_identity(context, account) or _find_identity(context, chain.vault.get_account(account).hot_key)
+    hot_key = chain.vault.get_account(account).hot_key
+    local_key = context.find_identity(lambda identity: identity.account in (account, hot_key))
     if local_key is None:
         raise ConfigError(f"this home has no key of the owner {account}; name an admitted verifier with --key")
     home, identity = local_key
@@ -121,7 +120,7 @@ def _send(context: CommandContext, sender: str, transact: Callable[[VerifierRegi
         (planned,) = context.plan.transactions
         context.print_note(format_fields({"From": sender, "To": planned.to, "Data": planned.data}))
         return
-    local_key = _find_identity(context, sender)
+    local_key = context.find_identity(lambda identity: identity.account == sender)
     if local_key is None:
         raise ConfigError(
             f"only {sender} can do that, and this home has no key of it; add --dry-run to get the transaction for a "
@@ -129,21 +128,3 @@ def _send(context: CommandContext, sender: str, transact: Callable[[VerifierRegi
         )
     home, identity = local_key
     transact(home.cold_client(identity.name).registry)
-
-
-def _find_identity(context: CommandContext, account: str | None) -> tuple[CommandContext, Identity] | None:
-    """Return the identity of an account, with the context of the home or of the network's folder that has it."""
-    from sentinel_market.network.hosting.folder import NetworkFolder
-
-    for identity in context.keystore.identities():
-        if identity.account == account:
-            return context, identity
-    folder = NetworkFolder.in_home(context.settings)
-    for identity in folder.keystore.identities():
-        if identity.account == account:
-            operator = CommandContext(as_json=context.as_json)
-            operator.settings = replace(
-                context.settings, home=folder.path, password=folder.choose_password(context.settings)
-            )
-            return operator, identity
-    return None

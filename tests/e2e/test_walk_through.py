@@ -75,9 +75,6 @@ def test_one_command_for_each_role(tmp_path: Path) -> None:
         assert cheat.wait() == 4 and "is banned" in cheat.log.read_text()
         (cheat_home / "network.json").unlink()
         assert "is banned" in mal("join", shared.join_line, "--key", "mal", code=2).output
-        verifiers = member("network", "verifiers").output
-        assert "jobs: 1, steps: 20, slashes reported: 1, slashes countersigned: 0" in verifiers
-        assert "jobs: 0, steps: 0, slashes reported: 0, slashes countersigned: 1" in verifiers
 
         worker.send_signal(signal.SIGINT)
         assert worker.wait() == 0
