@@ -57,6 +57,7 @@ TURN_PERIODS: Final = 3
 """A verifier waits this many contact periods, and a job's `step_seconds`, for each judge before it."""
 _MAX_TURN_SHARE: Final = 1 / 40  # Of the slashable period.
 _WAKE_SECONDS: Final = 0.5
+"""Between two passes, the judge looks for a finished replay this often."""
 _MAX_DOUBLINGS: Final = 8
 _MAX_MESSAGES_PER_SIGNER: Final = 1024
 _MAX_DISSENTS: Final = 2

@@ -251,7 +251,7 @@ class Worker:
         leases = participant.chain.market.list_held_leases(participant.account, block=block)
         leases = [lease for lease in leases if lease.key == participant.key.address]
         remove_old_files(participant, keep={lease.job for lease in leases})
-        self._explain_interrupted(held=leases)
+        self._explain_lost_lease(leases)
         for lease in leases:
             if not participant.stopping.is_set():
                 job = participant.chain.market.get_job(lease.job, block=block)
@@ -259,12 +259,12 @@ class Worker:
                     self._hold_slot(job, lease)
         return bool(leases)
 
-    def _explain_interrupted(self, held: Collection[Lease]) -> None:
+    def _explain_lost_lease(self, current_leases: Collection[Lease]) -> None:
         """Explain the end of a lease that was lost while the worker could not work, since it may have cost stake."""
         if self._interrupted is None:
             return
         job, lease = self._interrupted
-        if all((other.job, other.id) != (job.id, lease.id) for other in held):
+        if all((other.job, other.id) != (job.id, lease.id) for other in current_leases):
             with self._skipping_on_error(job):
                 self.explain_end(job, lease, mismatch="")
             self._interrupted = None

@@ -87,8 +87,8 @@ def replay(context: CommandContext, folder: Path, device: str) -> int:
 def _connect(context: CommandContext, name: str) -> CoordinatorClient:
     from sentinel_market.network.connect import connect_coordinator
 
-    holder, _ = context.find_identity(lambda identity: identity.name == name) or (context, None)
-    return connect_coordinator(context.reader, holder.keystore.open_cold(name, holder.get_password(name)))
+    home, _ = context.find_identity(lambda identity: identity.name == name) or (context, None)
+    return connect_coordinator(context.reader, home.keystore.open_cold(name, home.get_password(name)))
 
 
 def read_cases(chain: ChainClient, coordinator: CoordinatorClient, job: Job) -> list[Case]:
