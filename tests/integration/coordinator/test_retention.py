@@ -102,6 +102,7 @@ def test_whoever_keeps_the_old_blobs_of_others_from_being_deleted_is_charged_for
     hostile = liar.account if is_verifier else neighbour.key.address
     client = server.client(verifier)
     wait_until(lambda: not client.has_blob(job.id, unnamed[0]) and get_payer(activation) == hostile)
+    wait_until(lambda: get_payer(unnamed[0]) is None)  # The database forgets blobs after the store has deleted them.
     assert [get_payer(blob) for blob in (update, *old)] == [hostile, hostile, hostile if is_verifier else None]
     assert get_status(lambda: server.client(neighbour).get_blob(job.id, unpaid, max_bytes=999)) == 403
 
