@@ -11,7 +11,7 @@ import shutil
 import threading
 from collections import Counter
 from collections.abc import Collection, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -229,7 +229,7 @@ class Worker:
         self._next_job_id: str | None = None
         self._checked_error: Exception | None = None
         self._may_hold_slot = True
-        self._interrupted: tuple[Job, Lease] | None = None  # A failure of the network or the disk has stopped its work.
+        self._unexplained: tuple[Job, Lease] | None = None  # The newest lease, until its end is logged.
         self._trainer: StageTrainer | None = None
         self._trainer_job_id: str | None = None
 
@@ -261,13 +261,21 @@ class Worker:
 
     def _explain_lost_lease(self, current_leases: Collection[Lease]) -> None:
         """Explain the end of a lease that was lost while the worker could not work, since it may have cost stake."""
-        if self._interrupted is None:
+        if self._unexplained is None:
             return
-        job, lease = self._interrupted
+        job, lease = self._unexplained
         if all((other.job, other.id) != (job.id, lease.id) for other in current_leases):
             with self._skipping_on_error(job):
-                self.explain_end(job, lease, mismatch="")
-            self._interrupted = None
+                self._explain_once(job, lease)
+
+    def _explain_once(self, job: Job, lease: Lease, mismatch: str = "", *, num_steps: int = 0) -> None:
+        """Call `explain_end`. After a RecoverableError, and no other, `resume_slots` calls it again."""
+        self._unexplained = None
+        try:
+            self.explain_end(job, lease, mismatch, num_steps=num_steps)
+        except RecoverableError:
+            self._unexplained = job, lease
+            raise
 
     def rest_if_unavailable(self) -> None:
         """Free the device and confirm a pause, unless a slot may still be held. This needs no network."""
@@ -445,13 +453,13 @@ class Worker:
         """Work in a claimed slot until that is over. Then leave it, and delete the job's files.
 
         Raises:
-            RecoverableError: The network or the disk has failed. The slot is still held, and can be resumed.
+            RecoverableError: The network or the disk has failed. `resume_slots` resumes the slot, or explains its end.
             Exception: The reason for which the worker has left, or will not return.
         """
         participant = self._participant
         self._sent_reasons.pop(job.id, None)
         self._may_hold_slot = True
-        self._interrupted = job, lease
+        self._unexplained = job, lease
         self._heartbeat.set_busy(True)
         self._availability.report(is_idle=False)
         try:
@@ -468,11 +476,13 @@ class Worker:
                 mismatch = self._work_and_leave(lease_manager, presence)
         finally:
             self._heartbeat.set_busy(False)
-        self._interrupted = None
         # After a stop, the record of its last steps is still to come.
         is_stopped = isinstance(lease_manager.reason, StoppedError)
-        with suppress(RecoverableError):
-            self.explain_end(job, lease, mismatch, num_steps=0 if is_stopped else lease_manager.num_steps)
+        try:
+            self._explain_once(job, lease, mismatch, num_steps=0 if is_stopped else lease_manager.num_steps)
+        except RecoverableError:
+            if lease_manager.reason is None:  # Otherwise that reason decides whether the job is skipped.
+                raise
         if lease_manager.reason is not None:
             raise lease_manager.reason
 
@@ -565,6 +575,9 @@ class Worker:
     def explain_end(self, job: Job, lease: Lease, mismatch: str, *, num_steps: int = 0) -> None:
         """Log the earnings of a lease that has computed `num_steps`, and the reason for its drop if there was one.
 
+        Args:
+            mismatch: The advice for a first step that differs from its replay, or "" if there is none.
+
         Raises:
             ConfigError: The worker must not claim a slot in this job again, or after JobUnavailableError not yet.
         """
@@ -575,12 +588,12 @@ class Worker:
             reason, finding = _read_drop(self._participant, job, lease)
             loss = f"The deposit of {show_amount(job.terms.deposit)} is burnt" if lease.burnt else "It is slashed"
             log.warning("Job %d: this worker was dropped: %s. %s.", job.number, reason, loss)
-            if reason == MISQUALIFIED_REASON:
+            is_misqualified = reason == MISQUALIFIED_REASON
+            if mismatch and (is_misqualified or (finding is not None and finding.cause == "first step")):
                 log.warning("%s", mismatch)
+            if is_misqualified:
                 raise ConfigError("this worker's qualifying step was refused")
             if finding is not None:
-                if finding.cause == "first step":
-                    log.warning("%s", mismatch)
                 step = "update" if job.terms.is_swarm else f"step {finding.cursor + 1}"
                 raise ConfigError(f"this worker's {step} was refused: {finding.reason}")
         elif lease.dropped:

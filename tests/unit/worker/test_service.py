@@ -17,7 +17,7 @@ from sentinel_market.node.presence import send_status
 from sentinel_market.protocol.costs.rates import hourly_price, step_price
 from sentinel_market.protocol.market import GAP, LeaseId, Work
 from sentinel_market.protocol.messages import FindingMessage
-from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.errors import ChainUnavailableError, ConfigError, TransactionRejectedError
 from tests.support.in_memory import CONTACT_SECONDS, JOB, MIN_HOLD_SECONDS, MemoryChain
 from tests.support.models import cpu_class
 from tests.support.scripted_job import FIRST, PRICE, SMALL_LIE, ScriptedJob, StartJob, SteppedSession
@@ -129,6 +129,31 @@ def test_a_worker_never_returns_after_a_refused_step(
     with pytest.raises(ConfigError, match=f"step {honest_steps + 1} was refused"):
         make_worker(job.workers[FIRST]).explain_end(job.snapshot.job, job.chain.get_lease(JOB, FIRST), "Run doctor.")
     assert ("Run doctor." in caplog.messages) == (honest_steps == 0)
+
+
+@pytest.mark.parametrize("is_undone", [False, True])
+def test_a_drop_that_cannot_be_read_is_explained_later_unless_the_chain_has_undone_the_claim(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, is_undone: bool
+) -> None:
+    job = start_job()
+    worker = make_worker(job.workers[FIRST])
+
+    def lose_slot(*_: object) -> str:
+        job.wait_for_record()
+        outage.setattr(job.chain, "get_lease", Mock(side_effect=ChainUnavailableError("the node is down")))
+        return ""
+
+    monkeypatch.setattr(worker, "_work_and_leave", lose_slot)
+    with monkeypatch.context() as outage, pytest.raises(ChainUnavailableError):
+        worker.resume_slots()
+    if is_undone:
+        monkeypatch.setattr(job.chain, "list_held_leases", Mock(return_value=[]))
+        monkeypatch.setattr(job.chain, "get_lease", Mock(side_effect=TransactionRejectedError("UnknownLease", "")))
+        with pytest.raises(TransactionRejectedError):
+            worker.resume_slots()
+
+    assert not worker.resume_slots() and not worker.resume_slots()
+    assert caplog.text.count("this worker was dropped") == (not is_undone)
 
 
 def test_a_worker_returns_after_a_drop_until_it_has_lost_too_many_deposits(
