@@ -26,7 +26,7 @@ def case() -> None:
     """List violation reports with their rulings, and replay their evidence on this machine."""
 
 
-@subcommand(case, "list", example="sentinel case list owner\nsentinel case list alice --job 1 --json")
+@subcommand(case, "list", example="sentinel case list operator\nsentinel case list alice --job 1 --json")
 @click.argument("name")
 @click.option("--job", "number", type=int, help="List the cases of this job, in which NAME takes part.")
 def list_cases(context: CommandContext, name: str, number: int | None) -> None:
@@ -43,7 +43,7 @@ def list_cases(context: CommandContext, name: str, number: int | None) -> None:
     context.print_result([case_to_json(job, entry) for job, entry in cases], text)
 
 
-@subcommand(case, "pull", example="sentinel case pull owner 1 $CASE evidence/")
+@subcommand(case, "pull", example="sentinel case pull operator 1 $CASE evidence/")
 @click.argument("name")
 @click.argument("number", metavar="JOB", type=int)
 @click.argument("case_id", metavar="CASE")
@@ -87,7 +87,7 @@ def replay(context: CommandContext, folder: Path, device: str) -> int:
 def _connect(context: CommandContext, name: str) -> CoordinatorClient:
     from sentinel_market.network.connect import connect_coordinator
 
-    home, _ = context.find_identity(lambda identity: identity.name == name) or (context, None)
+    home = context.find_home(name)
     return connect_coordinator(context.reader, home.keystore.open_cold(name, home.get_password(name)))
 
 

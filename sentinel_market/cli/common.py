@@ -23,6 +23,7 @@ from sentinel_market.utils.settings import Settings, load_settings
 if TYPE_CHECKING:  # These are slow to import, so a command imports them only when it runs.
     from sentinel_market.network.chain.client import ChainClient
     from sentinel_market.network.chain.plan import PlannedTransaction, TransactionPlan
+    from sentinel_market.network.hosting.folder import NetworkFolder
     from sentinel_market.network.keys import Identity, Keystore
     from sentinel_market.network.manifest import Network
 
@@ -113,16 +114,28 @@ class CommandContext:
 
     def find_identity(self, matches: Callable[[Identity], bool]) -> tuple[CommandContext, Identity] | None:
         """Return the first matching identity, with the context of this home or of the network's folder that has it."""
-        from sentinel_market.network.hosting.folder import NetworkFolder
-
         if identity := next(filter(matches, self.keystore.identities()), None):
             return self, identity
-        folder = NetworkFolder.in_home(self.settings)
-        if (identity := next(filter(matches, folder.keystore.identities()), None)) is None:
-            return None
-        operator = CommandContext(as_json=self.as_json)
+        identity = next(filter(matches, self._network_folder.keystore.identities()), None)
+        return None if identity is None else (self._enter_network_folder(), identity)
+
+    def find_home(self, name: str) -> CommandContext:
+        """Return the context of the network's folder if only that has this identity, and otherwise this context."""
+        if not self.keystore.has(name) and self._network_folder.keystore.has(name):
+            return self._enter_network_folder()
+        return self
+
+    @cached_property
+    def _network_folder(self) -> NetworkFolder:
+        """The folder in which `network up` keeps the keys that it has made."""
+        from sentinel_market.network.hosting.folder import NetworkFolder
+
+        return NetworkFolder.in_home(self.settings)
+
+    def _enter_network_folder(self) -> CommandContext:
+        folder, operator = self._network_folder, CommandContext(as_json=self.as_json)
         operator.settings = replace(self.settings, home=folder.path, password=folder.choose_password(self.settings))
-        return operator, identity
+        return operator
 
     def get_password(self, name: str, *, new: bool = False) -> str:
         """Return the password from SENTINEL_PASSWORD or its file, or else ask for it on the terminal."""

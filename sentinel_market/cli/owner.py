@@ -84,7 +84,7 @@ def reports(context: CommandContext, key: str | None) -> None:
     from sentinel_market.network.connect import connect_coordinator
 
     chain = context.reader
-    account = chain.registry.owner() if key is None else context.keystore.get(key).account
+    account = chain.registry.owner() if key is None else context.find_home(key).keystore.get(key).account
     hot_key = chain.vault.get_account(account).hot_key
     local_key = context.find_identity(lambda identity: identity.account in (account, hot_key))
     if local_key is None:
