@@ -2,8 +2,8 @@
 
 `Judge.run` is a thread of every admitted verifier. It reads the cases in the feeds of reported jobs. Verifiers take
 turns, so that normally only as many replay a step as the court needs. Each reporter gets one replay at a time, so its
-slow or bogus cases hold up nobody else's. The next one starts as soon as that ends, because a swarm can have dozens of
-cases at once, and each expires with the slashable period.
+slow or bogus cases hold up nobody else's. The next one starts without waiting for a poll of the chain, because a swarm
+can have dozens of cases at once, and each expires with the slashable period. None starts while the judge sends a slash.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Run the real workers and verifiers of a `LabNetwork` as threads, so that one machine can carry a swarm.
 
-They keep their keys, their connections and their loops. Only the model computes here, and not in a child of each.
+They keep their keys, their connections and their loops. But the model computes here and not in a child of each, they
+share equal reads of the chain, and they poll less often.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ StartThreads = Callable[[Mapping[str, Serve]], None]
 _COMPUTING: Final = threading.Lock()
 _STOP_SECONDS: Final = 60
 _POLL_SECONDS: Final = 5
-"""The polls of a hundred parties would otherwise fill the core. The coordinator's hints still wake them at once."""
+"""The polls of a hundred parties would otherwise fill the core. Hints still wake all but the judge at once."""
 
 
 class _InProcess(JobProcess):

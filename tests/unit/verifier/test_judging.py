@@ -270,20 +270,27 @@ def test_a_reporter_gets_one_replay_at_a_time_which_is_stopped_at_its_deadline(
     assert all(item.progress.stopping.is_set() for item in bench.advance().started)
 
 
-def test_a_reporter_s_next_case_is_replayed_without_waiting_for_the_next_pass(start_job: StartJob) -> None:
+def test_a_reporter_s_next_case_is_replayed_without_waiting_for_the_next_pass(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
     job = start_job()
-    cases = [post_report(job, job.parties[0], bytes([number])) for number in range(3)]
+    cases = [post_report(job, job.parties[0], bytes([number])) for number in range(4)]
     bench = Bench(job, hangs=True).advance(1)  # Later cases against one lease wait a turn.
     bench.started[0].progress.replay.set_result(Ruling("refused", "junk"))
     job.clock.advance(TURN_SECONDS)
     bench.hangs = False
-    bench.advance(1)
+    second_pass_at = job.clock.now() + bench.participant.idle_seconds
 
-    for _ in cases:
-        bench.judge.advance_replays(bench)
+    def wait(seconds: float) -> bool:
+        job.clock.advance(seconds)
+        return job.clock.now() > second_pass_at
+
+    monkeypatch.setattr(bench.participant.stopping, "wait", wait)
+    monkeypatch.setattr("verifier.judging.ThreadPoolExecutor", lambda _: bench)
+    bench.judge.run()
     assert [item.case.id for item in bench.started] == cases
     bench.advance(1)
-    assert outcomes(job) == ["refused"] * 3
+    assert outcomes(job) == ["refused"] * 4
 
 
 def test_later_cases_against_a_lease_wait_a_turn_and_end_with_its_slash(start_job: StartJob) -> None:

@@ -61,6 +61,7 @@ def test_each_family_samples_with_the_probabilities_of_training(
             expected = predict(model, PROMPTS[row // 4], completion)[range(len(completion)), completion]
             errors.append((probabilities[row, : len(completion)] / expected - 1).abs())
         assert torch.cat(errors).quantile(share) <= tolerance
+        assert torch.cat(errors).max() <= 0.5
 
     cache = StageModel(section).transformer(torch.ones((1, section.seq_len), dtype=torch.int64), use_cache=True)
     keys = [getattr(layer, "keys", None) for layer in cache.past_key_values.layers]
