@@ -20,8 +20,8 @@ from sentinel_market.utils.files import write_atomically
 
 
 def index_all_blocks(indexer: Indexer) -> None:
-    """Index all blocks that exist now."""
-    while not indexer.step():
+    """Index all blocks that exist now. The steps take turns with those of a running coordinator."""
+    while not indexer._thread.submit(indexer.step).result():
         pass
 
 

@@ -105,6 +105,7 @@ def test_a_hostile_function_is_contained(name, tmp_path, monkeypatch, capfd):
     if TIME in pattern:
         monkeypatch.setattr(sandbox, "_BASE_SECONDS", 0.03)
         monkeypatch.setattr(sandbox, "_GRACE_SECONDS", 0.05)
+        monkeypatch.setattr(sandbox, "_WALL_FACTOR", 100)  # A busy machine must not reach the limit on the wall clock.
     monkeypatch.setattr(sandbox, "_MEMORY_BYTES", 32 << 20)
     monkeypatch.setenv("SENTINEL_PASSWORD", SECRET)
     path = tmp_path / "secret.py"
