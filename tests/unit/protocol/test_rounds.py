@@ -42,6 +42,9 @@ def test_the_last_updates_of_a_swarm_go_to_the_replicas_that_have_read_least() -
     plan = make_plan(spec, first_leases(0, 1, 2, 3), (25, 25, 24, 25))
     assert [replica.replica for replica in plan.replicas] == [2]
 
+    plan = make_plan(make_spec(replicas=4, steps=98), first_leases(0, 1, 2, 3), (24, 24, 23, 24))
+    assert [replica.replica for replica in plan.replicas] == [0, 1, 2]
+
 
 def test_a_round_is_never_longer_than_a_workers_limit_of_unrecorded_work() -> None:
     assert [make_plan(make_spec(steps=steps), first_leases(0), (0,)).replicas[0].steps for steps in (3, 20, 100)] == [

@@ -56,8 +56,12 @@ def test_a_key_counts_once_even_if_another_verifier_names_it_as_its_hot_key(post
     job = post_job(num_verifiers=3)
     key = job.parties[0].key
     job.chain.hot_keys[job.parties[1].account] = key.address
+    record = make_record(job)
+    # With this vote there seem to be enough signers, until the signatures are checked.
+    invalid = vote(job, job.parties[2].key, record, signs=replace(record, last=True))
 
-    assert find_quorum([vote(job, key, make_record(job))], job.snapshot, job.chain.domain) is None
+    assert find_quorum([vote(job, key, record)], job.snapshot, job.chain.domain) is None
+    assert find_quorum([vote(job, key, record), invalid], job.snapshot, job.chain.domain) is None
 
 
 def test_of_several_records_of_this_round_the_most_steps_win_and_then_the_most_drops(post_job: StartJob) -> None:
