@@ -60,6 +60,8 @@ _WAKE_SECONDS: Final = 0.5
 """Between two passes, the judge looks for a finished replay this often."""
 _MAX_DOUBLINGS: Final = 8
 _MAX_MESSAGES_PER_SIGNER: Final = 1024
+MAX_BOGUS_REPORTS: Final = 32
+"""A judge ignores a reporter in a job once it has not upheld this many of its reports, since rulings have a quota."""
 _MAX_DISSENTS: Final = 2
 """No two verifiers collude. So among this many that do not uphold a report, one is honest, and no more need judge."""
 
@@ -214,7 +216,8 @@ class Judge:
         keys = dict(zip(admitted, read_signing_keys(chain, admitted), strict=True))
         messages = [signed for signed in docket.messages if _is_authorized(signed, job, keys)]
         cases = collect_cases(messages, chain.court.list_slashes(job), chain.domain)
-        cases = [case for case in cases if self._is_open(case, job, docket)]
+        ignored = _find_bogus_reporters(cases, participant.account)
+        cases = [case for case in cases if case.report.reporter not in ignored and self._is_open(case, job, docket)]
         for case_id in docket.cases.keys() - {case.id for case in cases}:
             docket.cases.pop(case_id).stopping.set()
 
@@ -354,6 +357,17 @@ class Judge:
                 progress.expires_at = 0  # Read the lease again, because another slash may have come first.
                 if error.name != "AlreadySlashed":
                     self._warnings.warn(error)
+
+
+def _find_bogus_reporters(cases: Collection[Case], judge: str) -> set[str]:
+    """Return the reporters that have reached `MAX_BOGUS_REPORTS`. Only the judge's own rulings count."""
+    counts = Counter(
+        case.report.reporter
+        for case in cases
+        for ruling in case.rulings
+        if ruling.verifier == judge and ruling.outcome != "upheld"
+    )
+    return {reporter for reporter, count in counts.items() if count >= MAX_BOGUS_REPORTS}
 
 
 def _is_authorized(

@@ -22,7 +22,7 @@ class Case:
         id: The report's digest.
         signature: The reporter's signature of `id` in hex, or None if only the chain still has the case.
         rulings: The first ruling of each other verifier, in the order of the feed.
-        The slash that the court has executed, or None.
+        slash: The slash that the court has executed, or None.
     """
 
     id: str

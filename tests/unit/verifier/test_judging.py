@@ -293,6 +293,29 @@ def test_a_reporter_s_next_case_is_replayed_without_waiting_for_the_next_pass(
     assert outcomes(job) == ["refused"] * 4
 
 
+def test_bogus_reports_cannot_use_up_the_rulings_that_a_true_report_needs(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("verifier.judging._MAX_MESSAGES_PER_SIGNER", 8)
+    monkeypatch.setattr("verifier.judging.MAX_BOGUS_REPORTS", 2)
+    job = start_job(num_verifiers=2, audit="all")
+    bench = Bench(job)
+
+    def judge_all() -> None:
+        for _ in range(20):
+            job.clock.advance(TURN_SECONDS / 4)
+            bench.advance(1)
+
+    for number in range(8):
+        post_report(job, job.parties[1], bytes([number]))
+    judge_all()
+    judge_all()
+    job.train()
+    job.train(lies=SMALL_LIE)
+    judge_all()
+    assert len(job.chain.slashes) == 1
+
+
 def test_later_cases_against_a_lease_wait_a_turn_and_end_with_its_slash(start_job: StartJob) -> None:
     job = start_job(num_verifiers=2, audit="all")
     job.train()
