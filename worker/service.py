@@ -11,7 +11,7 @@ import shutil
 import threading
 from collections import Counter
 from collections.abc import Collection, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -269,7 +269,7 @@ class Worker:
                 self._explain_once(job, lease)
 
     def _explain_once(self, job: Job, lease: Lease, mismatch: str = "", *, num_steps: int = 0) -> None:
-        """Call `explain_end`. After a RecoverableError, and no other, `resume_slots` calls it again."""
+        """Call `explain_end`. After a RecoverableError, and no other, `_explain_lost_lease` tries again."""
         self._unexplained = None
         try:
             self.explain_end(job, lease, mismatch, num_steps=num_steps)
@@ -287,6 +287,7 @@ class Worker:
     def serve_best_job(self) -> bool:
         """Claim the best slot that is on offer, and work there. Return whether there was one."""
         self._may_hold_slot = False  # After any error that leaves a slot held, `resume_slots` runs first.
+        self._explain_lost_lease(())  # A new claim would replace it.
         job_ids = self._open_jobs.job_ids()
         candidates = self.find_candidates(job_ids) if job_ids and self._may_claim() else []
         if self._trainer is not None and all(candidate.job.id != self._trainer_job_id for candidate in candidates):
@@ -453,7 +454,7 @@ class Worker:
         """Work in a claimed slot until that is over. Then leave it, and delete the job's files.
 
         Raises:
-            RecoverableError: The network or the disk has failed. `resume_slots` resumes the slot, or explains its end.
+            RecoverableError: The network or the disk has failed. The slot may still be held, and can be resumed.
             Exception: The reason for which the worker has left, or will not return.
         """
         participant = self._participant
@@ -478,11 +479,8 @@ class Worker:
             self._heartbeat.set_busy(False)
         # After a stop, the record of its last steps is still to come.
         is_stopped = isinstance(lease_manager.reason, StoppedError)
-        try:
+        with suppress(RecoverableError):
             self._explain_once(job, lease, mismatch, num_steps=0 if is_stopped else lease_manager.num_steps)
-        except RecoverableError:
-            if lease_manager.reason is None:  # Otherwise that reason decides whether the job is skipped.
-                raise
         if lease_manager.reason is not None:
             raise lease_manager.reason
 

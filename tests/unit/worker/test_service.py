@@ -137,6 +137,7 @@ def test_a_drop_that_cannot_be_read_is_explained_later_unless_the_chain_has_undo
 ) -> None:
     job = start_job()
     worker = make_worker(job.workers[FIRST])
+    worker._open_jobs.job_ids.return_value = []
 
     def lose_slot(*_: object) -> str:
         job.wait_for_record()
@@ -144,8 +145,10 @@ def test_a_drop_that_cannot_be_read_is_explained_later_unless_the_chain_has_undo
         return ""
 
     monkeypatch.setattr(worker, "_work_and_leave", lose_slot)
-    with monkeypatch.context() as outage, pytest.raises(ChainUnavailableError):
+    with monkeypatch.context() as outage:
         worker.resume_slots()
+        with pytest.raises(ChainUnavailableError):  # It claims no other slot before it has read the drop.
+            worker.serve_best_job()
     if is_undone:
         monkeypatch.setattr(job.chain, "list_held_leases", Mock(return_value=[]))
         monkeypatch.setattr(job.chain, "get_lease", Mock(side_effect=TransactionRejectedError("UnknownLease", "")))
