@@ -87,7 +87,7 @@ def replay(context: CommandContext, folder: Path, device: str) -> int:
 def _connect(context: CommandContext, name: str) -> CoordinatorClient:
     from sentinel_market.network.connect import connect_coordinator
 
-    home = context.find_home(name)
+    home, _ = context.get_identity(name)
     return connect_coordinator(context.reader, home.keystore.open_cold(name, home.get_password(name)))
 
 

@@ -119,11 +119,12 @@ class CommandContext:
         identity = next(filter(matches, self._network_folder.keystore.identities()), None)
         return None if identity is None else (self._enter_network_folder(), identity)
 
-    def find_home(self, name: str) -> CommandContext:
-        """Return the context of the network's folder if only that has this identity, and otherwise this context."""
-        if not self.keystore.has(name) and self._network_folder.keystore.has(name):
-            return self._enter_network_folder()
-        return self
+    def get_identity(self, name: str) -> tuple[CommandContext, Identity]:
+        """Like `find_identity`, but by name, and without reading any other key. Raises KeystoreError."""
+        is_here = self.keystore.path(name, "cold").exists()
+        is_in_folder = self._network_folder.keystore.path(name, "cold").exists()
+        home = self._enter_network_folder() if is_in_folder and not is_here else self
+        return home, home.keystore.get(name)
 
     @cached_property
     def _network_folder(self) -> NetworkFolder:

@@ -84,12 +84,16 @@ def reports(context: CommandContext, key: str | None) -> None:
     from sentinel_market.network.connect import connect_coordinator
 
     chain = context.reader
-    account = chain.registry.owner() if key is None else context.find_home(key).keystore.get(key).account
-    hot_key = chain.vault.get_account(account).hot_key
-    local_key = context.find_identity(lambda identity: identity.account in (account, hot_key))
-    if local_key is None:
-        raise ConfigError(f"this home has no key of the owner {account}; name an admitted verifier with --key")
-    home, identity = local_key
+    if key is None:
+        account = chain.registry.owner()
+        hot_key = chain.vault.get_account(account).hot_key
+        local_key = context.find_identity(lambda identity: identity.account in (account, hot_key))
+        if local_key is None:
+            raise ConfigError(f"this home has no key of the owner {account}; name an admitted verifier with --key")
+        home, identity = local_key
+    else:
+        home, identity = context.get_identity(key)
+        account = identity.account
     signing_key = home.keystore.open_cold(identity.name, home.get_password(identity.name))
     with connect_coordinator(chain, signing_key, account=account) as coordinator:
         jobs = sorted(map(chain.market.get_job, coordinator.get_reported_jobs()), key=lambda job: job.number)

@@ -40,11 +40,12 @@ def test_a_network_on_loopback_is_administered_and_can_be_shared_later(sentinel:
     assert "which answers" in sentinel("network", "status").output
     status = sentinel.json("network", "status")
     assert (status["join_line"], len(status["verifiers"])) == (line, 2)
-    assert sentinel.json("network", "reports") == sentinel.json("network", "reports", "--key", "operator") == []
+    assert sentinel.json("network", "reports") == []
     sentinel("key", "new", "damaged", "--light")
     damaged = sentinel.home / "keys" / "damaged.hot.json"
     damaged.write_text("{")
-    assert sentinel.json("case", "list", "operator") == []
+    assert sentinel.json("case", "list", "operator") == sentinel.json("network", "reports", "--key", "operator") == []
+    assert "there is no key 'nobody'" in sentinel("case", "list", "nobody", code=2).output
     damaged.unlink()
     sentinel("network", "admit", STRANGER)
     sentinel("network", "remove", status["verifiers"][0], "--yes")
