@@ -112,18 +112,21 @@ class CommandContext:
         except ValueError as error:
             raise ConfigError(f"{error}; give a number of {self.network.symbol}") from None
 
-    def find_identity(self, matches: Callable[[Identity], bool]) -> tuple[CommandContext, Identity] | None:
-        """Return the first matching identity, with the context of this home or of the network's folder that has it."""
-        if identity := next(filter(matches, self.keystore.identities()), None):
-            return self, identity
-        identity = next(filter(matches, self._network_folder.keystore.identities()), None)
-        return None if identity is None else (self._enter_network_folder(), identity)
+    def find_identity(self, account: str | None) -> tuple[CommandContext, Identity] | None:
+        """Return an account's identity, with the context of this home or of the network's folder that has it."""
+        for identity in self.keystore.identities():
+            if identity.account == account:
+                return self, identity
+        for identity in self._network_folder.keystore.identities():
+            if identity.account == account:
+                return self._make_operator_context(), identity
+        return None
 
     def get_identity(self, name: str) -> tuple[CommandContext, Identity]:
         """Like `find_identity`, but by name, and without reading any other key. Raises KeystoreError."""
         is_here = self.keystore.path(name, "cold").exists()
         is_in_folder = self._network_folder.keystore.path(name, "cold").exists()
-        home = self._enter_network_folder() if is_in_folder and not is_here else self
+        home = self._make_operator_context() if is_in_folder and not is_here else self
         return home, home.keystore.get(name)
 
     @cached_property
@@ -133,7 +136,8 @@ class CommandContext:
 
         return NetworkFolder.in_home(self.settings)
 
-    def _enter_network_folder(self) -> CommandContext:
+    def _make_operator_context(self) -> CommandContext:
+        """Return a context whose home is the network's folder. This may create the folder's password file."""
         folder, operator = self._network_folder, CommandContext(as_json=self.as_json)
         operator.settings = replace(self.settings, home=folder.path, password=folder.choose_password(self.settings))
         return operator

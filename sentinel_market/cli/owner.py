@@ -86,8 +86,7 @@ def reports(context: CommandContext, key: str | None) -> None:
     chain = context.reader
     if key is None:
         account = chain.registry.owner()
-        hot_key = chain.vault.get_account(account).hot_key
-        local_key = context.find_identity(lambda identity: identity.account in (account, hot_key))
+        local_key = context.find_identity(account) or context.find_identity(chain.vault.get_account(account).hot_key)
         if local_key is None:
             raise ConfigError(f"this home has no key of the owner {account}; name an admitted verifier with --key")
         home, identity = local_key
@@ -124,7 +123,7 @@ def _send(context: CommandContext, sender: str, transact: Callable[[VerifierRegi
         (planned,) = context.plan.transactions
         context.print_note(format_fields({"From": sender, "To": planned.to, "Data": planned.data}))
         return
-    local_key = context.find_identity(lambda identity: identity.account == sender)
+    local_key = context.find_identity(sender)
     if local_key is None:
         raise ConfigError(
             f"only {sender} can do that, and this home has no key of it; add --dry-run to get the transaction for a "
