@@ -60,8 +60,8 @@ _WAKE_SECONDS: Final = 0.5
 """Between two passes, the judge looks for a finished replay this often."""
 _MAX_DOUBLINGS: Final = 8
 _MAX_MESSAGES_PER_SIGNER: Final = 1024
-MAX_BOGUS_REPORTS: Final = 32
-"""A judge ignores a reporter in a job once it has not upheld this many of its reports, since rulings have a quota."""
+_MAX_BOGUS_REPORTS: Final = 32
+"""Rulings have a quota. So after this many refused or undecided reports in a job, a judge ignores their reporter."""
 _MAX_DISSENTS: Final = 2
 """No two verifiers collude. So among this many that do not uphold a report, one is honest, and no more need judge."""
 
@@ -360,14 +360,14 @@ class Judge:
 
 
 def _find_bogus_reporters(cases: Collection[Case], judge: str) -> set[str]:
-    """Return the reporters that have reached `MAX_BOGUS_REPORTS`. Only the judge's own rulings count."""
+    """Return the reporters that have reached `_MAX_BOGUS_REPORTS`. Only the judge's own rulings count."""
     counts = Counter(
         case.report.reporter
         for case in cases
         for ruling in case.rulings
         if ruling.verifier == judge and ruling.outcome != "upheld"
     )
-    return {reporter for reporter, count in counts.items() if count >= MAX_BOGUS_REPORTS}
+    return {reporter for reporter, count in counts.items() if count >= _MAX_BOGUS_REPORTS}
 
 
 def _is_authorized(

@@ -229,7 +229,7 @@ class Worker:
         self._next_job_id: str | None = None
         self._checked_error: Exception | None = None
         self._may_hold_slot = True
-        self._unexplained: tuple[Job, Lease] | None = None  # The newest lease, until its end is logged.
+        self._unexplained_lease: tuple[Job, Lease] | None = None  # The newest lease, until its end is logged.
         self._trainer: StageTrainer | None = None
         self._trainer_job_id: str | None = None
 
@@ -261,20 +261,20 @@ class Worker:
 
     def _explain_lost_lease(self, current_leases: Collection[Lease]) -> None:
         """Explain the end of a lease that was lost while the worker could not work, since it may have cost stake."""
-        if self._unexplained is None:
+        if self._unexplained_lease is None:
             return
-        job, lease = self._unexplained
+        job, lease = self._unexplained_lease
         if all((other.job, other.id) != (job.id, lease.id) for other in current_leases):
             with self._skipping_on_error(job):
                 self._explain_once(job, lease)
 
     def _explain_once(self, job: Job, lease: Lease, mismatch: str = "", *, num_steps: int = 0) -> None:
         """Call `explain_end`. After a RecoverableError, and no other, `_explain_lost_lease` tries again."""
-        self._unexplained = None
+        self._unexplained_lease = None
         try:
             self.explain_end(job, lease, mismatch, num_steps=num_steps)
         except RecoverableError:
-            self._unexplained = job, lease
+            self._unexplained_lease = job, lease
             raise
 
     def rest_if_unavailable(self) -> None:
@@ -287,7 +287,7 @@ class Worker:
     def serve_best_job(self) -> bool:
         """Claim the best slot that is on offer, and work there. Return whether there was one."""
         self._may_hold_slot = False  # After any error that leaves a slot held, `resume_slots` runs first.
-        self._explain_lost_lease(())  # A new claim would replace it.
+        self._explain_lost_lease(())  # Do this before a new claim overwrites `_unexplained_lease`.
         job_ids = self._open_jobs.job_ids()
         candidates = self.find_candidates(job_ids) if job_ids and self._may_claim() else []
         if self._trainer is not None and all(candidate.job.id != self._trainer_job_id for candidate in candidates):
@@ -460,7 +460,7 @@ class Worker:
         participant = self._participant
         self._sent_reasons.pop(job.id, None)
         self._may_hold_slot = True
-        self._unexplained = job, lease
+        self._unexplained_lease = job, lease
         self._heartbeat.set_busy(True)
         self._availability.report(is_idle=False)
         try:

@@ -297,7 +297,7 @@ def test_bogus_reports_cannot_use_up_the_rulings_that_a_true_report_needs(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("verifier.judging._MAX_MESSAGES_PER_SIGNER", 8)
-    monkeypatch.setattr("verifier.judging.MAX_BOGUS_REPORTS", 2)
+    monkeypatch.setattr("verifier.judging._MAX_BOGUS_REPORTS", 2)
     job = start_job(num_verifiers=2, audit="all")
     bench = Bench(job)
 
