@@ -83,7 +83,8 @@ def test_both_cheats_are_found_slashed_and_replaced_and_the_killed_come_back(dem
     late_cheat, early_cheat, first_stage, last_stage = summary.workers
     assert late_cheat.finding is not None
     assert early_cheat.finding is not None
-    assert (late_cheat.finding.cause, late_cheat.finding.step) == ("screen", late_cheat.first_false_step)
+    assert late_cheat.finding.cause == "screen"
+    assert late_cheat.finding.step == late_cheat.first_false_step
     assert "activation of stage 0" in late_cheat.finding.details
     assert early_cheat.finding.cause == "random audit"
     assert 1 < early_cheat.finding.step <= ROUND_STEPS
@@ -95,8 +96,10 @@ def test_both_cheats_are_found_slashed_and_replaced_and_the_killed_come_back(dem
     assert [worker.name for worker in summary.workers if worker.banned] == ["worker-1", "worker-2"]
     assert all(len(set(cheat.signers)) == 2 for cheat in (late_cheat, early_cheat))
 
-    assert (late_cheat.steps, first_stage.steps) == (2 * ROUND_STEPS, summary.steps - 2 * ROUND_STEPS)
-    assert (early_cheat.steps, last_stage.steps) == (0, summary.steps)
+    assert late_cheat.steps == 2 * ROUND_STEPS
+    assert first_stage.steps == summary.steps - 2 * ROUND_STEPS
+    assert early_cheat.steps == 0
+    assert last_stage.steps == summary.steps
     assert first_stage.paid > 0 < last_stage.paid
     assert summary.job.fee > coordinator_fee(summary.job.paid, ShareOptions().fee_bps), "storage is paid for"
     assert min(verifier.paid for verifier in summary.verifiers) > parse_amount(ShareOptions().gas_price)

@@ -65,14 +65,16 @@ def test_dpo() -> None:
     run_example(EXAMPLES / "dpo" / "run.sh")
 
     record = read_record(Path("out"))
-    assert (record.steps, record.spec.training.objective) == (STEPS, "dpo")
+    assert record.steps == STEPS
+    assert record.spec.training.objective == "dpo"
 
 
 def test_arithmetic() -> None:
     run_example(EXAMPLES / "arithmetic" / "run.sh")
 
     record = read_record(Path("out"))
-    assert (record.steps, record.spec.training.objective) == (STEPS, "grpo")
+    assert record.steps == STEPS
+    assert record.spec.training.objective == "grpo"
     assert [(metric.name, metric.examples) for metric in record.metrics] == [("number", 20)]
     assert find_changes(Path("out")) == []
 
@@ -81,7 +83,8 @@ def test_extraction() -> None:
     run_example(EXAMPLES / "extraction" / "run.sh")
 
     record = read_record(Path("out/grpo"))
-    assert (record.steps, record.spec.training.objective) == (STEPS, "grpo")
+    assert record.steps == STEPS
+    assert record.spec.training.objective == "grpo"
     assert [(metric.name, metric.examples) for metric in record.metrics] == [("fields_match", 150)]
 
 
@@ -92,7 +95,9 @@ def test_swarm(monkeypatch: pytest.MonkeyPatch) -> None:
     run_example(EXAMPLES / "swarm" / "run.sh")
 
     record = read_record(Path("out/model"))
-    assert (record.steps, record.spec.parallelism.replicas, record.spec.training.local_steps) == (16, 4, 2)
+    assert record.steps == 16
+    assert record.spec.parallelism.replicas == 4
+    assert record.spec.training.local_steps == 2
 
 
 def test_tool_calls() -> None:

@@ -110,7 +110,8 @@ def test_the_job_ends_exactly_and_only_the_cheat_loses_stake(
         paid: Counter[int] = Counter()
         for work in (work for record in records for work in record.work):
             paid[work.slot % stages] += work.steps
-        assert (set(paid.values()), job.paid) == ({steps}, steps * (stages + 3))
+        assert set(paid.values()) == {steps}
+        assert job.paid == steps * (stages + 3)
 
         assert {worker for record in records for worker in record.dropped} <= {cheat}
         for name in workers:
@@ -123,6 +124,9 @@ def test_the_job_ends_exactly_and_only_the_cheat_loses_stake(
 def test_a_swarm_loses_no_round_to_killed_and_slow_workers() -> None:
     outcome = churn.measure(replicas=4, rounds=15, cut_seconds=20)
 
-    assert (outcome.rounds_without_work, outcome.burnt_deposits, outcome.is_exact) == (0, 0, True)
+    assert outcome.rounds_without_work == 0
+    assert outcome.burnt_deposits == 0
+    assert outcome.is_exact
     assert [is_dropped for _, _, is_dropped in outcome.faults] == [True, False, False, True]
-    assert (len(outcome.newcomer_rounds), outcome.missed_without_fault) == (2, 0)
+    assert len(outcome.newcomer_rounds) == 2
+    assert outcome.missed_without_fault == 0

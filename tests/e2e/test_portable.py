@@ -59,10 +59,12 @@ def test_unequal_machines_pass_every_audit_and_a_cheat_is_slashed(tmp_path: Path
             network.require_alive(except_for=["cheat"])
             time.sleep(0.5)
 
-        assert network.exit_code("cheat") == 4 and "is banned" in network.get_log_file("cheat").read_text()
+        assert network.exit_code("cheat") == 4
+        assert "is banned" in network.get_log_file("cheat").read_text()
         assert "NVIDIA CUDA" in gpu.log.read_text()
         history = client.history(number)
-        assert (history.spec.compute_class.kind, history.job.recorded_steps) == ("portable", STEPS)
+        assert history.spec.compute_class.kind == "portable"
+        assert history.job.recorded_steps == STEPS
         names = {identity.account: name for name, identity in network.identities.items()}
         workers = {lease.id: names[lease.worker] for lease in history.leases.values()}
         assert [workers[lease] for record in history.records for lease in record.dropped] == ["cheat"]

@@ -75,7 +75,9 @@ def test_a_child_has_torch_and_its_share_of_the_cores(
     log = tmp_path / f"peer-of-{num_peers}"
     supervisor.start(log.name, ModuleProgram(command=["probe", "wait"], log=log, num_peers=num_peers))
     facts = read_facts(supervisor, log)
-    assert (facts["had_torch"], facts["threads"], facts["answer"]) == (True, num_threads, 3)
+    assert facts["had_torch"]
+    assert facts["threads"] == num_threads
+    assert facts["answer"] == 3
 
 
 def test_a_killed_child_takes_its_children_along_and_can_start_again(supervisor: Supervisor, tmp_path: Path) -> None:

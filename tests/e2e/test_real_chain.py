@@ -110,7 +110,8 @@ def test_a_stranger_gets_from_the_join_line_to_pay(
         assert json.loads((tmp_path / "my-model" / "receipt.json").read_text())["job_number"] == 1
         assert line in operator("network", "status").output
 
-        assert (chain.network.decimals, chain.network.faucet) == (18 if has_faucet else 6, has_faucet)
+        assert chain.network.decimals == (18 if has_faucet else 6)
+        assert chain.network.faucet == has_faucet
         account = worker.json("key", "list")[0]["account"]
         funds = chain.vault.get_account(account)
         gift = parse_amount("100", 18) if has_faucet else funds.stake

@@ -63,7 +63,8 @@ def test_a_network_has_one_public_port_and_survives_a_crash_a_restart_and_a_powe
         assert_private(shared)
         digest = shared.join_line.partition("#")[2]
         status = CommandLine(shared.home).json("network", "status")
-        assert (status["join_line"], status["coordinator_answers"]) == (shared.join_line, True)
+        assert status["join_line"] == shared.join_line
+        assert status["coordinator_answers"]
         assert int(status["deployment"]["min_stake"]) == UNIT // 10
 
         find_program(shared, "coordinator").kill()
@@ -85,7 +86,8 @@ def test_a_network_has_one_public_port_and_survives_a_crash_a_restart_and_a_powe
         def require_all_kept() -> None:
             assert net.reader.market.list_records(net.reader.market.get_job(job_id))[1:] == records
             account = net.reader.vault.get_account(worker.account)
-            assert (account.free_stake, account.reserved_stake) == (3 * UNIT, 2 * UNIT)
+            assert account.free_stake == 3 * UNIT
+            assert account.reserved_stake == 2 * UNIT
             with closing(connect_coordinator(submitter.chain, submitter.cold_key)) as coordinator:
                 assert coordinator.get_blob(job_id, blob, max_bytes=4) == b"data"
 

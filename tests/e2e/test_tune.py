@@ -100,7 +100,8 @@ def test_a_local_run_imports_no_market_starts_no_program_survives_kill_9_and_equ
     environment = {name: value for name, value in os.environ.items() if name not in with_deterministic_settings({})}
     command = [sys.executable, "-c", KILLED_IN_STEP_10, *tune, "--out", "resumed"]
     killed = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-    assert killed.returncode == -signal.SIGKILL and "started" not in killed.stderr, killed.stderr
+    assert killed.returncode == -signal.SIGKILL, killed.stderr
+    assert "started" not in killed.stderr, killed.stderr
     imported = {".".join(name.split(".")[:2]) for name in killed.stderr.partition("imported")[2].split()}
     ours = {name for name in imported if name.startswith("sentinel_market.")}
     assert ours == {"sentinel_market.cli", "sentinel_market.train", "sentinel_market.utils"}
@@ -117,7 +118,9 @@ def test_a_pipeline_on_a_base_of_4_bits_is_continued_and_merged() -> None:
     sentinel("tune", "wide", "rows.jsonl", *flags)
     sentinel(*shlex.split("job continue first --steps 2 --out second --yes"))
     record = read_record(Path("second"))
-    assert (record.model.quantization, record.spec.start.steps, record.steps) == ("nf4", 4, 2)
+    assert record.model.quantization == "nf4"
+    assert record.spec.start.steps == 4
+    assert record.steps == 2
     sentinel("model", "merge", "second", "merged")
     sentinel("model", "verify", "merged")
     answers = {sentinel("generate", folder, "What is 1 + 1?", "--max-tokens", "8") for folder in ("second", "merged")}
@@ -150,10 +153,14 @@ def test_jobs_on_a_network_are_refunded_pulled_and_continued(tmp_path: Path, mon
 
         prices = {"opening_price": 0.01, "budget": 1}
         result = sentinel_market.tune("base", "rows.jsonl", steps=2, network=True, out="python", **prices)
-        assert (result.record.steps, result.record.provenance["job"], len(result.answers)) == (2, "2", 3)
+        assert result.record.steps == 2
+        assert result.record.provenance["job"] == "2"
+        assert len(result.answers) == 3
 
         second = json.loads(sentinel("job", "continue", "1", "--steps", "2", *flags))
-        assert (second["job"], second["steps_before"], second["steps"]) == (3, 4, 2)
+        assert second["job"] == 3
+        assert second["steps_before"] == 4
+        assert second["steps"] == 2
         assert second["held_out"][0]["loss"] == pytest.approx(first["held_out"][-1]["loss"], abs=1e-4)
 
 
@@ -184,6 +191,7 @@ def test_a_python_reward_on_a_network(tmp_path: Path, monkeypatch: pytest.Monkey
         row = RewardRow.from_bytes(*prompts.reward_rows.take([0]))
         Path("bad.py").write_text(source.format(f"assert {row.prompt!r} not in kwargs['prompts']"))
         failed = CliRunner().invoke(cli, [*tune, *market, "--reward", "bad.py:f"])
-        assert failed.exit_code == 4 and row.location in " ".join(failed.output.split()), failed.output
+        assert failed.exit_code == 4, failed.output
+        assert row.location in " ".join(failed.output.split()), failed.output
         sentinel("job", "continue", "2", *market, "--reward", "good.py:f", "--out", "fixed", "--yes")
         assert Path("alone", ADAPTER_FILE).read_bytes() == Path("fixed", ADAPTER_FILE).read_bytes()

@@ -72,7 +72,8 @@ def test_one_command_for_each_role(tmp_path: Path) -> None:
         owner("case", "pull", "operator", 1, case["id"][:8], tmp_path / "evidence")
         assert json.loads(member("case", "replay", tmp_path / "evidence", "--json").stdout)["outcome"] == "upheld"
 
-        assert cheat.wait() == 4 and "is banned" in cheat.log.read_text()
+        assert cheat.wait() == 4
+        assert "is banned" in cheat.log.read_text()
         (cheat_home / "network.json").unlink()
         assert "is banned" in mal("join", shared.join_line, "--key", "mal", code=2).output
 

@@ -106,7 +106,8 @@ class Process(subprocess.Popen[bytes]):
         """Wait until the command has printed `text`."""
         deadline = time.monotonic() + _COMMAND_SECONDS
         while text not in self.log.read_text(errors="replace"):
-            assert self.poll() is None and time.monotonic() < deadline, self.report()
+            assert self.poll() is None, self.report()
+            assert time.monotonic() < deadline, self.report()
             time.sleep(0.1)
 
     def require_success(self) -> None:

@@ -107,4 +107,5 @@ def assert_no_verifier_has_crashed(home: Path) -> None:
     """`sentinel network up` restarts a verifier that crashes, so only the logs show it."""
     for name in OWN_VERIFIERS:
         log = (home / "logs" / f"{name}.log").read_text()
-        assert log.count("Waiting for jobs that name") == 1 and "Traceback" not in log, log
+        assert log.count("Waiting for jobs that name") == 1, log
+        assert "Traceback" not in log, log

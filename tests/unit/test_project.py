@@ -20,7 +20,8 @@ ROOT = Path(__file__).parents[2]
 
 def load_check_tree() -> ModuleType:
     spec = importlib.util.spec_from_file_location("check_tree", ROOT / "scripts" / "check_tree.py")
-    assert spec is not None and spec.loader is not None
+    assert spec is not None
+    assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     return module
@@ -77,7 +78,9 @@ def test_lock_files_with_faults_are_found() -> None:
         text = "".join(f"{pin} \\\n    --hash=sha256:{'0' * 64}\n" for pin in pins)
         return list(check_tree.check_pip_lock("x.lock", text))
 
-    assert faults("a==1", "b>=2") and faults("a_b==1", "a-b==2") and faults("a==1 ; anything")
+    assert faults("a==1", "b>=2")
+    assert faults("a_b==1", "a-b==2")
+    assert faults("a==1 ; anything")
     assert not faults("a==1", "b==2.0+cpu", "c==1 ; python_version < '3.14'", "d==1 ; extra == 'x' and a < '1'")
     assert list(check_tree.check_pip_lock("x.lock", "a==1\n"))
     lock = '{"packages": {"": {}, "node_modules/a": {"version": "1", "resolved": "https://r.example/a.tgz"}}}'
@@ -126,12 +129,15 @@ def test_a_member_needs_no_package_of_an_extra() -> None:
         "cli.main(['run', 'coordinator'])"
     )
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
-    assert result.returncode == 2 and "[coordinator]" in result.stderr, result.stderr
+    assert result.returncode == 2, result.stderr
+    assert "[coordinator]" in result.stderr, result.stderr
 
 
 def test_the_licence_is_apache_2() -> None:
     text = (ROOT / "LICENSE").read_text(encoding="utf-8")
-    assert "Apache License" in text and "Version 2.0, January 2004" in text and "END OF TERMS AND CONDITIONS" in text
+    assert "Apache License" in text
+    assert "Version 2.0, January 2004" in text
+    assert "END OF TERMS AND CONDITIONS" in text
     assert PYPROJECT["project"]["license"] == "Apache-2.0"
 
 
@@ -171,7 +177,8 @@ def test_continuous_integration_runs_the_tests() -> None:
     script = ROOT / ".ci" / "run"
     assert script.stat().st_mode & stat.S_IXUSR
     text = script.read_text(encoding="utf-8")
-    assert text.startswith("#!/usr/bin/env bash") and "set -euo pipefail" in text
+    assert text.startswith("#!/usr/bin/env bash")
+    assert "set -euo pipefail" in text
     assert text.index("make check") < text.rindex("make test"), "pytest's summary must come last"
     assert subprocess.run(["bash", "-n", str(script)], check=False).returncode == 0
 

@@ -137,9 +137,11 @@ def interrupt(*_: object, **__: object) -> None:
 def test_joining_asks_once_and_stakes_once(market: SharedMarket, member: Member, served: list[JobPolicy]) -> None:
     options = ("--min-pay", "0.5", "--max-stake", 7, "--private-for", market.verifier.account, "--max-disk-gb", 3)
     output = member("join", market.line(), *options, answer="y\n").output
-    assert output.count("[y/N]") == 1 and str(member.home / "password") in output
+    assert output.count("[y/N]") == 1
+    assert str(member.home / "password") in output
     assert output.index("FLOP/s") < output.index("Depositing")
-    assert "Depositing 50.00 TEST" in output and "gas =" not in output
+    assert "Depositing 50.00 TEST" in output
+    assert "gas =" not in output
     for part in (
         "0.50 TEST for an hour",
         "up to 7.00 TEST",
@@ -162,7 +164,8 @@ def test_joining_asks_once_and_stakes_once(market: SharedMarket, member: Member,
     network = load_network(member.home / "network.json")
     assert network.rpc == (f"https://[::1]:{market.port}/rpc",)
     assert "Nothing was started" in member("join", market.line(), answer="n\n").output
-    assert member.status() == before and len(served) == 2
+    assert member.status() == before
+    assert len(served) == 2
 
 
 @pytest.mark.parametrize("is_mined", [False, True])
@@ -245,7 +248,8 @@ def test_money_that_was_there_before_moves_only_after_the_question(market: Share
     keystore.path("worker", "hot").unlink()  # A crash between the two keys leaves this.
     market.net.chain.fund(market.network, amounts={account: 80 * UNIT})
     output = member("join", market.line(), answer="n\n", SENTINEL_PASSWORD=PASSWORD).output
-    assert "50.00 TEST of that moves" in output and "burnt" in output
+    assert "50.00 TEST of that moves" in output
+    assert "burnt" in output
     assert member.status()["free_stake"] == "0"
     assert not (member.home / "password").exists()
 
@@ -257,7 +261,8 @@ def test_a_verifier_joins_without_stake_and_waits_for_its_admission(
     output = member(*join, XDG_CONFIG_HOME=str(tmp_path)).output
     status = member.status("verifier")
     assert f"sentinel network admit {status['account']}" in output
-    assert (status["stake"], status["registered_hot_key"]) == ("0", status["hot"])
+    assert status["stake"] == "0"
+    assert status["registered_hot_key"] == status["hot"]
     market.net.owner.cold_chain.registry.admit(status["account"])
     market.net.owner.cold_chain.registry.remove(status["account"])
     member(*join, code=4, XDG_CONFIG_HOME=str(tmp_path))
@@ -267,10 +272,11 @@ def test_without_a_faucet_it_says_what_to_send(start_market: StartMarket, member
     market = start_market(faucet=False)
     output = member("join", market.line(), code=2).output
     status = member.status()
-    assert "send 20 TEST and " in output and status["account"] in output and status["hot"] in output
-    assert (
-        "That is LOW" in member("status").output and "no faucet" in member("network", "faucet", "worker", code=2).output
-    )
+    assert "send 20 TEST and " in output
+    assert status["account"] in output
+    assert status["hot"] in output
+    assert "That is LOW" in member("status").output
+    assert "no faucet" in member("network", "faucet", "worker", code=2).output
 
     market.net.chain.fund(
         market.network, gas=[status["account"], status["hot"]], amounts={status["account"]: 50 * UNIT}
@@ -320,7 +326,8 @@ class Tunnel(socketserver.StreamRequestHandler):
         while self.rfile.readline().strip():
             pass
         host, port = target.split(":")
-        assert (method, host) == ("CONNECT", "market.example")
+        assert method == "CONNECT"
+        assert host == "market.example"
         with socket.create_connection(("127.0.0.1", int(port))) as upstream, suppress(OSError):
             self.wfile.write(b"HTTP/1.1 200 OK\r\n\r\n")
             peers = {upstream: self.connection, self.connection: upstream}
@@ -338,7 +345,8 @@ def test_joining_through_a_proxy(market: SharedMarket, member: Member, served: l
         member("join", market.line("market.example"), "--yes", **settings)
         assert "which answers" in member("network", "status", **settings).output
         proxy.shutdown()
-    assert served[0].machine is not None and served[0].hourly_price > 0
+    assert served[0].machine is not None
+    assert served[0].hourly_price > 0
 
 
 def test_a_running_program_gets_gas_from_the_faucet(market: SharedMarket, member: Member) -> None:
@@ -349,7 +357,8 @@ def test_a_running_program_gets_gas_from_the_faucet(market: SharedMarket, member
     with open_participant(settings, "worker", settings.password.read() or "", devices=Devices()) as node:
         while node.chain.gas_balance() == 1:  # It does not wait for the next maintenance.
             node.stopping.wait(0.05)
-        assert (member.status()["low_on_gas"], member.status()["pid"]) == ([], os.getpid())
+        assert member.status()["low_on_gas"] == []
+        assert member.status()["pid"] == os.getpid()
     assert member.status()["pid"] is None
 
 
@@ -372,7 +381,8 @@ def test_the_service_runs_what_was_agreed(
     path = tmp_path / "systemd" / "user" / "sentinel-worker.service"
     unit = dict(line.split("=", 1) for line in path.read_text().splitlines() if "=" in line)
     variables = Path(unit["EnvironmentFile"]).read_text()
-    assert "secret" in variables and "secret" not in path.read_text()
+    assert "secret" in variables
+    assert "secret" not in path.read_text()
     assert (member.home / "password").read_text().strip() not in variables + path.read_text()
     if shutil.which("systemd-analyze"):
         check = subprocess.run(["systemd-analyze", "verify", path], capture_output=True, timeout=60, check=True)
@@ -385,13 +395,16 @@ def test_the_service_runs_what_was_agreed(
                 while not (listings := coordinator.get_listings()):
                     with suppress(subprocess.TimeoutExpired):
                         pytest.fail(process.communicate(timeout=0.5)[1].decode())
-            assert (listings[0].name, listings[0].machine.max_downlink) == ("my rig", 3 * 10**6)
+            assert listings[0].name == "my rig"
+            assert listings[0].machine.max_downlink == 3 * 10**6
             assert member.status()["hours"] == ["mon-sat 00:00-24:00", "sun"]
             member("pause", "--wait")
             assert member.status()["state"] == "paused"
         finally:
             process.terminate()
-    assert (listings[0].hourly_price, listings[0].private_submitters[0], process.returncode) == (UNIT // 4, "*", 0)
+    assert listings[0].hourly_price == UNIT // 4
+    assert listings[0].private_submitters[0] == "*"
+    assert process.returncode == 0
 
 
 def test_sending_is_not_repeated_after_a_crash(
@@ -411,10 +424,12 @@ def test_sending_is_not_repeated_after_a_crash(
     key = Keystore(member.home / "keys").open_hot("worker", (member.home / "password").read_text().strip())
     job_id = post_job(market.net, market.verifier, [market.verifier])
     ChainClient.connect(market.net.network, key=key).market.claim_slot(job_id, 0, member.status()["account"])
-    assert member.status()["working"] == [1] and "2 TEST for slot 0 of job 1" in member("status").output
+    assert member.status()["working"] == [1]
+    assert "2 TEST for slot 0 of job 1" in member("status").output
     member("stake", "unbond", "worker", 5)
     left = member.json("send", "all", friend, "--yes")
-    assert (left["stake"], left["unbonding"]) == (str(2 * UNIT), str(48 * UNIT))
+    assert left["stake"] == str(2 * UNIT)
+    assert left["unbonding"] == str(48 * UNIT)
     market.net.advance_time(market.net.reader.deployment.slashable_period)
     member("send", "all", friend, "--yes")
     assert "nothing to send" in member("send", "all", friend, "--yes").output
@@ -444,11 +459,14 @@ def test_a_submitter_needs_only_the_line(
     assert not (member.home / "keys").exists()
 
     refusal = member("join", market.line(), "--yes", code=2).output
-    assert "can audit" in refusal and member.status()["wallet"] == member.status()["free_stake"] == "0"
+    assert "can audit" in refusal
+    assert member.status()["wallet"] == member.status()["free_stake"] == "0"
     output = member(*tune, "--allow-workers", worker.account, answer="y\n", code=130).output
-    assert output.count("[y/N]") == 1 and f":{market.port}/#/job/1" in output
+    assert output.count("[y/N]") == 1
+    assert f":{market.port}/#/job/1" in output
     terms = member.json("job", "show", 1)["terms"]
-    assert (terms["allowed_workers"], terms["verifiers"]) == ([worker.account], [market.verifier.account])
+    assert terms["allowed_workers"] == [worker.account]
+    assert terms["verifiers"] == [market.verifier.account]
     assert str(CLASSES["cpu"]) in member("job", "show", 1).output
     assert member.status("submitter")["submitted"] == [1]
     member("job", "close", 1)
@@ -462,4 +480,5 @@ def test_verifiers_are_listed_with_their_offers(market: SharedMarket, member: Me
     listed = member.json("network", "verifiers")["verifiers"]
     assert [(row["account"], row["online"]) for row in listed] == [(online.account, True), (offline.account, False)]
     output = member("network", "verifiers").output
-    assert "1.00 TEST an hour" in output and str(CLASSES["cpu"]) in output
+    assert "1.00 TEST an hour" in output
+    assert str(CLASSES["cpu"]) in output

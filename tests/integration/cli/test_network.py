@@ -39,7 +39,8 @@ def test_a_network_on_loopback_is_administered_and_can_be_shared_later(sentinel:
     assert "is running already" in sentinel(*command, code=2).output
     assert "which answers" in sentinel("network", "status").output
     status = sentinel.json("network", "status")
-    assert (status["join_line"], len(status["verifiers"])) == (line, 2)
+    assert status["join_line"] == line
+    assert len(status["verifiers"]) == 2
     assert sentinel.json("network", "reports") == []
     sentinel("key", "new", "damaged", "--light")
     damaged = sentinel.home / "keys" / "damaged.hot.json"
@@ -62,13 +63,16 @@ def test_a_network_on_loopback_is_administered_and_can_be_shared_later(sentinel:
     assert STRANGER in sentinel("network", "accept-ownership", code=2).output
     planned = sentinel.json("network", "accept-ownership", "--dry-run")["transaction"]
     registry = status["network"]["contracts"]["VerifierRegistry"]
-    assert (planned["sender"], planned["to"], planned["data"]) == (STRANGER, registry, "0x79ba5097")
+    assert planned["sender"] == STRANGER
+    assert planned["to"] == registry
+    assert planned["data"] == "0x79ba5097"
 
     sentinel("network", "down")
     assert find_coordinator_problem(url)
 
     output = sentinel(*command, "--share", "127.0.0.1:9").output
-    assert f"https://127.0.0.1:9#{digest}" in output and f"forward port 9 to {port}" in output
+    assert f"https://127.0.0.1:9#{digest}" in output
+    assert f"forward port 9 to {port}" in output
     assert sentinel.json("status", "alice")[0]["stake"] == str(10**18)
 
 
@@ -102,7 +106,8 @@ def test_a_service_keeps_its_secrets_out_of_the_unit(sentinel: CommandLine, tmp_
     assert unit["ExecStart"].endswith("network up --share=market.example --token=test")
     assert unit["Restart"] == "on-failure"
     variables = dict(word.split("=", 1) for word in shlex.split(Path(unit["EnvironmentFile"]).read_text()))
-    assert (variables["SENTINEL_RPC"], variables["AWS_SECRET_ACCESS_KEY"]) == ("https://node.example/secret", "secret")
+    assert variables["SENTINEL_RPC"] == "https://node.example/secret"
+    assert variables["AWS_SECRET_ACCESS_KEY"] == "secret"
     assert variables["SENTINEL_HOME"] == str(sentinel.home)
     if shutil.which("systemd-analyze"):
         check = subprocess.run(["systemd-analyze", "verify", path], capture_output=True, timeout=60, check=True)

@@ -44,7 +44,8 @@ subprocess.run(["env"])
 subprocess.run(["env"], env=dict(os.environ))
 """
     output = run_python(code, "--version", SENTINEL_PASSWORD="hunter2")
-    assert "PATH=" in output and "hunter2" not in output
+    assert "PATH=" in output
+    assert "hunter2" not in output
 
 
 def test_the_threads_of_torch_sleep_while_they_wait(tmp_path: Path) -> None:

@@ -54,14 +54,13 @@ def test_a_recipient_that_would_lose_the_money_is_refused(sentinel: CommandLine,
 
 def test_the_limit_follows_deposits_until_it_is_set_lower(sentinel: CommandLine) -> None:
     account = sentinel.json("stake", "deposit", "alice", 10)
-    assert (account["registered_hot_key"], account["hot_key_limit"]) == (
-        sentinel.json("key", "list")[0]["hot"],
-        str(10 * UNIT),
-    )
+    assert account["registered_hot_key"] == sentinel.json("key", "list")[0]["hot"]
+    assert account["hot_key_limit"] == str(10 * UNIT)
     assert sentinel.json("stake", "deposit", "alice", 10)["hot_key_limit"] == str(20 * UNIT)
     sentinel("stake", "deposit", "alice", 0, "--limit", 5)
     account = sentinel.json("stake", "deposit", "alice", 10)
-    assert (account["free_stake"], account["hot_key_limit"]) == (str(30 * UNIT), str(5 * UNIT))
+    assert account["free_stake"] == str(30 * UNIT)
+    assert account["hot_key_limit"] == str(5 * UNIT)
     assert "this needs 71 TEST, and 0x" in sentinel("stake", "deposit", "alice", 71, code=3).output
     assert "the account has 30 TEST" in sentinel("stake", "unbond", "alice", 31, code=3).output
 
@@ -95,7 +94,8 @@ def test_a_deposit_does_not_bring_back_a_retired_hot_key(sentinel: CommandLine) 
     hot_key = sentinel.json("key", "rotate", "alice")["hot"]
     assert hot_key in sentinel("stake", "deposit", "copy", 1, code=2).output
     account = sentinel.json("status", "alice")[0]
-    assert (account["registered_hot_key"], account["hot_key_limit"]) == (hot_key, str(10 * UNIT))
+    assert account["registered_hot_key"] == hot_key
+    assert account["hot_key_limit"] == str(10 * UNIT)
 
 
 def test_pay_is_withdrawn_at_once_and_stake_after_unbonding(sentinel: CommandLine, net: TestNetwork) -> None:
@@ -111,7 +111,8 @@ def test_pay_is_withdrawn_at_once_and_stake_after_unbonding(sentinel: CommandLin
 
     close_round(job_id, [verifier], claim, 5, last=True)
     account = sentinel.json("stake", "withdraw", "alice")
-    assert (account["withdrawn"], account["reservations"]) == (str(101 * UNIT // 100), [])
+    assert account["withdrawn"] == str(101 * UNIT // 100)
+    assert account["reservations"] == []
     sentinel("stake", "unbond", "alice", "all")
     assert sentinel.json("stake", "withdraw", "alice")["withdrawn"] == "0"
     net.advance_time(net.reader.deployment.slashable_period)

@@ -107,7 +107,8 @@ def test_a_removed_verifier_loses_all_access(parties: Parties, server: Server) -
         (submitter.post_message, job.id, sign_message(removed.key, job.held_out()).envelope),
     ]
     assert {get_status(*request) for request in requests} == {200}
-    assert submitter.get_listings() == (listing,) and len(submitter.get_statuses(job.id)) == 1
+    assert submitter.get_listings() == (listing,)
+    assert len(submitter.get_statuses(job.id)) == 1
 
     with ThreadPoolExecutor(1) as threads:
         long_poll = threads.submit(get_status, lambda: client.read_feed(job.id, after=2, wait=30))
@@ -116,7 +117,8 @@ def test_a_removed_verifier_loses_all_access(parties: Parties, server: Server) -
         server.post(remaining, job.held_out())
         assert long_poll.result() == 403
     assert {get_status(*request) for request in requests} == {403}
-    assert (submitter.get_listings(), submitter.get_statuses(job.id)) == ((), ())
+    assert submitter.get_listings() == ()
+    assert submitter.get_statuses(job.id) == ()
 
 
 def test_a_replaced_hot_key_loses_access(parties: Parties, server: Server) -> None:

@@ -128,7 +128,8 @@ def test_strangers_cost_the_operator_at_most_the_cap_in_a_day_and_leave_gas_for_
             try:
                 faucet.pay(request, ClientAddress(f"192.0.2.{payouts}"), now=0)
             except HTTPException as refusal:
-                assert (refusal.status_code, faucet.count_payouts_left()) == (429, 0)
+                assert refusal.status_code == 429
+                assert faucet.count_payouts_left() == 0
                 return faucet, payouts
         raise AssertionError("the faucet has no cap")
 

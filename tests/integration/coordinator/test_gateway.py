@@ -103,7 +103,8 @@ def test_members_reach_the_manifest_the_chain_and_their_jobs_over_tls(
         assert client.get_blob(job.id, client.put_blob(job.id, b"data"), max_bytes=4) == b"data"
 
     plain = httpx.get(server.url.replace("https", "http"), trust_env=False)
-    assert (plain.status_code, plain.text) == (400, "this port uses TLS; begin the address with https")
+    assert plain.status_code == 400
+    assert plain.text == "this port uses TLS; begin the address with https"
     assert b"HTTP" not in read_to_end(connect(server, b"\x16\x03\x01\x00\x05hello"))
 
 

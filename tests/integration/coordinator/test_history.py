@@ -102,7 +102,8 @@ def assert_matches_chain(past: Past, history: History) -> None:
     assert len(jobs) == history.count_jobs() == reader.market.job_count()
     for job in jobs:
         actual = reader.market.get_job(job.id, block=job.block)
-        assert (replace(job, slots=()), job.holders) == (replace(actual, slots=()), actual.holders)
+        assert replace(job, slots=()) == replace(actual, slots=())
+        assert job.holders == actual.holders
 
 
 def test_the_index_tells_who_did_what_and_was_paid_for_it(past: Past, open_index: OpenIndex) -> None:
@@ -123,7 +124,8 @@ def test_the_index_tells_who_did_what_and_was_paid_for_it(past: Past, open_index
     assert history.get_account(past.cheat.account).burnt_deposits == past.net.reader.deployment.min_deposit
     assert [(drop.job, drop.reason) for drop in history.list_drops(past.cheat.account)] == [(2, "")]
     running = {job.id for job, _ in history.list_running()}
-    assert first not in running and second in running
+    assert first not in running
+    assert second in running
     roles = [row.roles for row in history.list_account_jobs(past.verifier.account)]
     assert roles == [("verifier", "reporter"), ("verifier",)]
     assert [row.roles for row in history.list_account_jobs(past.net.reader.deployment.coordinator)][-1] == (
@@ -133,8 +135,10 @@ def test_the_index_tells_who_did_what_and_was_paid_for_it(past: Past, open_index
     assert leaders == [(past.honest.account, 7 * PRICE, 7)]
 
     (found,) = history.list_cases(second)
-    assert (found.worker, found.case.slash) == (past.cheat.account, past.net.reader.court.list_slashes(found.job)[0])
-    assert history.find_case(past.case) == found and history.find_case("0" * 64) is None
+    assert found.worker == past.cheat.account
+    assert found.case.slash == past.net.reader.court.list_slashes(found.job)[0]
+    assert history.find_case(past.case) == found
+    assert history.find_case("0" * 64) is None
     assert (
         history.list_account_cases(past.cheat.account) == history.list_account_cases(past.verifier.account) == [found]
     )

@@ -113,7 +113,8 @@ def test_a_blob_that_is_announced_as_too_large_is_not_read(hostile: HostileServe
 
 def test_asking_for_a_blob_keeps_the_connection(hostile: HostileServer, client: CoordinatorClient) -> None:
     hostile.answer = lambda: [OK + b"Content-Length: 1001\r\n\r\n"]
-    assert client.has_blob(DIGEST, DIGEST) and client.has_blob(DIGEST, DIGEST)
+    assert client.has_blob(DIGEST, DIGEST)
+    assert client.has_blob(DIGEST, DIGEST)
     assert hostile.connections == 1
 
 

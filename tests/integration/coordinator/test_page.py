@@ -123,11 +123,14 @@ def test_the_market_shows_the_machines_the_open_jobs_and_the_leaders(parties: Pa
         lambda: slashed.number in [job["summary"]["number"] for job in get_json(slashed.server, "market")["open_jobs"]]
     )
     view, network = get_json(slashed.server, "market"), parties.net.network
-    assert (view["contracts"], view["owner"]) == (network.contracts, parties.net.owner.account)
+    assert view["contracts"] == network.contracts
+    assert view["owner"] == parties.net.owner.account
     assert set(view["verifiers"]) == {party.account for party in (*parties.verifiers, parties.judge)}
     assert [(row["account"], row["flops"]) for row in view["listings"]] == [(slashed.honest.account, 10**9)]
     job = next(job for job in view["open_jobs"] if job["summary"]["number"] == slashed.number)
-    assert (job["summary"]["model"], job["vacant_slots"], job["step_price"]) == ("tiny", 1, show_amount(PRICE))
+    assert job["summary"]["model"] == "tiny"
+    assert job["vacant_slots"] == 1
+    assert job["step_price"] == show_amount(PRICE)
     assert job["hourly_pay"].endswith(" TEST")
     assert view["listings"][0]["classes"] == [job["compute_class"]] == [str(COMPUTE_CLASS)]
     assert view["classes"] == [{"name": str(COMPUTE_CLASS), "workers": 1, "verifiers": 0}]
@@ -155,7 +158,8 @@ def test_the_pages_list_every_job_once(parties: Parties, server: Server, monkeyp
 
 def test_the_job_shows_its_losses_its_workers_and_what_it_waits_for(slashed: SlashedJob) -> None:
     view = get_json(slashed.server, f"jobs/{slashed.number}")
-    assert view["summary"]["state"] == "waiting" and view["waits_for"]
+    assert view["summary"]["state"] == "waiting"
+    assert view["waits_for"]
     assert dict(view["settings"])["Compute class"] == str(COMPUTE_CLASS)
     assert view["training_curve"] == [[1, 3.0], [2, 2.5]]
     assert view["held_out_curve"] == [[2, 2.5]]
@@ -173,11 +177,13 @@ def test_the_job_shows_the_audits_and_distances_of_recorded_rounds_and_its_event
     view, spec = get_json(slashed.server, f"jobs/{slashed.number}"), slashed.job.spec
     assert view["audits"] == [[1, False], [2, True]]
     (distance,) = view["distances"]
-    assert (distance["screen"]["points"], distance["rejected"]) == ([[2, 1.0, None, None]], [[4, 9.1, 0.5, 1.2]])
+    assert distance["screen"]["points"] == [[2, 1.0, None, None]]
+    assert distance["rejected"] == [[4, 9.1, 0.5, 1.2]]
 
     events = view["events"][::-1]
     assert [event["kind"] for event in events] == ["posted", "accepted", "claimed", "claimed", "round", "slashed"]
-    assert (events[-1]["account"], events[-1]["case_id"]) == (slashed.cheat.account, slashed.case_id)
+    assert events[-1]["account"] == slashed.cheat.account
+    assert events[-1]["case_id"] == slashed.case_id
     seconds = max(1, events[4]["time"] - events[1]["time"])
     assert view["tokens_per_second"] == 2 * spec.training.batch_size * spec.model.seq_len / seconds
 
@@ -189,7 +195,8 @@ def test_the_account_shows_earnings_stake_jobs_and_reports(parties: Parties, sla
     assert amounts == [show_amount(amount) for amount in (2 * PRICE, 3 * stake, stake)]
     assert [(row["job"], row["amount"]) for row in view["reservations"]] == [(slashed.number, show_amount(stake))]
     assert [(job["number"], job["roles"]) for job in view["jobs"]] == [(slashed.number, ["worker"])]
-    assert (view["is_banned"], view["reports"]) == (False, [])
+    assert not view["is_banned"]
+    assert view["reports"] == []
     assert sum(amount for _, amount in view["daily_earnings"]) == float(format_amount(2 * PRICE))
     assert [(row["listing"]["flops"], row["offline_since"]) for row in view["machines"]] == [(10**9, None)]
     (machine,) = get_json(slashed.server, f"accounts/{parties.verifiers[0].account}")["machines"]
@@ -206,7 +213,8 @@ def test_the_case_shows_the_screen_the_ruling_and_the_money_that_the_chain_moved
     view = get_json(slashed.server, f"cases/{slashed.case_id}")
     assert f"false result for step 4 of job {slashed.number}" in view["headline"]
     assert view["screen"]["points"] == [[3, 1.0, None, None], [4, 9.1, 0.5, 1.2]]
-    assert "9.1" in view["details"] and "80 %" in view["reason"]
+    assert "9.1" in view["details"]
+    assert "80 %" in view["reason"]
     ruling = {"verifier": parties.judge.account, "outcome": "upheld", "reason": "Replayed.", "result": TRUE_RESULT}
     assert view["rulings"] == [ruling]
     assert get_json(slashed.server, f"cases/{slashed.number}-1") == view
@@ -229,7 +237,9 @@ def test_a_refused_report_is_shown_with_its_reporter_and_moves_no_money(parties:
     case_id = server.domain.report_digest(report.report)
 
     view = get_json(server, f"cases/{case_id}")
-    assert (view["status"], view["reporter"], view["worker"]) == ("refused", liar.account, worker.account)
+    assert view["status"] == "refused"
+    assert view["reporter"] == liar.account
+    assert view["worker"] == worker.account
     assert [(row["verifier"], row["outcome"]) for row in view["rulings"]] == [(parties.judge.account, "refused")]
     assert view["transfers"] == []
     for path, name in ((f"jobs/{job.read().number}", "findings"), (f"accounts/{liar.account}", "reports")):
@@ -281,7 +291,8 @@ def test_no_view_shows_the_data_of_a_job_or_the_digest_of_a_blob(parties: Partie
 def test_what_does_not_exist_is_refused_with_a_sentence(slashed: SlashedJob) -> None:
     for path in ("jobs/99999", f"cases/{'0' * 64}", f"cases/{slashed.number}-3", "cases/99999-1"):
         response = fetch(slashed.server, path)
-        assert response.status_code == 404 and " no " in response.text, path
+        assert response.status_code == 404, path
+        assert " no " in response.text, path
 
 
 def test_a_refund_is_not_earned(parties: Parties, server: Server) -> None:
@@ -289,7 +300,8 @@ def test_a_refund_is_not_earned(parties: Parties, server: Server) -> None:
     job = parties.post_job(submitter)
     submitter.chain.market.close_job(job.id)
     view = get_json(server, f"accounts/{submitter.account}")
-    assert (view["earned"], view["balance"]) == (show_amount(0), show_amount(job.read().budget))
+    assert view["earned"] == show_amount(0)
+    assert view["balance"] == show_amount(job.read().budget)
 
 
 @pytest.mark.parametrize(
@@ -339,14 +351,18 @@ def test_each_drop_is_listed_with_its_job_its_time_its_reason_and_its_cost(
     state = job.read()
 
     newest, oldest = get_json(server, f"accounts/{worker.account}")["drops"]
-    assert (newest["reason"], oldest["reason"]) == ("it was too slow", "it has lost contact")
-    assert (newest["job"], newest["burnt"]) == (state.number, show_amount(state.terms.deposit))
+    assert newest["reason"] == "it was too slow"
+    assert oldest["reason"] == "it has lost contact"
+    assert newest["job"] == state.number
+    assert newest["burnt"] == show_amount(state.terms.deposit)
     assert newest["time"] == parties.net.reader.reader.block_time(state.newest_record_block)
 
     monkeypatch.setenv("SENTINEL_HOME", str(tmp_path))
     replace(parties.net.network, coordinator=server.url).save(load_settings().network_file)
     output = " ".join(CliRunner().invoke(cli, ["status", worker.account]).output.split())
-    assert output.count(f"job {state.number}") == 2 and "too slow" in output and newest["burnt"] in output
+    assert output.count(f"job {state.number}") == 2
+    assert "too slow" in output
+    assert newest["burnt"] in output
 
 
 def test_the_page_has_one_count_of_audits_and_one_pace(parties: Parties, server: Server) -> None:

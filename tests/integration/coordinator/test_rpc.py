@@ -201,7 +201,8 @@ def test_errors_pass_without_the_nodes_address(parties: Parties, relayed: tuple[
     request = ("eth_getCode", parties.outsider.account, "latest")
     node.fault = always(error(-32005, f"limit exceeded for {node.url}"))
     refusal = post(server, *request)
-    assert (refusal.json()["id"], refusal.json()["error"]["code"]) == ("mine", -32005)
+    assert refusal.json()["id"] == "mine"
+    assert refusal.json()["error"]["code"] == -32005
     assert refusal.json()["error"]["message"].startswith("limit exceeded for ")
     node.fault = always((502, node.url))
     outage = post(server, *request)

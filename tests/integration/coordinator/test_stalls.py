@@ -78,7 +78,9 @@ def test_a_job_without_records_or_with_only_empty_ones_is_stalled_everywhere(
             server.client(verifier).put_status(job.id, status)
         assert read_states(number) == {"stalled"}
         view = get_json(server, f"jobs/{number}")
-        assert "stalled" in view["waits_for"] and "it lacks gas" in view["waits_for"] and view["seconds_left"] is None
+        assert "stalled" in view["waits_for"]
+        assert "it lacks gas" in view["waits_for"]
+        assert view["seconds_left"] is None
 
         job.close_round(cursor=4, roster=[lease])
         wait_until(lambda: count_stalled(server) == 0 and "stalled" not in read_states(number))
@@ -108,7 +110,8 @@ def test_a_chain_that_stands_still_is_unhealthy_and_stalls_its_jobs(
                 patch.setattr(coordinator.chain.client.reader, "call", Mock(side_effect=ChainUnavailableError("down")))
                 assert count_stalled(server) == 1
                 view = httpx.get(f"{server.url}/api/jobs/{number}", trust_env=False).json()
-            assert view["summary"]["state"] == "stalled" and "no new block" in view["waits_for"]
+            assert view["summary"]["state"] == "stalled"
+            assert "no new block" in view["waits_for"]
         finally:
             parties.net.chain.rpc("evm_setIntervalMining", 1000)
         wait_until(lambda: find_coordinator_problem(server.url) is None)

@@ -105,4 +105,5 @@ def test_a_worker_gets_only_the_statuses_that_explain_its_wait(parties: Parties,
     own = Status(role="worker", account=reader.account, state="preparing")
     seen = {row.status.account: row.status for row in server.client(reader).put_status(job.id, own)}
     assert seen.keys() == {verifier.account, reader.account, late.account}
-    assert (seen[reader.account], seen[verifier.account].awaited) == (own, awaited[1:])
+    assert seen[reader.account] == own
+    assert seen[verifier.account].awaited == awaited[1:]

@@ -315,7 +315,8 @@ def test_after_a_loss_of_storage_any_party_uploads_everything_again(parties: Par
     server.lose_storage()
     lost = client.read_feed(job.id, after=before.position, wait=30)
     assert lost.feed_id != before.feed_id
-    assert (lost.messages, lost.position) == ([], 0)
+    assert lost.messages == []
+    assert lost.position == 0
 
     client.post_message(job.id, held_out)
     client.put_blob(job.id, b"update")

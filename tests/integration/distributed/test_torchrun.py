@@ -135,7 +135,8 @@ def test_fsdp2_ends_exactly_after_kill_9_of_a_rank_the_verifier_and_the_coordina
         launcher.wait(120)
         _, alive = psutil.wait_procs(processes, timeout=10)
     assert all(process.status() == psutil.STATUS_ZOMBIE for process in alive)
-    assert (paid_steps(network, job()), paid_steps(network, unsharded())) == (24, 2)
+    assert paid_steps(network, job()) == 24
+    assert paid_steps(network, unsharded()) == 2
     assert not dropped(network, job()) + dropped(network, unsharded())
     assert_exact(network, spec, job())
 
@@ -149,4 +150,5 @@ def test_a_verifier_audits_tensor_parallelism_by_the_same_command(network: LabNe
     ):
         job = post(network, make_audited_spec(model, steps=4, compute_class=compute_class))
         wait_until(network, lambda: job().has_ended)
-    assert (paid_steps(network, job()), dropped(network, job())) == (4, [])
+    assert paid_steps(network, job()) == 4
+    assert dropped(network, job()) == []

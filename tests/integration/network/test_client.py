@@ -92,7 +92,8 @@ def test_refusals_during_a_job_are_sentences(net: TestNetwork) -> None:
         close_round(job_id, [worker], claim, 1)
     with pytest.raises(TransactionRejectedError, match="stage 0 has only 10 left") as caught:
         close_round(job_id, [verifier], claim, 11)
-    assert (caught.value.name, caught.value.values["stepsLeft"]) == ("TooManySteps", 10)
+    assert caught.value.name == "TooManySteps"
+    assert caught.value.values["stepsLeft"] == 10
     with pytest.raises(TransactionRejectedError, match="there is no job 0000"):
         net.reader.market.get_job("00" * 32)
 

@@ -257,7 +257,8 @@ def test_a_crash_neither_loses_nor_repeats_a_transaction(scenario: FaultScenario
     scenario.pay(restarted)  # This is the same command again.
     assert scenario.count_payments() == 1
     scenario.pay(restarted)
-    assert (scenario.count_payments(), scenario.count_transactions()) == (2, 2)
+    assert scenario.count_payments() == 2
+    assert scenario.count_transactions() == 2
 
 
 @pytest.mark.parametrize("process", ["the same", "the next"])
@@ -268,7 +269,8 @@ def test_a_call_that_was_mined_late_is_not_paid_twice(scenario: FaultScenario, p
     scenario.mine(1)
     scenario.rpc("evm_setAutomine", True)
     scenario.pay(client if process == "the same" else scenario.connect())
-    assert (scenario.count_payments(), scenario.count_transactions()) == (1, 1)
+    assert scenario.count_payments() == 1
+    assert scenario.count_transactions() == 1
 
 
 def test_a_pending_job_is_told_from_other_pending_transactions(scenario: FaultScenario, job_id: str) -> None:
@@ -308,7 +310,8 @@ def test_a_later_transaction_does_not_wait_behind_a_lost_one(scenario: FaultScen
     scenario.pay_and_time_out(client)
     scenario.node.fault = None
     client.vault.set_recipient(None)
-    assert (scenario.count_payments(), scenario.count_transactions()) == (1, 2)
+    assert scenario.count_payments() == 1
+    assert scenario.count_transactions() == 2
 
 
 def test_a_nonce_that_was_spent_elsewhere_is_noticed(scenario: FaultScenario) -> None:
@@ -329,7 +332,8 @@ def test_an_invalid_transaction_can_be_signed_again(scenario: FaultScenario) -> 
         scenario.pay(client)
     scenario.node.fault = None
     scenario.pay(client)
-    assert (scenario.count_payments(), scenario.count_transactions()) == (1, 1)
+    assert scenario.count_payments() == 1
+    assert scenario.count_transactions() == 1
 
 
 @pytest.mark.parametrize("cause", ["an earlier block", "the same block"])
@@ -380,7 +384,8 @@ def test_fees_that_rise_tenfold(scenario: FaultScenario, process: str, mined: st
     mine(1)
     original, replacement = list_versions()
     assert tx_hash == (original if mined == "the original" else replacement)
-    assert (scenario.count_payments(), scenario.count_transactions()) == (1, 1)
+    assert scenario.count_payments() == 1
+    assert scenario.count_transactions() == 1
 
 
 @pytest.mark.parametrize("then", ["the same call", "another call", "a new process"])

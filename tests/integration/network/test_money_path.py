@@ -26,7 +26,9 @@ def test_a_job_pays_everybody_and_refunds_the_rest(localnet: LocalNet, decimals:
     terms, salt = make_terms(net, verifiers), secrets.token_bytes(32)
     job_id = submitter.cold_chain.market.post_job(terms, salt)
     posted = market.get_job(job_id)
-    assert (posted.terms, posted.number, posted.submitter) == (terms, 1, submitter.account)
+    assert posted.terms == terms
+    assert posted.number == 1
+    assert posted.submitter == submitter.account
     assert posted.budget == market.compute_budget(terms) == 1326 * unit // 1000
     assert show_amount(posted.budget) == "1.33 TEST"
     assert market.list_jobs() == [job_id] == [market.find_job_id(1)]
@@ -41,7 +43,8 @@ def test_a_job_pays_everybody_and_refunds_the_rest(localnet: LocalNet, decimals:
     first = close_round(job_id, verifiers[:2], claim, 4)
     last = close_round(job_id, verifiers[1:], claim, 2, last=True)
     job = market.get_job(job_id)
-    assert job.has_ended and job.recorded_steps == 6
+    assert job.has_ended
+    assert job.recorded_steps == 6
     assert market.newest_record(job) == last
     assert market.list_records(job) == [acceptance, first, last]
     assert market.list_records(job, after=last.parent) == [last]
@@ -73,12 +76,17 @@ def test_a_slash_is_listed_after_its_slot_has_a_new_worker(localnet: LocalNet) -
     report = make_report(job_id, reporter, claim)
     case_id = slash(report, reporter, sorted(others, key=lambda party: party.account.lower(), reverse=True))
     (found,) = net.reader.court.list_slashes(net.reader.market.get_job(job_id))
-    assert (found.case, found.report, found.worker, found.amount) == (case_id, report, worker.account, UNIT)
+    assert found.case == case_id
+    assert found.report == report
+    assert found.worker == worker.account
+    assert found.amount == UNIT
     assert set(found.countersigners) == {party.account for party in others}
     successor.chain.market.claim_slot(job_id, 0, successor.account)
     assert net.reader.court.list_slashes(net.reader.market.get_job(job_id)) == [found]
     account = net.reader.vault.get_account(worker.account)
-    assert (account.banned, account.stake, account.reserved_stake) == (True, UNIT, 0)
+    assert account.banned
+    assert account.stake == UNIT
+    assert account.reserved_stake == 0
 
 
 def test_a_worker_leaves_and_the_submitter_closes(localnet: LocalNet) -> None:
@@ -94,7 +102,8 @@ def test_a_worker_leaves_and_the_submitter_closes(localnet: LocalNet) -> None:
     assert party.chain.market.claim_slot(job_id, 0, party.account) == LeaseId(0, 2)
     party.chain.market.close_job(job_id)
     job = net.reader.market.get_job(job_id)
-    assert job.is_closed and not job.has_ended
+    assert job.is_closed
+    assert not job.has_ended
     net.advance_time(net.reader.deployment.grace_period)
     party.chain.market.refund_job(job_id)
     assert net.reader.vault.get_account(party.account).balance == job.budget

@@ -75,7 +75,8 @@ def test_a_child_gets_no_password(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setenv("SENTINEL_PASSWORD", "hunter2")
     with ServerProcess(["env"], log_file=tmp_path / "log") as child:
         assert wait_for(lambda: not child.alive())
-    assert "PATH=" in child.log_file.read_text() and "hunter2" not in child.log_file.read_text()
+    assert "PATH=" in child.log_file.read_text()
+    assert "hunter2" not in child.log_file.read_text()
 
 
 def test_a_child_that_dies_is_quoted(tmp_path: Path) -> None:

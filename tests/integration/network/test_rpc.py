@@ -75,7 +75,8 @@ def test_a_malformed_answer_is_retried_and_then_refused(node: FaultyNode, method
         make_provider(node).request(method, FILTER)
     assert not isinstance(caught.value, RpcError)
     assert len(node.requests) == 2  # It was tried again.
-    assert f"127.0.0.1:{node.port}: " in str(caught.value) and KEY not in str(caught.value)
+    assert f"127.0.0.1:{node.port}: " in str(caught.value)
+    assert KEY not in str(caught.value)
     with faulty_node() as good:
         good.fault = lambda _: result({"eth_getLogs": [LOG]}.get(method, "0x10"))
         if method in ("eth_getLogs", "eth_chainId"):
@@ -126,7 +127,8 @@ def test_unused_fields_may_be_malformed(node: FaultyNode) -> None:
     node.fault = lambda request: result({**(BLOCK if request["method"] == "eth_getBlockByNumber" else receipt), **more})
     assert make_provider(node).header(5)["timestamp"] == 9
     parsed = make_provider(node).w3.eth.get_transaction_receipt(HexBytes("44" * 32))
-    assert parsed["status"] == 1 and len(parsed["logs"]) == 1
+    assert parsed["status"] == 1
+    assert len(parsed["logs"]) == 1
 
 
 def test_an_endpoint_with_a_password_that_compresses_and_closes_idle_connections() -> None:
@@ -157,7 +159,8 @@ def test_only_methods_that_run_code_can_revert(node: FaultyNode) -> None:
 def test_keys_of_endpoints_are_in_no_message(node: FaultyNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("no_proxy", "*")
     assert host_of(node.url) == f"127.0.0.1:{node.port}"
-    assert host_of(f"https://rpc.example?key={KEY}") == "rpc.example" and host_of("a:1") == "a:1"
+    assert host_of(f"https://rpc.example?key={KEY}") == "rpc.example"
+    assert host_of("a:1") == "a:1"
     node.fault = lambda _: error(-32601, "no such method")
     with pytest.raises(ChainMismatchError, match="SENTINEL_RPC") as refused:
         read_chain_id(make_provider(node))

@@ -74,7 +74,8 @@ def assert_slashed(market: Market, job_id: str, cheat: Party) -> None:
     market.wait_until(lambda: market.chain.vault.get_account(cheat.account).banned)
     account = market.chain.vault.get_account(cheat.account)
     loss = STAKE // 2 + market.job(job_id).terms.deposit
-    assert (account.stake + account.unbonding, account.reserved_stake) == (5 * STAKE - loss, 0)
+    assert account.stake + account.unbonding == 5 * STAKE - loss
+    assert account.reserved_stake == 0
 
 
 def dropped_accounts(market: Market, records: Sequence[RoundRecord]) -> set[str]:

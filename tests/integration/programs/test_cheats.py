@@ -60,7 +60,8 @@ def test_a_cheat_is_reported_slashed_and_replaced_and_anybody_can_replay_the_cas
     assert_slashed(market, job_id, cheat)
     assert paid_steps(records) == 2  # The false step has voided its round, which began with the third step.
     (case,) = market.cases(job_id)
-    assert (case.slash.worker, len(case.slash.countersigners)) == (cheat.account, 1)
+    assert case.slash.worker == cheat.account
+    assert len(case.slash.countersigners) == 1
 
     history = JobHistory(market.chain, market.client, job_id)
     history.refresh()
@@ -77,7 +78,8 @@ def test_a_cheat_is_reported_slashed_and_replaced_and_anybody_can_replay_the_cas
     sentinel("case", "pull", "vera", 1, case.id, folder)
     sentinel("case", "replay", folder)
     other_class = CliRunner(env={"ONEDNN_MAX_CPU_ISA": "AVX2"}).invoke(cli, ["case", "replay", str(folder)])
-    assert (other_class.exit_code, cpu_class().id[:8] in other_class.output) == (2, True)
+    assert other_class.exit_code == 2
+    assert cpu_class().id[:8] in other_class.output
     (folder / FALSE_STEP_FILE).write_bytes(b"damaged")
     assert "pull the evidence again" in sentinel("case", "replay", folder, code=2).output
 
@@ -139,7 +141,9 @@ def test_one_verifier_of_three_lies(
     assert market.chain.vault.get_account(worker.account).stake == 5 * STAKE
     assert not market.chain.vault.get_account(worker.account).banned
     (shown,) = read_cases(market.chain, market.connect(market.net.owner), market.chain.market.get_job(job_id))
-    assert (shown.id, shown.outcome, shown.report.reporter) == (case_id, "refused", liar.account)
+    assert shown.id == case_id
+    assert shown.outcome == "refused"
+    assert shown.report.reporter == liar.account
     assert all(ruling.result is not None for ruling in shown.rulings)  # Both have replayed the step.
 
     sentinel = open_command_line(market, tmp_path / "home", monkeypatch)

@@ -139,7 +139,8 @@ def test_when_the_only_verifier_is_removed_the_job_ends_and_budget_and_deposit_r
     verifier.thread.join(200)
     assert isinstance(verifier.error, FatalError)
     market.programs.remove(verifier)
-    assert (market.job(job_id).has_ended, market.job(job_id).lacks_verifiers) == (True, True)
+    assert market.job(job_id).has_ended
+    assert market.job(job_id).lacks_verifiers
     assert market.chain.vault.get_account(worker.party.account).free_stake == 5 * STAKE
     submitter.chain.market.refund_job(job_id)
     submitter.chain.vault.withdraw(submitter.account)

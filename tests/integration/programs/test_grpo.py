@@ -67,7 +67,9 @@ def test_a_python_reward_gives_the_bits_of_a_local_run_and_a_liar_is_dropped(
     (local,) = train_honestly(spec, records, stages, partial(grade_completions, graders=graders))
     assert market.checkpoint(records[-1], stages)[0].digest() == local.digest()
     (finding,) = market.messages(job_id, FindingMessage)
-    assert (finding.message.cursor, finding.message.cause, paid_steps(records)) == (1, "reward", 1)
+    assert finding.message.cursor == 1
+    assert finding.message.cause == "reward"
+    assert paid_steps(records) == 1
     account = market.chain.vault.get_account(cheat.account)
     assert account.stake + account.unbonding == 5 * STAKE
     market.wait_until(lambda: market.messages(job_id, HeldOutLossMessage))
@@ -83,9 +85,11 @@ def test_a_cheat_in_sampling_is_slashed(market: Market, model: ModelSection, att
 
     assert_slashed(market, job_id, cheat)
     (finding,) = market.messages(job_id, FindingMessage)
-    assert (finding.message.cursor, finding.message.cause) == (1, "random audit")
+    assert finding.message.cursor == 1
+    assert finding.message.cause == "random audit"
     held_out = market.wait_until(lambda: market.messages(job_id, HeldOutLossMessage))[0].message
-    assert held_out.loss is None and held_out.reward is not None
+    assert held_out.loss is None
+    assert held_out.reward is not None
 
 
 @pytest.mark.soak
@@ -95,7 +99,9 @@ def test_steps_without_a_gradient_do_not_make_a_machine_slashable(market: Market
     _, records = run_with_cheat(market, spec, "other-seed")
 
     (finding,) = market.messages(records[0].job, FindingMessage)
-    assert (finding.message.cursor, finding.message.cause, finding.message.evidence) == (1, "first step", None)
+    assert finding.message.cursor == 1
+    assert finding.message.cause == "first step"
+    assert finding.message.evidence is None
 
 
 @pytest.mark.soak
@@ -120,7 +126,8 @@ def test_the_submitter_reads_sample_completions(market: Market, model: ModelSect
     history.refresh()
 
     sample = reader.read(history)
-    assert sample is not None and sample.step == 4
+    assert sample is not None
+    assert sample.step == 4
     for text, reward in (sample.best, sample.worst):
         completion = Completion(text=text, answer=text)
         assert reward == sum(score_builtin(item, completion, [sample.reference]) for item in DIGITS_SAMPLING.rewards)

@@ -82,9 +82,15 @@ def test_records_leases_and_slashes(posted: SimpleNamespace) -> None:
     record = make_record(market.get_job(job_id), FIRST, 3, dropped=(second,))
     send(posted, record)
     job, first = market.get_job(job_id), market.get_lease(job_id, FIRST)
-    assert (job.holders, job.slots[0].newest.dropped, job.recorded_steps, job.rounds) == ({}, True, 3, 2)
-    assert (first.earned, first.key, first.dropped) == (3 * first.price, posted.worker.key.address, False)
-    assert (market.list_records(job, after=record.parent), market.newest_record(job)) == ([record], record)
+    assert job.holders == {}
+    assert job.slots[0].newest.dropped
+    assert job.recorded_steps == 3
+    assert job.rounds == 2
+    assert first.earned == 3 * first.price
+    assert first.key == posted.worker.key.address
+    assert not first.dropped
+    assert market.list_records(job, after=record.parent) == [record]
+    assert market.newest_record(job) == record
     assert list(market.iter_records(job)) == [record, acceptance]
 
     report, (signature, countersignature) = sign_report(posted, JOB)
@@ -94,7 +100,8 @@ def test_records_leases_and_slashes(posted: SimpleNamespace) -> None:
     assert [slash.report for slash in chain.court.list_slashes(market.get_job(job_id))] == [report]
 
     posted.close(job_id)
-    assert (market.get_job(job_id).is_closed, market.get_job(job_id).has_ended) == (True, False)
+    assert market.get_job(job_id).is_closed
+    assert not market.get_job(job_id).has_ended
     last = replace(record, parent=job.newest_record, work=(), dropped=(), last=True)
     assert [send(posted, last) for _ in range(2)] == [None, "JobHasEnded"]
 
@@ -107,7 +114,8 @@ def test_deposits_and_the_size_of_records(posted: SimpleNamespace) -> None:
         assert [held.id for held in market.list_held_leases(posted.worker.account)] == [lease]
         record = make_record(market.get_job(job_id), lease, steps, dropped=(lease,), faulty=(lease,) * is_faulty)
         assert send(posted, replace(record, roster=(lease,) * 2)) == "RecordTooLarge"
-        assert (send(posted, record), market.newest_record(market.get_job(job_id))) == (None, record)
+        assert send(posted, record) is None
+        assert market.newest_record(market.get_job(job_id)) == record
         assert market.get_lease(job_id, lease).burnt == is_burnt
 
 
@@ -123,7 +131,8 @@ def test_a_job_without_workers_closes_after_a_day(posted: SimpleNamespace) -> No
     market.leave_slot(job_id, FIRST)
     posted.wait(MAX_IDLE_SECONDS)
     job = market.get_job(job_id)
-    assert job.is_closed and job.closes_for_lack_of_workers
+    assert job.is_closed
+    assert job.closes_for_lack_of_workers
 
 
 def test_blobs_messages_and_statuses(posted: SimpleNamespace) -> None:
@@ -134,7 +143,8 @@ def test_blobs_messages_and_statuses(posted: SimpleNamespace) -> None:
     report, (signature, _) = sign_report(posted, digest)
     signed = sign_message(verifier.key, ReportMessage(job=job_id, report=report, signature=signature.hex()))
 
-    assert (client.has_blob(job_id, digest), client.get_blob(job_id, digest, max_bytes=4)) == (False, None)
+    assert not client.has_blob(job_id, digest)
+    assert client.get_blob(job_id, digest, max_bytes=4) is None
     with pytest.raises(RequestRefusedError) as refusal:
         client.post_message(job_id, signed.envelope)
     assert refusal.value.status == 409
@@ -145,7 +155,8 @@ def test_blobs_messages_and_statuses(posted: SimpleNamespace) -> None:
     for _ in range(2):
         client.post_message(job_id, signed.envelope)
     page = client.read_feed(job_id, topic=CASES_TOPIC)
-    assert (page.messages, client.get_reported_jobs()) == ([signed], (job_id,))
+    assert page.messages == [signed]
+    assert client.get_reported_jobs() == (job_id,)
     assert not client.read_feed(job_id, after=page.position).messages
     assert not client.read_feed(job_id, topic=VERDICTS_TOPIC).messages
 
@@ -154,4 +165,5 @@ def test_blobs_messages_and_statuses(posted: SimpleNamespace) -> None:
     assert [(seen.key, seen.status.state) for seen in client.get_statuses(job_id)] == [(signed.signer, "working")]
 
     posted.lose_storage()
-    assert client.read_feed(job_id).feed_id != page.feed_id and not client.has_blob(job_id, digest)
+    assert client.read_feed(job_id).feed_id != page.feed_id
+    assert not client.has_blob(job_id, digest)

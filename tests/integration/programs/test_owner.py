@@ -71,7 +71,8 @@ def test_a_pause_and_the_end_of_the_hours_keep_the_deposit(
             steps = 1 + max(signed.message.cursor for signed in market.messages(job_id, UpdateMessage))
             market.wait_for_steps(job_id, steps)
             lease = market.chain.market.get_lease(job_id, LeaseId(0, number))
-            assert lease.earned and not lease.dropped
+            assert lease.earned
+            assert not lease.dropped
             assert market.chain.vault.get_account(party.account).stake == 5 * STAKE
 
         monkeypatch.setattr(client, "put_blob", hold_upload)
@@ -80,13 +81,17 @@ def test_a_pause_and_the_end_of_the_hours_keep_the_deposit(
         worker = start_worker()
         market.wait_until(is_uploading.is_set)
         (listing,) = market.wait_until(lambda: [entry for entry in market.client.get_listings() if entry.is_busy])
-        assert (listing.name, listing.machine.uplink, listing.machine.max_downlink) == ("attic", 4 * 10**6, 4 * 10**6)
+        assert listing.name == "attic"
+        assert listing.machine.uplink == 4 * 10**6
+        assert listing.machine.max_downlink == 4 * 10**6
 
         # It stays beyond the minimum hold while its first step is on its way.
         switch.pause()
         market.net.advance_time(10)
         market.wait_until(lambda: not market.client.get_listings())
-        assert not may_upload.wait(2) and market.job(job_id).holders and not switch.is_idle
+        assert not may_upload.wait(2)
+        assert market.job(job_id).holders
+        assert not switch.is_idle
         may_upload.set()
         market.wait_until(lambda: switch.is_idle)
         assert is_resting()
@@ -102,7 +107,8 @@ def test_a_pause_and_the_end_of_the_hours_keep_the_deposit(
         clock[0] = datetime.fromisoformat("2026-01-06 06:59:55")
         switch.resume()
         market.wait_until(market.client.get_listings)
-        assert not threading.Event().wait(2) and len(processes) == 1
+        assert not threading.Event().wait(2)
+        assert len(processes) == 1
 
         clock[0] = datetime.fromisoformat("2026-01-06 22:00")
         market.wait_until(lambda: market.job(job_id).holders)

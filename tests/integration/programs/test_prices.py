@@ -58,7 +58,8 @@ def test_the_cheapest_fit_worker_gets_the_slot_at_its_price_and_the_rest_returns
         job = client.history(number).job
 
     holder = job.slots[0].newest
-    assert holder is not None and holder.worker == cheap.party.account
+    assert holder is not None
+    assert holder.worker == cheap.party.account
     asked = rates.step_price(UNIT, estimates.worker_seconds(quote.spec, CPU))
     assert asked == quote.terms.opening_price <= holder.price < asked * 1.01
     assert job.paid == 4 * (holder.price + job.terms.verifier_price) + job.terms.start_fee < job.budget
@@ -103,7 +104,9 @@ def test_a_verifier_refuses_to_work_at_a_loss_or_on_false_data_and_says_why(
 def test_a_verifier_keeps_its_measured_speed_after_a_restart(market: Market) -> None:
     participant = market.start(market.party(), lambda _: None).participant
     first = measure_machine(participant, reuse=True)
-    assert first.gpu_bytes == 0 and 1e8 < first.fp32_flops < 1e14 and first.uplink > 1e5
+    assert first.gpu_bytes == 0
+    assert 1e8 < first.fp32_flops < 1e14
+    assert first.uplink > 1e5
     assert measure_machine(participant, reuse=True).fp32_flops == first.fp32_flops
     assert measure_machine(participant).fp32_flops != first.fp32_flops
 

@@ -68,7 +68,8 @@ def run_server(
         try:
             deadline = time.monotonic() + _START_SECONDS
             while not is_ready():
-                assert process.poll() is None and time.monotonic() < deadline, log_file.read_text()[-3000:]
+                assert process.poll() is None, log_file.read_text()[-3000:]
+                assert time.monotonic() < deadline, log_file.read_text()[-3000:]
                 time.sleep(0.2)
             yield process
         finally:

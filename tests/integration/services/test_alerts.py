@@ -30,4 +30,5 @@ def test_the_coordinator_serves_each_metric_of_the_rules(localnet: LocalNet, tmp
         text = httpx.get(f"{running.url}/metrics", trust_env=False).text
     served = {sample.name: sample.value for family in text_string_to_metric_families(text) for sample in family.samples}
     assert set(re.findall(r"sentinel_\w+", RULES.read_text())) <= served.keys()
-    assert served["sentinel_disk_free_bytes"] > 0 and served["sentinel_faucet_payouts_left"] > 0
+    assert served["sentinel_disk_free_bytes"] > 0
+    assert served["sentinel_faucet_payouts_left"] > 0

@@ -164,7 +164,8 @@ def test_a_refused_job_shows_the_reason_and_returns_the_whole_budget_at_once(
     output = " ".join(sentinel(*TUNE, code=2).split())
     job = sam.client.history(1).job
     (seen,) = sam.client.coordinator.get_statuses(job.id)
-    assert seen.status.state == "refused" and f"refused it ({seen.status.reason})" in output
+    assert seen.status.state == "refused"
+    assert f"refused it ({seen.status.reason})" in output
     assert "job continue" not in output
     assert sam.wallet() == FUNDS
     assert job.closes_at < job.posted_at + sam.market.chain.deployment.acceptance_period
@@ -180,7 +181,8 @@ def test_a_repeated_command_pays_once_although_other_machines_are_online(
     sam.publish(sam.worker, "worker", uplink=10**10)
     sam.market.wait_until(lambda: sam.quote().spec.training != posted.training)
     assert "sentinel job watch 1" in interrupted(*TUNE, code=2)
-    assert (sam.market.chain.market.job_count(), sam.wallet()) == (1, wallet)
+    assert sam.market.chain.market.job_count() == 1
+    assert sam.wallet() == wallet
     interrupted(*TUNE, "--steps", "5")
     assert sam.market.chain.market.job_count() == 2
 
@@ -227,9 +229,11 @@ def test_one_command_continues_a_job_whose_only_verifier_is_gone(sam: Submitter)
 
     output = sentinel("job", "continue", "1", "--yes", "--out", "model")
     earlier, receipt = market.job(job_id), read_receipt(Path("model"))
-    assert receipt is not None and receipt.verifiers == (second.party.account,)
+    assert receipt is not None
+    assert receipt.verifiers == (second.party.account,)
     assert 0 < earlier.recorded_steps == receipt.spec.start.steps == 20 - read_record(Path("model")).steps
-    assert earlier.is_closed and "sentinel job close 1" in " ".join(output.split())
+    assert earlier.is_closed
+    assert "sentinel job close 1" in " ".join(output.split())
     market.net.advance_time(market.chain.deployment.grace_period)
     sentinel("job", "close", "1")
     assert sam.wallet() == FUNDS - sam.client.cost(1) - sam.client.cost(2)
@@ -317,7 +321,8 @@ def test_the_commands_for_a_job_that_nobody_takes(sam: Submitter, interrupted: C
     for command in ("watch 1", "pull 1 model", "close 1"):
         assert f"sentinel job {command} --key sam\n" in output
     repeated = sentinel(*(word for word in TUNE if word != "--yes"), code=2)
-    assert "sentinel job watch 1" in repeated and "Start?" not in repeated
+    assert "sentinel job watch 1" in repeated
+    assert "Start?" not in repeated
     assert "job 1 is closed" in " ".join(sentinel("job", "continue", "1", "--dry-run").split())
     assert "no checkpoint yet" in sentinel("job", "pull", "1", "model", code=2)
     assert "there is no job 2" in sentinel("job", "show", "2", code=2)
@@ -343,7 +348,8 @@ for arguments in (["list"], ["show", "1"], ["close", "1"]):
 print("torch" in sys.modules)
 """
     output = subprocess.check_output([sys.executable, "-c", program], text=True, timeout=120)
-    assert "1, waiting" in output and "has returned" in output
+    assert "1, waiting" in output
+    assert "has returned" in output
     assert output.endswith("False\n")
 
 
@@ -353,7 +359,8 @@ def test_a_job_without_held_out_data_ends_and_is_pulled_with_its_template(sam: S
     sam.market.start_worker()
     sentinel(*TUNE, "--steps", "4", "--held-out", "0", "--chat-template", "none")
     record = read_record(Path("model"))
-    assert (record.steps, record.held_out) == (4, ())
+    assert record.steps == 4
+    assert record.held_out == ()
     shutil.rmtree(load_settings().home / "jobs")
     sentinel("job", "pull", "1", "pulled", "--chat-template", "none", "--base", record.source.model)
     assert Path("pulled/chat_template.jinja").read_text() == Path("model/chat_template.jinja").read_text()
@@ -377,7 +384,9 @@ def test_a_follower_reads_of_a_stall_and_its_end_even_without_the_coordinator(
     sam.coordinator.stop()
     sam.market.net.advance_time(900)
     stalled = next(follower)
-    assert "stalled" in str(stalled) and "does not answer" in str(stalled) and stalled.seconds_left is None
+    assert "stalled" in str(stalled)
+    assert "does not answer" in str(stalled)
+    assert stalled.seconds_left is None
 
     sam.coordinator.start()
     assert json.loads(sentinel("job", "watch", "1", "--once", "--json"))["is_stalled"]
@@ -429,14 +438,16 @@ def test_a_swarm_with_local_steps_gives_the_result_of_its_local_run_and_is_conti
     for party in (sam.worker, second):
         sam.market.start_worker(party)
     reports = list(sam.client.follow(sam.post(quote), interval=0.5))
-    assert (reports[-1].step, reports[-1].notes) == (10, ())
+    assert reports[-1].step == 10
+    assert reports[-1].notes == ()
     record = sam.client.result(1, "model", with_updates=True)
 
     plan = plan_run(tiny_model(), "rows.jsonl", TrainOptions(**shape), load_settings())
     with closing(LocalRun(replace(plan, spec=record.spec), load_settings().runs_dir)) as run:
         list(run.train())
         local = run.write_result(Path("local"))
-    assert (record.end, record.held_out_loss) == (local.end, pytest.approx(local.held_out_loss, abs=1e-5))
+    assert record.end == local.end
+    assert record.held_out_loss == pytest.approx(local.held_out_loss, abs=1e-5)
     assert (record.first_loss, record.last_loss) == pytest.approx((local.first_loss, local.last_loss), abs=1e-5)
     assert sam.client.history(1).metrics == {at: pytest.approx(values, abs=1e-5) for at, values in run.metrics.items()}
     assert {name for name in local.files if record.files.get(name) != local.files[name]} <= {"README.md", "loss.csv"}

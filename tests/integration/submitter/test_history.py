@@ -151,7 +151,9 @@ def test_only_the_first_message_of_the_right_signer_counts(
     )
 
     history.refresh()
-    assert (history.losses, history.steps_seen, history.findings) == ({0: 5.0}, 1, [])
+    assert history.losses == {0: 5.0}
+    assert history.steps_seen == 1
+    assert history.findings == []
     assert [(point.steps, point.loss) for point in history.held_out] == [(0, 4.0)]
     assert len(history._stated) == 1
 
@@ -188,7 +190,9 @@ def test_audits_count_only_in_votes_for_the_record_on_the_chain(script: Scripted
 
     history.refresh()
     assert [(steps.steps, steps.record) for steps in history.unaudited] == [(((0, 1),), 2)]
-    assert (list(history.losses), history.steps_seen, history.diverged) == ([0, 1, 2], 3, False)
+    assert list(history.losses) == [0, 1, 2]
+    assert history.steps_seen == 3
+    assert not history.diverged
     name = f"worker {short_address(history.leases[script.lease].worker)}"
     assert describe_incidents(history)[:5] == [
         f"Step 5: the EMA check flagged {name} (l2 is 9.1, and the threshold is 1.2).",
@@ -235,13 +239,17 @@ def test_a_history_goes_on_when_the_coordinator_is_away_or_loses_its_storage(
     script.update(2, 3)
     script.vote(script.verifiers[0], script.record(1, last=True), reason=DIVERGED_REASON)
     history.refresh()
-    assert (history.losses, history.diverged) == ({0: 5.0, 1: 4.0, 2: 3.0}, True)
+    assert history.losses == {0: 5.0, 1: 4.0, 2: 3.0}
+    assert history.diverged
     assert pull_result(history, tmp_path / "result", source=source).best_steps is None
 
     late = JobHistory(market.chain, market.client, script.job_id)
     late.refresh()
     record = pull_result(late, tmp_path / "late", source=source)
-    assert (record.steps, record.first_loss, record.last_loss, record.held_out) == (3, None, 3.0, ())
+    assert record.steps == 3
+    assert record.first_loss is None
+    assert record.last_loss == 3.0
+    assert record.held_out == ()
     market.client.put_blob(script.job_id, chats().to_bytes())
     with pytest.raises(ConfigError, match="has lost updates"):
         pull_result(late, tmp_path / "updates", source=source, with_updates=True)
@@ -258,7 +266,8 @@ def test_an_unfit_record_is_named_and_the_job_can_be_closed(script: ScriptedJob)
 def test_a_job_that_fails_at_its_verifiers_has_not_diverged(script: ScriptedJob) -> None:
     script.vote(script.verifiers[0], script.record(1, last=True), reason="its process keeps crashing")
     script.history.refresh()
-    assert (script.history.diverged, script.history.failure) == (False, "its process keeps crashing")
+    assert not script.history.diverged
+    assert script.history.failure == "its process keeps crashing"
     assert describe_incidents(script.history) == []  # `Client.follow` raises the failure, so a note would repeat it.
 
 
@@ -272,7 +281,10 @@ def test_the_best_checkpoint_is_a_result_of_its_own(script: ScriptedJob, base: M
     folder = tmp_path / "result"
     record = pull_result(script.history, folder, source=RunSources(model=base.name))
     best = read_record(folder / BEST_FOLDER)
-    assert (record.best_steps, record.held_out_loss, best.steps, best.held_out_loss) == (2, 4.0, 2, 3.0)
+    assert record.best_steps == 2
+    assert record.held_out_loss == 4.0
+    assert best.steps == 2
+    assert best.held_out_loss == 3.0
     assert [best.checkpoint, record.checkpoint] == script.checkpoints[1:]
     for path in (folder, folder / BEST_FOLDER):
         assert verify_result(path, script.market.chain).confirmed_by_chain
@@ -317,4 +329,5 @@ def test_a_job_that_ends_early_gets_the_best_checkpoint_on_which_its_verifiers_a
     script.history.refresh()
 
     record = pull_result(script.history, tmp_path / "result", source=RunSources(model=base.name))
-    assert (record.best_steps, record.held_out_loss) == (2, None)
+    assert record.best_steps == 2
+    assert record.held_out_loss is None

@@ -79,20 +79,26 @@ def test_a_job_is_pulled_replayed_audited_and_continued(market: Market, base: Mo
     spec, verifier, folder = make_spec(base), market.start_verifier(), tmp_path / "result"
     market.start_worker()
     history = follow(market, market.post(spec, [verifier.party]))
-    assert (list(history.losses), history.steps_seen, describe_incidents(history)) == (list(range(10)), 10, [])
+    assert list(history.losses) == list(range(10))
+    assert history.steps_seen == 10
+    assert describe_incidents(history) == []
     assert [vote.record for vote in history.votes] == list(range(1, history.job.rounds + 1))
 
     run = pull_result(history, folder, source=RunSources(model=base.name), with_updates=True)
     receipt = read_receipt(folder)
-    assert (run.steps, list(receipt.records)) == (10, market.records(history.job.id))
-    assert (run.last_loss, run.held_out_loss) == (history.losses[9], history.held_out[-1].loss)
+    assert run.steps == 10
+    assert list(receipt.records) == market.records(history.job.id)
+    assert run.last_loss == history.losses[9]
+    assert run.held_out_loss == history.held_out[-1].loss
     rows = list(csv.DictReader((folder / "loss.csv").read_text().splitlines()))
     assert [float(row["train/loss"]) for row in rows[-10:]] == list(history.losses.values())
     assert all(float(row["train/grad_norm"]) > 0 for row in rows[-10:])
-    assert (float(rows[-1]["eval/loss"]), rows[-1]["step"]) == (run.held_out_loss, "10")
+    assert float(rows[-1]["eval/loss"]) == run.held_out_loss
+    assert rows[-1]["step"] == "10"
     assert spec.compute_class.id[:8] in (folder / "README.md").read_text()
     check = verify_result(folder, market.chain, num_audits=10)
-    assert (check.problems, check.confirmed_by_chain) == ((), True)
+    assert check.problems == ()
+    assert check.confirmed_by_chain
     assert "audited steps 1-10," in check.sentences[-1]
 
     start, blobs = run.end, read_checkpoint_blobs(folder, spec, run.checkpoint)
@@ -146,7 +152,8 @@ def test_two_stages_with_two_replicas_are_replayed_but_not_audited(
     assert (folder / "README.md").read_text().count("| 23.3 % |") == 2
 
     check = verify_result(folder, localnet.deploy().reader, replay=True)
-    assert (check.problems, check.confirmed_by_chain) == ((), False)
+    assert check.problems == ()
+    assert not check.confirmed_by_chain
     assert "does not have this job" in " ".join(check.sentences)
     with pytest.raises(ConfigError, match="cannot be audited afterwards"):
         replay_result(folder, num_audits=1)
@@ -182,9 +189,11 @@ def test_the_unaudited_steps_of_a_refuted_worker_are_named(market: Market, base:
 
     market.wait_until(is_ruled)
     (unaudited,) = history.unaudited
-    assert (unaudited.account, unaudited.record) == (cheat.party.account, 2)
+    assert unaudited.account == cheat.party.account
+    assert unaudited.record == 2
     assert unaudited.steps == ((0, 1), (0, 2), (0, 3))
-    assert (list(history.losses), history.steps_seen) == (list(range(10)), 10)
+    assert list(history.losses) == list(range(10))
+    assert history.steps_seen == 10
     notes = "\n".join(describe_incidents(history))
     for words in (
         "Step 6: worker",
@@ -200,7 +209,8 @@ def test_the_unaudited_steps_of_a_refuted_worker_are_named(market: Market, base:
     assert "**Warning.** " + unaudited.describe(1, history.spec) in (tmp_path / "last" / "README.md").read_text()
     assert unaudited.describe(1, history.spec) in verify_result(tmp_path / "last", market.chain).sentences
     pull_result(history, tmp_path / "clean", source=source, record=unaudited.record)
-    assert (read_receipt(tmp_path / "clean").unaudited, read_record(tmp_path / "clean").steps) == ((), 0)
+    assert read_receipt(tmp_path / "clean").unaudited == ()
+    assert read_record(tmp_path / "clean").steps == 0
     assert verify_result(tmp_path / "clean", market.chain).confirmed_by_chain
     with pytest.raises(ConfigError, match="record 99; name one from 2 to"):
         pull_result(history, tmp_path / "none", source=source, record=99)

@@ -88,7 +88,8 @@ class ChaosNetwork:
         ended = [name for name in SERVICES if self.machines[name].exit_code() is not None]
         for name in ended:
             machine = self.machines[name]
-            assert name in allowed and machine.exit_code() != FatalError.exit_code, machine.read_terminal()[-2000:]
+            assert name in allowed, machine.read_terminal()[-2000:]
+            assert machine.exit_code() != FatalError.exit_code, machine.read_terminal()[-2000:]
             machine.supervisor.restart(name)
         return ended
 

@@ -42,8 +42,10 @@ def test_a_sound_device_passes_with_each_kind_of_job(device: str, tmp_path: Path
     assert [(check["arithmetic"], check["name"]) for check in report["checks"]] == expected
     own_digests = {check["digest"] for check in report["checks"]} - set(KNOWN.values())
     assert len(own_digests) == len(expected) - len(KNOWN)
-    assert list(report["flops"]) == [*precisions, "portable"] and all(report["flops"].values())
-    assert (report["native"]["kind"], report["portable"]["id"]) == (device, portable_class().id)
+    assert list(report["flops"]) == [*precisions, "portable"]
+    assert all(report["flops"].values())
+    assert report["native"]["kind"] == device
+    assert report["portable"]["id"] == portable_class().id
     assert report["implementation"]["tensor_cores"] == (device == "cuda")
     assert json.loads((tmp_path / f"device-report-{device}.json").read_text()) == report
 
@@ -70,8 +72,11 @@ def test_a_step_that_differs_or_crashes_fails(tmp_path: Path, monkeypatch: pytes
     script_device(monkeypatch, fault)
     output = CommandLine(tmp_path)("doctor", "--device", "cpu", code=2).stdout
 
-    assert output.count("FAIL") == 3 and "run 2 gave" in output and KNOWN["steps/qwen3"][:16] in output
-    assert cpu_class().id in output and "bf16" not in output.partition("DIGEST")[2]
+    assert output.count("FAIL") == 3
+    assert "run 2 gave" in output
+    assert KNOWN["steps/qwen3"][:16] in output
+    assert cpu_class().id in output
+    assert "bf16" not in output.partition("DIGEST")[2]
     assert "no kernel in PATH for USER" in (tmp_path / "device-report-cpu.json").read_text()
 
 

@@ -42,7 +42,8 @@ def sentinel(tmp_path: Path) -> CommandLine:
 )
 def test_a_mistake_has_code_2_and_no_traceback(sentinel: CommandLine, args: list[str], part: str) -> None:
     output = sentinel(*args, code=2).output
-    assert part in output and "Traceback" not in output
+    assert part in output
+    assert "Traceback" not in output
     assert part in sentinel.json(*args, code=2)["error"]["message"]
 
 
@@ -55,7 +56,8 @@ def test_offline_refuses_dpo_from_a_config_file(sentinel: CommandLine, tmp_path:
 def test_a_home_that_cannot_be_made_is_named(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     output = CommandLine(tmp_path / "file" / "home")("key", "new", "alice", "--light", code=2).output
-    assert f"{tmp_path}/file/home/keys" in output and "Not a directory" in output
+    assert f"{tmp_path}/file/home/keys" in output
+    assert "Not a directory" in output
 
 
 @pytest.mark.parametrize(
@@ -75,7 +77,8 @@ def test_exit_codes(
 
     monkeypatch.setattr(Keystore, "identities", fail)
     output = sentinel("key", "list", code=code).output
-    assert part in output and "Traceback" not in output
+    assert part in output
+    assert "Traceback" not in output
     assert "Traceback" in sentinel("key", "list", code=code, SENTINEL_DEBUG="1").output
 
 
@@ -91,4 +94,5 @@ def test_a_closed_pipe_shows_no_traceback(tmp_path: Path, args: list[str], code:
     environment = os.environ | {"SENTINEL_HOME": str(tmp_path)}
     result = subprocess.run(command, stdout=writer, stderr=subprocess.PIPE, env=environment, check=False)
     os.close(writer)
-    assert (result.returncode, result.stderr) == (code, b"")
+    assert result.returncode == code
+    assert result.stderr == b""

@@ -35,7 +35,8 @@ def test_amounts(exact: str, shown: str) -> None:
 def test_a_brief_amount_can_be_spent_or_is_enough(exact: str, held: str, needed: str) -> None:
     use_currency(TEST_CURRENCY)
     amount = parse_amount(exact)
-    assert (brief_amount(amount), brief_amount(amount, is_needed=True)) == (f"{held} TEST", f"{needed} TEST")
+    assert brief_amount(amount) == f"{held} TEST"
+    assert brief_amount(amount, is_needed=True) == f"{needed} TEST"
 
 
 def test_json_keeps_large_amounts_exact() -> None:

@@ -16,7 +16,9 @@ def test_defaults(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert settings.home == Path.home() / ".sentinel"
     assert settings.network_file == settings.home / "network.json"
     assert settings.keys_dir == settings.home / "keys"
-    assert (settings.rpc, settings.coordinator, settings.confirmations) == ((), None, None)
+    assert settings.rpc == ()
+    assert settings.coordinator is None
+    assert settings.confirmations is None
     assert settings.password.read() is None
     assert not settings.debug
 

@@ -29,7 +29,8 @@ def tune(*arguments: str, answer: str = "") -> Result:
 def test_it_stops_after_the_quote_without_an_error(arguments: tuple[str, ...], answer: str) -> None:
     result = tune(*arguments, answer=answer)
     assert result.exit_code == 0, result.output
-    assert "Columns not used: id\\x1b[2J, label." in result.output and "learns a<|end|>" in result.output
+    assert "Columns not used: id\\x1b[2J, label." in result.output
+    assert "learns a<|end|>" in result.output
     assert ("Start?" in result.output) == (not arguments)
     assert result.output.endswith("Nothing was started.\n")
     assert not [word for word in ("class", "paid", "verifier", "job") if word in result.output]
@@ -50,7 +51,8 @@ def test_it_stops_after_the_quote_without_an_error(arguments: tuple[str, ...], a
 )
 def test_a_mistake_gets_a_sentence(arguments: tuple[str, ...], sentence: str) -> None:
     result = tune(*arguments)
-    assert result.exit_code == 2 and sentence in result.output
+    assert result.exit_code == 2
+    assert sentence in result.output
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
@@ -60,7 +62,8 @@ def test_flags_override_the_config_file(encoding: str) -> None:
     quote = json.loads(tune("--config", "job.toml", "--bits", "4", "--batch-size", "3", "--dry-run", "--json").stdout)
     job = quote["spec"]
     assert [job["training"][name] for name in ("steps", "bits", "batch_size", "weight_decay")] == [30, 4, 3, 0]
-    assert (job["training"]["eval_steps"], job["seed"]) == (2, 7)
+    assert job["training"]["eval_steps"] == 2
+    assert job["seed"] == 7
     assert quote["started"] is False
     assert quote["data"]["example"][-1] == {"text": "a<|end|>", "learned": True}
 
@@ -80,13 +83,16 @@ def test_flags_override_the_config_file(encoding: str) -> None:
 def test_a_wrong_config_file_is_explained(content: bytes, sentence: str) -> None:
     Path("job.toml").write_bytes(content)
     result = tune("--config", "job.toml", "--dry-run")
-    assert result.exit_code == 2 and sentence in result.output
+    assert result.exit_code == 2
+    assert sentence in result.output
 
 
 def test_a_bad_option_is_refused_before_the_model_is_looked_for() -> None:
     for flags in (("--beta1", "1"), ("--held-out", "2"), ("--device", "nowhere"), ("--out", "rows.json")):
         result = CliRunner().invoke(cli, ["tune", "./no-such-model", "no-such-data", *flags])
-        assert result.exit_code == 2 and flags[1] in result.output and "no-such" not in result.output
+        assert result.exit_code == 2
+        assert flags[1] in result.output
+        assert "no-such" not in result.output
 
 
 def test_the_result_is_printed_before_metrics_that_do_not_fit_are_skipped(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -39,7 +39,8 @@ def test_a_peer_is_classified_by_its_address(peer: str, client: ClientAddress) -
 )
 def test_a_client_behind_a_proxy_cannot_choose_its_address(header: str, address: str) -> None:
     client = resolve_forwarded_for(classify_peer("10.0.0.1", SETTINGS), header, SETTINGS)
-    assert (client.ip, client.is_exempt) == (address, False)
+    assert client.ip == address
+    assert not client.is_exempt
 
 
 def test_a_bucket_fills_at_its_rate_up_to_its_burst() -> None:

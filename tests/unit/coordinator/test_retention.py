@@ -29,9 +29,12 @@ def test_metadata_does_not_disguise_an_update() -> None:
 def test_updates_and_checkpoints_are_told_apart() -> None:
     ones = torch.ones(BLOCK_SIZE)
     checkpoint = Checkpoint(weights=ones, first_moment=ones, second_moment=ones, step=0).to_bytes()
-    assert (is_part_of_checkpoint(checkpoint), is_update(checkpoint)) == (True, False)
+    assert is_part_of_checkpoint(checkpoint)
+    assert not is_update(checkpoint)
     for bits in (2, 32):
         update = encode_update(Update((MicrobatchOutput(losses=ones),), quantize_gradient(ones, bits)))
-        assert (is_part_of_checkpoint(update), is_update(update)) == (False, True)
+        assert not is_part_of_checkpoint(update)
+        assert is_update(update)
         merged = encode_merged(quantize_gradient(ones, bits))
-        assert (is_part_of_checkpoint(merged), is_update(merged)) == (True, False)
+        assert is_part_of_checkpoint(merged)
+        assert not is_update(merged)

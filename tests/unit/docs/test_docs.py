@@ -109,7 +109,8 @@ def test_pages_that_the_code_names_exist() -> None:
 @pytest.mark.parametrize("page", PAGES, ids=name_of)
 def test_no_placeholder_is_left(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
-    assert text.startswith("# ") and text.endswith("\n")
+    assert text.startswith("# ")
+    assert text.endswith("\n")
     assert not re.search(r"@@\w+@@|\bTODO\b|\bTBD\b|\bFIXME\b", text)
     assert text.count("\n```") % 2 == 0 or text.startswith("```"), "a block of code is not closed"
 

@@ -32,7 +32,8 @@ def test_the_first_message_of_the_workers_own_key_counts_until_a_record_passes_i
     assert find_compute_ms() is None
     for compute_ms in (2, 3):
         job.post(job.workers[FIRST], update.model_copy(update={"compute_ms": compute_ms}))
-        assert (find_compute_ms(), feed.has_signed_twice(lease)) == (2, compute_ms == 3)
+        assert find_compute_ms() == 2
+        assert feed.has_signed_twice(lease) == (compute_ms == 3)
 
     feed.forget_recorded([1])
     assert find_compute_ms() is None

@@ -71,7 +71,8 @@ def test_a_verifier_waits_for_its_disk_and_then_goes_on(
         table.refresh(1)
         monkeypatch.setattr("verifier.jobs.inspect_job", fault)
         assert [try_again() for _ in range(3)] == ["checking"] * 3
-        assert len(caplog.records) == 1 and "Traceback" not in caplog.text
+        assert len(caplog.records) == 1
+        assert "Traceback" not in caplog.text
         monkeypatch.setattr("verifier.jobs.inspect_job", lambda *_: Inspection(spec=job.spec, demand=Resources()))
         assert try_again() == "accepted"
 
@@ -103,7 +104,8 @@ def test_a_worker_that_was_dropped_while_its_disk_failed_says_so_once(
         worker.resume_slots()
     job.wait_for_record()
 
-    assert not worker.resume_slots() and not worker.resume_slots()
+    assert not worker.resume_slots()
+    assert not worker.resume_slots()
     assert caplog.text.count("this worker was dropped") == 1
 
 
@@ -123,7 +125,8 @@ def test_a_worker_claims_only_with_room_for_a_round(post_job: StartJob, monkeypa
     monkeypatch.setattr(worker, "_hold_slot", Mock())
     with monkeypatch.context() as patch:
         patch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=1000))
-        assert not worker.serve_best_job() and "disk" in read_reason(job, participant)
+        assert not worker.serve_best_job()
+        assert "disk" in read_reason(job, participant)
     job.clock.advance(60)
     offer(job)
     assert worker.serve_best_job()

@@ -80,7 +80,8 @@ def test_a_machine_streams_only_if_it_must(role: rank.Role, name: str, quantizat
 
 def test_the_child_takes_the_threads_of_the_jobs_class(lora: ModelSection) -> None:
     two_threads = native_class(Devices(), threads=2)
-    assert (two_threads.threads, native_class(Devices())) == (2, cpu_class())
+    assert two_threads.threads == 2
+    assert native_class(Devices()) == cpu_class()
     assert two_threads.id != cpu_class().id
     with JobProcess(replace(make_job_spec(lora), compute_class=two_threads), [0], Devices()) as process:
         assert process.call(torch.get_num_threads) == [2]

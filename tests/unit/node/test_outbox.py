@@ -49,7 +49,8 @@ def test_tensors_overtake_an_update_and_each_other(tmp_path: Path) -> None:
         coordinator.may_end[blob].set()
         threads[blob].join()
     assert coordinator.arrived == [b"second", b"first", b"update"]
-    assert outbox.is_empty("feed") and not outbox.is_empty("a new feed")
+    assert outbox.is_empty("feed")
+    assert not outbox.is_empty("a new feed")
 
 
 def test_an_upload_in_the_background_yields_to_an_update(tmp_path: Path) -> None:

@@ -47,7 +47,8 @@ def test_a_message_names_its_signer_and_a_change_names_another() -> None:
     envelope = sign_message(KEY, VOTE).envelope
     changed = Envelope(text=envelope.text.replace('"last":false', '"last":true'), signature=envelope.signature)
 
-    assert (open_envelope(envelope).message, open_envelope(envelope).signer) == (VOTE, KEY.address)
+    assert open_envelope(envelope).message == VOTE
+    assert open_envelope(envelope).signer == KEY.address
     assert open_envelope(changed).signer != KEY.address
 
 

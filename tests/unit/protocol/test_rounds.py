@@ -61,7 +61,8 @@ def test_a_single_replica_continues_until_a_member_changes() -> None:
     (same,) = plan_round(JOB, spec, make_record(first_leases(0, 1), (10,), work), "5" * 64).replicas
     (changed,) = plan_round(JOB, spec, make_record((*first_leases(0), LeaseId(1, 2)), (10,), work), "5" * 64).replicas
 
-    assert (same.run, same.previous) == (start.run, ("0" * 64, "1" * 64))
+    assert same.run == start.run
+    assert same.previous == ("0" * 64, "1" * 64)
     assert changed.run != start.run
     assert changed.previous == ("5" * 64,) * 2
 
@@ -98,7 +99,8 @@ def test_a_record_pays_each_stage_for_the_accepted_steps_only() -> None:
         Work(slot=2, lease=1, steps=3, newest_update=newest[0]),
         Work(slot=3, lease=1, steps=3, newest_update=newest[1]),
     )
-    assert (record.parent, record.cursors) == (PARENT, (20, 33))
+    assert record.parent == PARENT
+    assert record.cursors == (20, 33)
 
 
 def test_workers_of_similar_speed_share_a_pipeline_and_the_fastest_reads_the_oldest_batch() -> None:
@@ -155,7 +157,8 @@ def test_a_verifier_that_saw_a_timeout_also_signs_the_record_without_it() -> Non
     strict, lenient = decide_ends(spec, plan, job, [1, 0], is_cut=True, timed_out={LeaseId(1, 1): "silent"})
 
     assert [lenient] == decide_ends(spec, plan, job, [1, 0], is_cut=True)
-    assert (list(strict.dropped), strict.roster) == ([LeaseId(1, 1)], (GAP, *first_leases(0)))
+    assert list(strict.dropped) == [LeaseId(1, 1)]
+    assert strict.roster == (GAP, *first_leases(0))
 
 
 def test_a_drop_takes_only_its_own_slot_off_the_roster() -> None:

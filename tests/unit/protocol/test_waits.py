@@ -44,9 +44,13 @@ def awaiting(seconds: int, worker: LeaseId = FIRST) -> SeenStatus:
 def test_before_the_acceptance_it_names_refusals_and_the_verifiers_that_have_not_decided() -> None:
     job = accepted_job(verifiers=3, rounds=0)
     wait = describe(job, verifier_status("accepted", 0), verifier_status("refused", 1, reason="no disk"))
-    assert "no disk" in wait and B in wait and C in wait and A not in wait
+    assert "no disk" in wait
+    assert B in wait
+    assert C in wait
+    assert A not in wait
     hopeless = describe(job, *(verifier_status("refused", number, reason="no disk") for number in (0, 1)))
-    assert A in hopeless and C not in hopeless
+    assert A in hopeless
+    assert C not in hopeless
 
 
 def test_a_vacancy_gives_the_commonest_reasons_of_the_workers_that_skip_the_job() -> None:
@@ -72,7 +76,9 @@ def test_a_job_waits_only_for_verifiers_that_its_threshold_needs() -> None:
     assert not describe(job, working, verifier_status("working", 1), verifier_status("queued", 2, reason="full"))
     assert "full" in describe(job, working, verifier_status("queued", 2, reason="full"))
     silent = describe(job, working, verifier_status("working", 1, age=100))
-    assert B in silent and C in silent and A not in silent
+    assert B in silent
+    assert C in silent
+    assert A not in silent
     assert not describe(replace(job, time=job.ends_at))
 
 
@@ -120,7 +126,8 @@ def test_a_job_is_stalled_once_its_limit_has_passed_on_the_chain_or_in_a_halt(jo
     working = verifier_status("working")
     assert not explain(job, working, seconds=limit).is_stalled
     for wait in (explain(job, working, seconds=limit + 1), explain(job, working, seconds=1, halt=limit)):
-        assert wait.is_stalled and "stalled" in (wait.text or "")
+        assert wait.is_stalled
+        assert "stalled" in (wait.text or "")
 
 
 @pytest.mark.parametrize(
@@ -132,7 +139,8 @@ def test_no_record_is_due_before_a_replica_is_complete_or_after_the_job_is_close
 
 def test_more_empty_records_than_a_reader_looks_back_are_no_progress() -> None:
     times = range(1000, 1000 + MAX_RECORD_TIMES)
-    assert (find_progress_time(times[:-1]), find_progress_time(times)) == (1004, 0)
+    assert find_progress_time(times[:-1]) == 1004
+    assert find_progress_time(times) == 0
 
 
 def test_slow_audits_are_no_stall() -> None:

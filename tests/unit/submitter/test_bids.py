@@ -102,7 +102,8 @@ def test_a_large_model_goes_to_the_cheapest_gpu_that_holds_it() -> None:
     )
     request = replace(request, rules=online_rules(*others, right, verifier))
     match = plan_job(request).workers
-    assert match is not None and [bid.listing for bid in match.expected] == [right]
+    assert match is not None
+    assert [bid.listing for bid in match.expected] == [right]
     assert match.rejections.total() == 1
 
 

@@ -68,7 +68,8 @@ def test_the_cheapest_class_that_can_be_served_is_chosen(
     listings: list[Listing], options: dict[str, Any], expected: ComputeClass
 ) -> None:
     quoted = quote_online(*listings, **options)
-    assert quoted.spec.compute_class == expected and str(expected) in summary_text(quoted)
+    assert quoted.spec.compute_class == expected
+    assert str(expected) in summary_text(quoted)
     assert quoted.spec.training.precision == ("bf16" if expected == GPU else "fp32")
 
 
@@ -88,7 +89,8 @@ def test_the_quote_says_why_the_other_class_has_no_offer() -> None:
 
 def test_a_worker_of_another_class_makes_no_bid() -> None:
     bids = quote_online(VERIFIER, WORKER, OTHER_WORKER, compute_class="native").plan.workers
-    assert bids is not None and [bid.listing for bid in bids.bids] == [WORKER]
+    assert bids is not None
+    assert [bid.listing for bid in bids.bids] == [WORKER]
     assert bids.rejections.total() == 1
 
 
@@ -96,7 +98,8 @@ def test_a_worker_of_another_class_makes_no_bid() -> None:
 def test_a_real_id_with_false_fields_is_another_class(lie: dict[str, Any]) -> None:
     liar = listing(5, 9, classes=(replace(CPU, **lie),))
     bids = quote_online(VERIFIER, liar, WORKER).plan.workers
-    assert bids is not None and [bid.listing for bid in bids.bids] == [WORKER]
+    assert bids is not None
+    assert [bid.listing for bid in bids.bids] == [WORKER]
 
 
 @pytest.mark.parametrize(
@@ -189,4 +192,5 @@ def test_a_listing_without_a_portable_speed_does_not_offer_that_class(speed: int
     hostile = Listing.from_bytes(listing(5, 1, classes=(OTHER_CPU, PORTABLE), portable_flops=speed).to_bytes())
     assert hostile.machine.classes == (OTHER_CPU,)
     bids = quote_online(VERIFIER, OTHER_WORKER, hostile).plan.workers
-    assert bids is not None and [bid.listing for bid in bids.bids] == [OTHER_WORKER]
+    assert bids is not None
+    assert [bid.listing for bid in bids.bids] == [OTHER_WORKER]

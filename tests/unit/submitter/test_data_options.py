@@ -45,7 +45,8 @@ def test_a_batch_size_that_cannot_be_met_is_named() -> None:
 def test_a_job_without_held_out_data_measures_nothing() -> None:
     first = quote(held_out=0, eval_sequences=5)
     spec = JobSpec.from_bytes(first.spec.to_bytes())
-    assert (spec.training.eval_sequences, len(read_corpus(spec, first.data).train)) == (0, len(ROWS))
+    assert spec.training.eval_sequences == 0
+    assert len(read_corpus(spec, first.data).train) == len(ROWS)
     assert continue_from(first).spec.training.eval_sequences == 0
     with pytest.raises(ConfigError, match="held-out"):
         read_corpus(replace(spec, training=replace(spec.training, eval_sequences=1)), first.data)
@@ -83,7 +84,10 @@ def test_a_continued_job_keeps_what_the_user_gave_but_not_the_defaults() -> None
     given = quote(steps=400, eval_steps=7, num_audits=90, microbatch_size=2, num_verifiers=3, keep_history=True)
     second = continue_from(continue_from(given, eval_steps=9))
     spec = second.spec
-    assert (spec.training.eval_steps, spec.training.microbatch_size, spec.verification.num_audits) == (9, 2, 90)
-    assert (len(second.terms.verifiers), spec.rounds.keep_history) == (3, True)
+    assert spec.training.eval_steps == 9
+    assert spec.training.microbatch_size == 2
+    assert spec.verification.num_audits == 90
+    assert len(second.terms.verifiers) == 3
+    assert spec.rounds.keep_history
     assert len(continue_from(given, num_verifiers=1).terms.verifiers) == 1
     assert continue_from(quote(steps=400), steps=20).spec.training.eval_steps <= 10

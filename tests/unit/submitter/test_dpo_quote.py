@@ -56,7 +56,8 @@ def test_a_continued_job_keeps_the_objective(base: Path, tmp_path: Path) -> None
     first = quote(base, write_rows(tmp_path / "pairs.jsonl", ROWS), objective_args={"beta": 0.2})
     assert rebuild_data(first.spec, first.source) == first.data
     training = continue_from(first).spec.training
-    assert (training.objective, training.objective_args) == ("dpo", {"beta": 0.2})
+    assert training.objective == "dpo"
+    assert training.objective_args == {"beta": 0.2}
     with pytest.raises(UserError, match="objective cannot become 'sft'"):
         continue_from(first, objective="sft")
 

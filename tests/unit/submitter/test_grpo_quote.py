@@ -55,7 +55,8 @@ def test_the_data_has_each_prompt_with_its_reference_answer(base: Path) -> None:
     training = quoted.spec.training
     assert training.sampling is not None
     assert training.sampling.stop_tokens[-1] == tokenizer.eos_token_id
-    assert (training.batch_size, training.steps) == (16, -(-2 * len(corpus.train) // 4))
+    assert training.batch_size == 16
+    assert training.steps == -(-2 * len(corpus.train) // 4)
     assert "loss is computed on" not in summary_text(quoted)
 
 
@@ -131,7 +132,8 @@ def test_a_continued_job_keeps_its_rewards(base: Path, tmp_path: Path) -> None:
     first = quote(base, write_rows(tmp_path / "sums.jsonl", ROWS), group_size=4, temperature=0.7)
     assert rebuild_data(first.spec, first.source) == first.data
     second = continue_from(first, metrics=["number"])
-    assert (second.spec.training.sampling, second.samples) == (first.spec.training.sampling, first.samples)
+    assert second.spec.training.sampling == first.spec.training.sampling
+    assert second.samples == first.samples
     for name, value in (("max_tokens", 9), ("temperature", 1)):
         with pytest.raises(UserError, match=f"{name} cannot become"):
             continue_from(first, **{name: value})
@@ -192,7 +194,8 @@ def test_a_job_with_code(base: Path, tmp_path: Path) -> None:
     plain, first = quote(base, steps=9), quote(base, steps=9, rewards=[write_reward(tmp_path, LENGTHS)])
     edited = quote(base, steps=9, rewards=[write_reward(tmp_path, f"pass; {LENGTHS}")])
     assert edited.fingerprint != first.fingerprint
-    assert "source" in summary_text(first) and "source" not in summary_text(plain)
+    assert "source" in summary_text(first)
+    assert "source" not in summary_text(plain)
 
     limit, machine = time_limit_seconds(first.spec.training.batch_size), first.workload.worker
     for seconds in (worker_seconds, verifier_seconds):

@@ -41,7 +41,8 @@ def quote_texts(model: Path, **options: Any) -> Quote:
 
 def test_8b_at_2048_tokens_gets_a_quote_for_a_gpu_of_24_gb(models: dict[str, Path]) -> None:
     quoted = quote_texts(models["8B"], rules=network("24gb"), verifiers=VERIFIERS)
-    assert quoted.spec.training.precision == "bf16" and stage_device_bytes(quoted.spec) < 24e9
+    assert quoted.spec.training.precision == "bf16"
+    assert stage_device_bytes(quoted.spec) < 24e9
     assert max(map(len, str(quoted).splitlines())) <= 80
     assert "on its GPU and" in summary_text(quoted)
 
@@ -81,10 +82,12 @@ def test_a_model_is_streamed_from_a_fast_disk_and_split_on_a_slow_one() -> None:
         return plan_job(make_job_request("Llama-3.1-8B", machine))
 
     streamed = plan_8b(disk_speed=10**10)
-    assert streamed.spec.parallelism.stages == 1 and streamed.workload.streaming
+    assert streamed.spec.parallelism.stages == 1
+    assert streamed.workload.streaming
     for uplink, activation_bits in ((2 * 10**7, 4), (10**10, None)):
         split = plan_8b(disk_speed=2 * 10**8, uplink=uplink)
-        assert split.spec.parallelism.stages > 1 and not split.workload.streaming
+        assert split.spec.parallelism.stages > 1
+        assert not split.workload.streaming
         assert split.spec.training.activation_bits == activation_bits
 
 
@@ -114,7 +117,9 @@ def test_slow_steps_get_long_rounds_and_few_checkpoints() -> None:
     assert not plan.spec.rounds.keep_history
     rounds = plan_rounds(workload, training, Options(keep_history=True))
     step_seconds = workload.step_seconds(training.batch_size, training.bits)
-    assert rounds.keep_history and rounds.steps == 8 and rounds.seconds >= 8 * step_seconds > 300
+    assert rounds.keep_history
+    assert rounds.steps == 8
+    assert rounds.seconds >= 8 * step_seconds > 300
     assert workload.checkpoint_seconds() <= 0.1 * rounds.checkpoint_steps * step_seconds
 
 
@@ -138,4 +143,5 @@ def test_default_steps_keep_a_gpu_busy() -> None:
 @pytest.mark.parametrize(("num_rows", "batch_size", "steps"), [(160, 8, 60), (2000, 30, 200)])
 def test_a_small_dataset_keeps_its_updates_on_a_gpu(num_rows: int, batch_size: int, steps: int) -> None:
     _, training = plan_short_rows(num_rows)
-    assert (training.batch_size, training.steps) == (batch_size, steps)
+    assert training.batch_size == batch_size
+    assert training.steps == steps

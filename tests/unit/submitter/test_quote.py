@@ -49,7 +49,9 @@ def test_defaults(epochs: int) -> None:
     held_out_passes = 1 + -(-training.steps // training.eval_steps)
     assert held_out_passes >= 3
     assert held_out_passes * training.eval_sequences / 2 <= training.steps * training.batch_size / 10
-    assert (training.bits, quoted.spec.verification.audit, quoted.spec.verification.num_audits) == (8, "sample", 20)
+    assert training.bits == 8
+    assert quoted.spec.verification.audit == "sample"
+    assert quoted.spec.verification.num_audits == 20
     assert plan(epochs=epochs).spec.training == training
 
 
@@ -59,7 +61,8 @@ def test_long_examples_do_not_set_the_size_of_all_steps() -> None:
     corpus = read_corpus(quoted.spec, quoted.data)
     batches = [train_batch(quoted.spec, corpus, 0, cursor) for cursor in range(21)]
     tokens = sorted(sum(microbatch.tokens.numel() for microbatch in batch.microbatches) for batch in batches)
-    assert quoted.spec.model.seq_len > 960 and tokens[10] < 300
+    assert quoted.spec.model.seq_len > 960
+    assert tokens[10] < 300
     assert quoted.spec.training.steps >= plan().spec.training.steps
 
 
@@ -71,7 +74,8 @@ def test_a_slow_uplink_enlarges_the_step_and_then_takes_fewer_bits(base: Path) -
     assert computing_share(slowest.workload, slowest.spec) < 0.5 < computing_share(fast.workload, fast.spec)
     assert f"keeps {100 * computing_share(slowest.workload, slowest.spec):.0f} %" in summary_text(slowest)
     given = quote(base, rules=network(uplink=10**6), batch_size=3, bits=32).spec.training
-    assert (given.batch_size, given.bits) == (3, 32)
+    assert given.batch_size == 3
+    assert given.bits == 32
 
 
 def test_a_slow_audit_does_not_set_the_size_of_a_step(base: Path) -> None:
@@ -101,14 +105,17 @@ def test_the_summary_says_what_a_person_must_know(base: Path) -> None:
 
 def test_the_summary_says_what_the_coordinator_stores(base: Path) -> None:
     pruned, kept = (quote(base, steps=5000, keep_history=keep) for keep in (False, True))
-    assert "--keep-history" in summary_text(pruned) and "--keep-history" not in summary_text(kept)
+    assert "--keep-history" in summary_text(pruned)
+    assert "--keep-history" not in summary_text(kept)
     assert format_gigabytes(planned_storage_bytes(kept.spec, 1)) in summary_text(kept)
 
 
 def test_the_job_file_has_no_local_path_and_its_base_is_found_by_digest(base: Path, tmp_path: Path) -> None:
     quoted = quote(base, lora_rank=4)
     spec = with_base_digest(quoted.spec, quoted.source).checked()
-    assert (spec.model.name, spec.model.lora_alpha, quoted.source.model) == (base.name, 8, str(base))
+    assert spec.model.name == base.name
+    assert spec.model.lora_alpha == 8
+    assert quoted.source.model == str(base)
     assert str(tmp_path.parent).encode() not in spec.to_bytes()
     require_base_model(spec.model)
 
@@ -165,13 +172,16 @@ def test_the_tokenizer_of_another_model_is_refused(tmp_path: Path) -> None:
 def test_a_continued_job_keeps_the_schedule_and_the_order_of_the_data() -> None:
     first = plan(steps=40, batch_size=3, learning_rate=0.002, beta2=0.99, seed=5, bits=4)
     second = continue_from(first).spec
-    assert (second.training.steps, second.training.bits, second.data) == (38, 4, first.spec.data)
+    assert second.training.steps == 38
+    assert second.training.bits == 4
+    assert second.data == first.spec.data
     continued, whole = training_config(second), training_config(first.spec)
     assert list(map(continued.learning_rate_at, range(38))) == list(map(whole.learning_rate_at, range(2, 40)))
     corpus = read_corpus(second, first.data)
     expected, actual = train_batch(first.spec, corpus, 0, 7), train_batch(second, corpus, 0, 5)
     assert actual.microbatches[0].tokens.equal(expected.microbatches[0].tokens)
-    assert (second.training.beta2, continue_from(first, beta2=0.95).spec.training.beta2) == (0.99, 0.95)
+    assert second.training.beta2 == 0.99
+    assert continue_from(first, beta2=0.95).spec.training.beta2 == 0.95
     assert continue_from(first, seed=5, lora_rank=16, steps=None).spec == second
     for name, value in (("stages", 2), ("seed", 0), ("held_out", "other.jsonl")):
         with pytest.raises(UserError, match=f"{name} cannot become {value!r}"):
@@ -186,7 +196,9 @@ def test_each_inherited_option_is_found_in_the_earlier_job() -> None:
     for name, declared in get_options(Options).items():
         if declared.inherit == "resolved" and declared.group != GRPO:
             assert getattr(options, name) is not None, name
-    assert (options.replicas, options.keep_history, options.eps) == (2, True, 1e-6)
+    assert options.replicas == 2
+    assert options.keep_history
+    assert options.eps == 1e-6
 
 
 def test_a_continued_job_still_audits_every_step() -> None:

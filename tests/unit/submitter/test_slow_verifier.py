@@ -32,14 +32,17 @@ def plan(slowdown: float = 1, **options: Any) -> JobPlan:
 
 def test_audits_and_evaluations_fall_with_the_speed_of_the_verifier() -> None:
     fast, middle, slow = (plan(slowdown).spec for slowdown in (1 / 30, 1 / 3, 1))
-    assert (fast.verification.num_audits, slow.verification.num_audits) == (20, 0)
+    assert fast.verification.num_audits == 20
+    assert slow.verification.num_audits == 0
     assert count_audits(fast) > count_audits(middle) > count_audits(slow) >= slow.training.steps / slow.rounds.steps
     assert count_evaluations(fast.training) > count_evaluations(slow.training) >= 2
 
 
 def test_what_the_options_give_is_kept() -> None:
     spec = plan(num_audits=7, round_steps=9, eval_sequences=5).spec
-    assert (spec.verification.num_audits, spec.rounds.steps, spec.training.eval_sequences) == (7, 9, 5)
+    assert spec.verification.num_audits == 7
+    assert spec.rounds.steps == 9
+    assert spec.training.eval_sequences == 5
 
 
 def test_the_worker_is_paid_for_its_waits() -> None:
@@ -76,7 +79,8 @@ def test_a_fast_verifier_gets_its_own_plan() -> None:
     admitted = (online.verifiers[0].account, fast.account)
     rules = replace(request.rules, admitted=admitted, online=replace(online, verifiers=(*online.verifiers, fast)))
     planned = plan_job(replace(request, rules=rules))
-    assert (planned.verifier_accounts, planned.spec.verification.num_audits) == ((fast.account,), 20)
+    assert planned.verifier_accounts == (fast.account,)
+    assert planned.spec.verification.num_audits == 20
 
 
 def test_short_periods_get_a_warning() -> None:

@@ -46,7 +46,8 @@ def test_the_jobs_of_the_paper_are_accepted(name: str, slots: int, verifier_gb: 
     plan = plan_job(request)
     terms = plan_terms(plan, request.options, request.rules)
 
-    assert (terms.stages * terms.replicas, terms.steps) == (slots, 16 * 5000)
+    assert terms.stages * terms.replicas == slots
+    assert terms.steps == 16 * 5000
     assert plan.workload.verifier.host_bytes == verifier_gb * 10**9
     assert find_storage_excess(plan.spec, 1, CoordinatorSettings(directory=tmp_path).caps) is None
     assert plan.seconds < terms.deadline
@@ -63,7 +64,8 @@ def test_home_links_get_local_steps_and_keep_most_of_their_speed(home: JobPlan) 
 
 def test_local_steps_need_enough_rounds_and_a_clear_gain() -> None:
     short = plan_job(request_at_home(steps=1001, batch_size=32)).spec.training
-    assert (short.local_steps, short.steps) == (10, 1010)
+    assert short.local_steps == 10
+    assert short.steps == 1010
     assert plan_job(request_at_home(link=GIGABIT, batch_size=4096)).spec.training.local_steps == 1
 
 
@@ -120,7 +122,8 @@ def test_a_swarm_that_no_machine_can_carry_is_refused(rules: dict[str, Any], opt
 def test_a_worker_refuses_a_swarm_in_which_it_cannot_catch_up(home: JobPlan) -> None:
     spec, machine = home.spec, home.workload.worker
     rare = replace(spec, rounds=replace(spec.rounds, checkpoint_steps=spec.training.steps, timeout_seconds=120))
-    assert estimates.is_fast_enough(spec, machine) and not estimates.is_fast_enough(rare, machine)
+    assert estimates.is_fast_enough(spec, machine)
+    assert not estimates.is_fast_enough(rare, machine)
 
 
 def test_a_worker_asks_for_the_planned_wait_whatever_its_own_link(home: JobPlan) -> None:

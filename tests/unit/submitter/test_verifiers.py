@@ -76,7 +76,8 @@ def test_a_private_model_goes_to_machines_that_have_named_the_submitter(tmp_path
     worker, willing = listing(2, 50, **named), verifier(92, 50, **named)
     quoted = quote(online_rules(WORKER, worker, verifier(91), willing), folder)
     assert quoted.terms.verifiers == (willing.account,)
-    assert quoted.plan.workers is not None and [bid.listing for bid in quoted.plan.workers.bids] == [worker]
+    assert quoted.plan.workers is not None
+    assert [bid.listing for bid in quoted.plan.workers.bids] == [worker]
     with pytest.raises(ConfigError, match=f"--private-for {SUBMITTER}"):
         quote(online_rules(worker, verifier(91)), folder, verifiers=[verifier(91).account])
 

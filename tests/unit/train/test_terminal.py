@@ -20,8 +20,10 @@ def print_progress() -> None:
 def test_a_pipe_gets_about_ten_plain_lines(capsys: pytest.CaptureFixture[str]) -> None:
     print_progress()
     output = capsys.readouterr().out
-    assert "\x1b" not in output and output.count("[red]x[/blue] :bug: \\x1b[2J\n") == 1
-    assert output.count("/100") == 11 and output.endswith("step 100/100  loss 2.000\n")
+    assert "\x1b" not in output
+    assert output.count("[red]x[/blue] :bug: \\x1b[2J\n") == 1
+    assert output.count("/100") == 11
+    assert output.endswith("step 100/100  loss 2.000\n")
 
 
 def test_a_wait_gets_one_line_each_time_it_changes(capsys: pytest.CaptureFixture[str]) -> None:
@@ -47,5 +49,7 @@ def test_a_terminal_gets_a_bar(capsys: pytest.CaptureFixture[str], monkeypatch: 
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
     print_progress()
     output = capsys.readouterr().out
-    assert "━" in output and "step 57/100" in output
-    assert "\x1b[2J" not in output and output.count("[red]x[/blue] :bug: \\x1b[2J\n") == 1
+    assert "━" in output
+    assert "step 57/100" in output
+    assert "\x1b[2J" not in output
+    assert output.count("[red]x[/blue] :bug: \\x1b[2J\n") == 1

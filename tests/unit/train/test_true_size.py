@@ -109,9 +109,11 @@ def test_8b_at_24_gb(tmp_path: Path) -> None:
 @pytest.mark.soak
 def test_8b_at_12_gb(tmp_path: Path) -> None:
     outcome = tune(tmp_path, 12, QWEN3_8B, *METRIC, length=2000, held_out=4)
-    assert "streamed" in outcome.text and "metrics will be skipped" in outcome.text
+    assert "streamed" in outcome.text
+    assert "metrics will be skipped" in outcome.text
     refusal = generate(tmp_path, 12, code=2)
-    assert "--device cpu" in refusal.text and refusal.peak < 1
+    assert "--device cpu" in refusal.text
+    assert refusal.peak < 1
 
 
 @pytest.mark.soak

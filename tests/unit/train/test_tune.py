@@ -70,22 +70,29 @@ def abandon(planned: LocalPlan, *, steps: int) -> None:
 
 def test_one_call_trains_and_another_continues(capsys: pytest.CaptureFixture[str]) -> None:
     result = sentinel_market.tune("base", chat_rows(60), steps=3, lora_rank=4, weight_decay=0)
-    assert (result.folder, result.record.steps, len(result.answers)) == (Path("base-tuned"), 3, 3)
-    assert result.record == read_record(result.folder) and result.record.held_out_loss is not None
+    assert result.folder == Path("base-tuned")
+    assert result.record.steps == 3
+    assert len(result.answers) == 3
+    assert result.record == read_record(result.folder)
+    assert result.record.held_out_loss is not None
     assert "step 3/3" in capsys.readouterr().out
     record = sentinel_market.resume(result.folder, steps=1).record
-    assert (record.end.steps, record.spec.training.weight_decay, record.spec.model.lora_rank) == (4, 0, 4)
+    assert record.end.steps == 4
+    assert record.spec.training.weight_decay == 0
+    assert record.spec.model.lora_rank == 4
 
 
 def test_paths_may_be_objects_and_begin_with_a_tilde(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     first = sentinel_market.tune("~/base", "~/rows.jsonl", out="~/first", steps=1, max_tokens=1)
     second = sentinel_market.resume("~/first", out="~/second", steps=1)
-    assert (first.folder, second.folder) == (tmp_path / "first", tmp_path / "second")
+    assert first.folder == tmp_path / "first"
+    assert second.folder == tmp_path / "second"
     with pytest.raises(ConfigError, match="already exists"):
         sentinel_market.tune("missing", "rows.jsonl", out="~/first")
     options = TrainOptions.from_values({"adapter": first.folder, "chat_template": Path("chat.jinja")})
-    assert (options.adapter, options.chat_template) == (str(first.folder), "chat.jinja")
+    assert options.adapter == str(first.folder)
+    assert options.chat_template == "chat.jinja"
 
 
 def test_a_tracker_that_is_not_in_a_list_is_named_whole() -> None:
@@ -120,7 +127,9 @@ def test_an_abandoned_run_resumes_to_the_same_files_and_is_then_forgotten(stages
     with pytest.MonkeyPatch.context() as patch:  # A busier machine could get other defaults.
         patch.setattr(hyperparameters, "choose_batch_size", lambda *_, **__: 5)
         again = plan(stages=stages, microbatch_size=None)
-    assert again.warnings and (again.spec.training.microbatch_size, again.spec.training.batch_size) == (1, 4)
+    assert again.warnings
+    assert again.spec.training.microbatch_size == 1
+    assert again.spec.training.batch_size == 4
     with start(again) as run:
         assert run.steps == 2
         with pytest.raises(ConfigError, match="same run"):
@@ -163,7 +172,9 @@ def test_the_best_checkpoint_survives_a_crash_and_can_be_continued(monkeypatch: 
     abandon(plan(), steps=4)
     record = train(plan(), "model")
     best = read_record(Path("model", BEST_FOLDER))
-    assert (record.held_out_loss, best.held_out_loss, best.steps) == (4.0, 2.0, 2)
+    assert record.held_out_loss == 4.0
+    assert best.held_out_loss == 2.0
+    assert best.steps == 2
     assert find_changes(Path("model")) == []
     monkeypatch.setattr(loop, "evaluate", lambda *_, **__: HeldOutMetrics(1.0, None))
     assert sentinel_market.resume("model", best=True, steps=1).record.spec.start == best.end
@@ -185,11 +196,14 @@ def test_a_stopped_command_writes_a_result_that_continues_to_the_same_bits(
         patch.setattr(loop.LocalRun, "_train_step", stop_in_step_4)
         output = sentinel(*TUNE, "--out", "my model", "--merge", *repeated, code=130).output
     advice = shlex.split(output.partition("To resume: sentinel ")[2].splitlines()[0])
-    assert set(repeated) <= set(advice) and "--steps" not in advice
+    assert set(repeated) <= set(advice)
+    assert "--steps" not in advice
     result = sentinel.json(*advice, "--yes")
-    assert (result["steps_before"], result["steps"]) == (3, 3)
+    assert result["steps_before"] == 3
+    assert result["steps"] == 3
     finished = read_record(Path("my model-2"))
-    assert finished.merged and finished.checkpoint == read_record(Path("whole")).checkpoint
+    assert finished.merged
+    assert finished.checkpoint == read_record(Path("whole")).checkpoint
 
 
 @pytest.mark.parametrize(("local_steps", "shown"), [(1, [0, 2, 4, 5]), (2, list(range(11)))])
@@ -230,7 +244,8 @@ def test_a_stopped_swarm_resumes_and_continues_to_the_same_bits(
     assert read_record(Path("stopped")).steps == 2 * local_steps
 
     again = plan(**options)
-    assert again.warnings and train(again, "resumed").files == whole.files
+    assert again.warnings
+    assert train(again, "resumed").files == whole.files
     continuation = tune.plan_continuation(
         tune.read_checkpoint("stopped", load_settings(), best=False), {}, load_settings()
     )
@@ -239,7 +254,9 @@ def test_a_stopped_swarm_resumes_and_continues_to_the_same_bits(
 
 def test_a_raw_job_without_held_out_data_trains_and_answers_in_its_format(sentinel: CommandLine) -> None:
     result = sentinel.json(*TUNE, "--out", "model", "--held-out", "0", "--chat-template", "none")
-    assert (result["steps"], result["held_out"], result["answers"]) == (6, [], [])
+    assert result["steps"] == 6
+    assert result["held_out"] == []
+    assert result["answers"] == []
     generator = TextGenerator.from_result(Path("model"))
     assert generator.tokenizer.decode(generator.prompt("def f():\n")) == "def f():\n"
 
@@ -281,7 +298,8 @@ def test_a_run_that_diverges_writes_its_last_and_best_checkpoints_and_is_then_fo
     monkeypatch.setattr(loop.LocalRun, "_train_step", diverge_in_step_4)
     Path("job.toml").write_text("eval_steps = 2")
     assert "step 4" in sentinel(*TUNE, "--config", "job.toml", "--out", "model", code=DivergedError.exit_code).output
-    assert (read_record(Path("model")).steps, read_record(Path("model", BEST_FOLDER)).steps) == (3, 2)
+    assert read_record(Path("model")).steps == 3
+    assert read_record(Path("model", BEST_FOLDER)).steps == 2
     assert find_changes(Path("model")) == []
     assert not list(Path("home/runs").glob("*/checkpoint"))
 

@@ -28,7 +28,9 @@ def test_json_logs_have_one_object_a_line() -> None:
         [sys.executable, "-c", PROGRAM], env=environment, capture_output=True, check=True, timeout=60
     )
     first, second = map(json.loads, output.stderr.splitlines())
-    assert (first["level"], first["logger"], first["message"]) == ("info", "worker", "two\nlines")
+    assert first["level"] == "info"
+    assert first["logger"] == "worker"
+    assert first["message"] == "two\nlines"
     assert second["exception"] == "ValueError: why"
 
 

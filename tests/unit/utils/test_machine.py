@@ -109,4 +109,5 @@ def test_native_windows_is_sent_to_wsl2() -> None:
     program = "import sys; sys.platform = 'win32'; sys.modules['fcntl'] = None; import sentinel_market.cli.main"
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     (sentence,) = result.stderr.splitlines()
-    assert result.returncode != 0 and "WSL2" in sentence
+    assert result.returncode != 0
+    assert "WSL2" in sentence

@@ -74,7 +74,8 @@ def test_one_flipped_bit_in_any_signed_output_fails(
         assert audit_claim(model, claim, job.config).passed
         for update in with_one_flipped_bit(claim.update):
             result = audit_claim(model, replace(claim, update=update), job.config)
-            assert (result.passed, result.result) == (False, digest_update(claim.update))
+            assert not result.passed
+            assert result.result == digest_update(claim.update)
 
 
 @pytest.mark.parametrize("bits", get_args(GradientBits))
@@ -107,7 +108,9 @@ def test_rules_refuse_noise_and_negative_losses_in_the_first_step(lora: ModelSec
     job = HonestReplica(lora, steps=0, bits=2, max_grad_norm=0.1)
     lies = [None, Lie(0, "gradient", lambda gradient: 300 * gradient), Lie(0, "losses", torch.neg)]
     honest, noise, negative = (find_broken_rule(job.stages[0], job.claims(lie)[0], job.config) for lie in lies)
-    assert honest is None and "norm" in noise and "negative" in negative
+    assert honest is None
+    assert "norm" in noise
+    assert "negative" in negative
 
 
 def test_rules_refuse_a_value_between_two_parameters(lora: ModelSection) -> None:
@@ -160,7 +163,8 @@ def test_crafted_weights_neither_frame_a_worker_nor_cover_a_lie(
     craft(job)
     honest, false = job.claims(), job.claims(Lie(0, "gradient", flip_lowest_bit))
     job.stages = [StageModel(job.stages[0].section)]
-    assert (audit_stages(job, honest), audit_stages(job, false)) == ([True], [False])
+    assert audit_stages(job, honest) == [True]
+    assert audit_stages(job, false) == [False]
 
 
 def test_a_replay_that_overflows_has_no_result_to_report(lora: ModelSection) -> None:
@@ -169,4 +173,5 @@ def test_a_replay_that_overflows_has_no_result_to_report(lora: ModelSection) -> 
     for microbatch in claim.batch.microbatches:
         microbatch.output_gradient.sign_().mul_(1e38)
     result = audit_claim(job.stages[0], claim, job.config)
-    assert (result.passed, result.result) == (False, None)
+    assert not result.passed
+    assert result.result is None

@@ -94,7 +94,8 @@ def trial(lora: ModelSection, tmp_path_factory: pytest.TempPathFactory) -> Trial
 
 def test_a_false_step_after_a_true_one_is_upheld(trial: Trial) -> None:
     ruling = trial.judge(trial.sign(trial.true, 0), trial.sign(trial.false, 1))
-    assert (ruling.outcome, ruling.result) == ("upheld", digest_update(trial.true.update))
+    assert ruling.outcome == "upheld"
+    assert ruling.result == digest_update(trial.true.update)
 
 
 def test_a_report_of_a_true_step_is_refused(trial: Trial) -> None:

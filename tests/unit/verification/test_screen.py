@@ -95,7 +95,8 @@ def test_the_first_false_tensor_is_flagged_and_taints_what_follows(
     screening = screen_step(baselines, [claim.update for claim in claims])
     assert {flag.stream for flag in screening.flags} == {TensorStream(stage, kind)}
     clean = {observation.stream for observation in screening.clean}
-    assert TensorStream(0, "activation") in clean and TensorStream(stage, kind) not in clean
+    assert TensorStream(0, "activation") in clean
+    assert TensorStream(stage, kind) not in clean
     assert (TensorStream(0, "gradient") in clean) == (kind == "gradient")
 
 
@@ -117,7 +118,8 @@ def test_nothing_is_flagged_in_the_warm_up() -> None:
 
 def test_a_change_that_passes_its_audits_becomes_normal() -> None:
     _, flagged = learn([activation_step(1.0 if step < 20 else 5.0) for step in range(60)])
-    assert flagged[20] and not any(flagged[:20] + flagged[-10:])
+    assert flagged[20]
+    assert not any(flagged[:20] + flagged[-10:])
 
 
 def test_outlier_tokens_do_not_hide_a_sign_flip_of_the_others() -> None:

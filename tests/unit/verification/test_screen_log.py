@@ -49,12 +49,16 @@ def test_the_history_ends_with_the_flagged_value_and_has_no_thresholds_in_the_wa
     log, screening = log_steps([[make_update(1)]] * 12 + [[make_update(1, scale, 1)]])
     (flag,) = screening.flags
     history = build_history(log, 0, flag)
-    assert (history.stage, history.tensor, history.metric) == (0, "activation", flag.metric)
+    assert history.stage == 0
+    assert history.tensor == "activation"
+    assert history.metric == flag.metric
     assert history.points[-1] == (12, *map(encode_screen_value, (flag.value, flag.lower, flag.upper)))
     # A distance to the EMA has no value in the first step.
     assert [cursor for cursor, _, lower, _ in history.points if lower is None] == list(range(1, WARMUP_VALUES + 1))
     for _, value, lower, upper in history.points[WARMUP_VALUES:-1]:
-        assert lower is not None and upper is not None and lower < value < upper
+        assert lower is not None
+        assert upper is not None
+        assert lower < value < upper
 
 
 def test_without_a_flag_it_shows_the_metric_of_the_stage_that_lies_furthest_out() -> None:
@@ -63,7 +67,9 @@ def test_without_a_flag_it_shows_the_metric_of_the_stage_that_lies_furthest_out(
     wider = [make_update(30), Update((MicrobatchOutput(losses=1.6 * losses, input_gradient=ACTIVATION),), None)]
     log, _ = log_steps([honest] * 12 + [wider])
     history = build_history(log, 1, None)
-    assert (history.stage, history.tensor, history.metric) == (1, "losses", "mean")
+    assert history.stage == 1
+    assert history.tensor == "losses"
+    assert history.metric == "mean"
 
 
 def test_the_first_step_has_a_history_of_one_point() -> None:

@@ -87,7 +87,8 @@ def list_draws(step_checker: StepChecker, step: SignedStep, **changes: Any) -> l
 def test_an_honest_round_costs_the_first_audit_and_one_more(start_job: StartJob, stages: int) -> None:
     job = start_job(stages=stages, batch_size=4)
     job.train(3)
-    assert (job.verifiers[0].num_runs, job.paid_steps()) == ([1] * stages, 0)
+    assert job.verifiers[0].num_runs == [1] * stages
+    assert job.paid_steps() == 0
 
     states = job.train()
 
@@ -104,7 +105,9 @@ def test_a_false_first_step_is_a_drop_and_no_violation(start_job: StartJob, capl
     job.train(lies={0: ("activation", lambda tensor: torch.nextafter(tensor, 2 * tensor))})
 
     assert causes(job) == [(FIRST, 0, "first step")]
-    assert (job.dropped, job.reported, job.findings[0].evidence) == ({FIRST}, [], None)
+    assert job.dropped == {FIRST}
+    assert job.reported == []
+    assert job.findings[0].evidence is None
     assert job.records[-1].roster == (GAP, SECOND)
     assert "Compare the machines." in caplog.messages
 
@@ -126,7 +129,8 @@ def test_a_restart_of_the_verifier_gives_no_second_first_step(start_job: StartJo
     job.restart_verifier()
     job.train(lies=SMALL_LIE)
 
-    assert (causes(job), job.reported) == ([(FIRST, 4, "random audit")], [FIRST])
+    assert causes(job) == [(FIRST, 4, "random audit")]
+    assert job.reported == [FIRST]
 
 
 def test_a_broken_rule_is_audited_at_once_and_voids_the_round(start_job: StartJob) -> None:
@@ -134,9 +138,12 @@ def test_a_broken_rule_is_audited_at_once_and_voids_the_round(start_job: StartJo
     job.train(6)
     job.train(lies={0: ("gradient", lambda gradient: gradient + 300)})
 
-    assert (causes(job), job.reported, job.dropped) == ([(FIRST, 6, "rule")], [FIRST], {FIRST})
+    assert causes(job) == [(FIRST, 6, "rule")]
+    assert job.reported == [FIRST]
+    assert job.dropped == {FIRST}
     assert "norm" in job.findings[0].details
-    assert (job.paid_steps(), job.records[-1].checkpoint) == (4, job.records[-2].checkpoint)
+    assert job.paid_steps() == 4
+    assert job.records[-1].checkpoint == job.records[-2].checkpoint
     assert job.last_vote.reasons == (job.findings[0].reason,)
 
 
@@ -149,10 +156,16 @@ def test_a_flag_leads_to_the_stage_that_has_lied(start_job: StartJob, stage: int
     job.train(lies={stage: lie})
 
     (finding,) = job.findings
-    assert (finding.accused, finding.cursor, finding.cause) == (LeaseId(stage, 1), 6, "screen")
+    assert finding.accused == LeaseId(stage, 1)
+    assert finding.cursor == 6
+    assert finding.cause == "screen"
     assert f"{lie[0]} of stage {stage}" in finding.details
-    assert (finding.screen.stage, finding.screen.tensor, finding.screen.points[-1][0]) == (stage, lie[0], 6)
-    assert (job.dropped, job.reported, job.records[-1].work) == ({finding.accused}, [finding.accused], ())
+    assert finding.screen.stage == stage
+    assert finding.screen.tensor == lie[0]
+    assert finding.screen.points[-1][0] == 6
+    assert job.dropped == {finding.accused}
+    assert job.reported == [finding.accused]
+    assert job.records[-1].work == ()
 
 
 def test_a_flag_audits_all_stages_and_costs_honest_workers_nothing(
@@ -165,7 +178,8 @@ def test_a_flag_audits_all_stages_and_costs_honest_workers_nothing(
     job.train(3)
 
     assert job.last_vote.audited == ((0, 0), (0, 1), (0, 2), (0, 3))
-    assert (job.paid_steps(), job.findings) == (4, [])
+    assert job.paid_steps() == 4
+    assert job.findings == []
 
 
 def test_the_baselines_learn_from_each_accepted_step_once(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -181,11 +195,13 @@ def test_the_baselines_learn_from_each_accepted_step_once(start_job: StartJob, m
 def test_with_all_every_step_is_audited_once(start_job: StartJob) -> None:
     job = start_job(audit="all")
     job.train(4)
-    assert (job.last_vote.audited, job.verifiers[0].num_runs) == (((0, 0), (0, 1), (0, 2), (0, 3)), [4])
+    assert job.last_vote.audited == ((0, 0), (0, 1), (0, 2), (0, 3))
+    assert job.verifiers[0].num_runs == [4]
 
     job.train(lies=SMALL_LIE)
 
-    assert (causes(job), job.reported) == ([(FIRST, 4, "random audit")], [FIRST])
+    assert causes(job) == [(FIRST, 4, "random audit")]
+    assert job.reported == [FIRST]
 
 
 def test_each_verifier_draws_by_a_secret_of_its_own(start_job: StartJob) -> None:
@@ -233,7 +249,8 @@ def test_a_worker_that_lies_only_after_a_draw_is_caught_by_the_last_audit(
     job.train(5)
     job.train(3, lies=SMALL_LIE)
 
-    assert (job.paid_steps(), job.dropped) == (4, {FIRST})
+    assert job.paid_steps() == 4
+    assert job.dropped == {FIRST}
 
 
 def test_the_last_audit_covers_all_stages_whatever_was_drawn(
@@ -246,7 +263,8 @@ def test_the_last_audit_covers_all_stages_whatever_was_drawn(
     assert job.verifiers[0].num_runs == [2, 1]
 
     job.train()
-    assert (job.verifiers[0].num_runs, job.last_vote.audited) == ([3, 2], ((0, 0), (0, 3)))
+    assert job.verifiers[0].num_runs == [3, 2]
+    assert job.last_vote.audited == ((0, 0), (0, 3))
 
 
 @pytest.mark.parametrize("chosen", [1, 2, 3])
@@ -269,7 +287,9 @@ def test_small_lies_are_found_before_the_record_without_any_draw(start_job: Star
     job.train(lies=SMALL_LIE)
 
     assert [finding.cause for finding in job.findings] == ["random audit"]
-    assert (job.paid_steps(), job.dropped, job.reported) == (4, {FIRST}, [FIRST])
+    assert job.paid_steps() == 4
+    assert job.dropped == {FIRST}
+    assert job.reported == [FIRST]
 
 
 def test_a_step_that_comes_after_a_vote_gets_an_audit_of_its_own(
@@ -295,7 +315,8 @@ def test_after_any_fault_all_unrecorded_steps_of_the_worker_are_audited(start_jo
     job.train(change=spoil(loss=1))
 
     assert causes(job) == [(FIRST, 3, "rule"), (FIRST, 1, "suspect")]
-    assert ([bool(finding.evidence) for finding in job.findings], job.paid_steps()) == ([False, True], 0)
+    assert [bool(finding.evidence) for finding in job.findings] == [False, True]
+    assert job.paid_steps() == 0
 
 
 def test_only_a_verifier_can_dispute_a_step_and_an_honest_worker_is_paid(start_job: StartJob) -> None:
@@ -307,7 +328,8 @@ def test_only_a_verifier_can_dispute_a_step_and_an_honest_worker_is_paid(start_j
     job.accuse(job.parties[2], cursor=1)
     assert job.verifiers[0].num_runs == [2, 1]
     job.train(2)
-    assert (job.paid_steps(), job.dropped) == (4, set())
+    assert job.paid_steps() == 4
+    assert job.dropped == set()
 
 
 @pytest.mark.parametrize(
@@ -318,7 +340,9 @@ def test_a_stage_that_got_a_false_input_is_never_blamed(start_job: StartJob, sec
     job.train()
     job.train(lies={0: ("activation", scale(1.01)), 1: second_lie})
 
-    assert ([finding.accused for finding in job.findings], job.reported, job.dropped) == ([FIRST], [FIRST], {FIRST})
+    assert [finding.accused for finding in job.findings] == [FIRST]
+    assert job.reported == [FIRST]
+    assert job.dropped == {FIRST}
 
 
 def test_the_audit_of_one_stage_leads_to_the_first_false_tensor_of_another(
@@ -329,7 +353,8 @@ def test_the_audit_of_one_stage_leads_to_the_first_false_tensor_of_another(
     job.train()
     job.train(lies={0: SMALL_LIE[0], 1: ("input_gradient", scale(1.01)), 2: ("input_gradient", scale(1.01))})
 
-    assert (causes(job), job.dropped) == ([(THIRD, 1, "suspect")], {THIRD})
+    assert causes(job) == [(THIRD, 1, "suspect")]
+    assert job.dropped == {THIRD}
 
 
 @pytest.mark.parametrize("field", ["previous", "blob", "loss", "metrics", "weights", "batch", "compute_class"])
@@ -345,7 +370,10 @@ def test_a_malformed_update_is_a_drop_that_voids_nothing(start_job: StartJob, fi
 
     job.train(change=change, lies=SMALL_LIE)
 
-    assert (causes(job), job.dropped, job.reported, job.paid_steps()) == ([(FIRST, 2, "rule")], {FIRST}, [], 2)
+    assert causes(job) == [(FIRST, 2, "rule")]
+    assert job.dropped == {FIRST}
+    assert job.reported == []
+    assert job.paid_steps() == 2
 
 
 @pytest.mark.parametrize(("direction", "sender"), [("forward", FIRST), ("backward", SECOND)])
@@ -362,7 +390,8 @@ def test_a_malformed_tensor_drops_its_sender(start_job: StartJob, direction: str
 
     job.train(change=change)
 
-    assert (job.dropped, job.reported) == ({sender}, [])
+    assert job.dropped == {sender}
+    assert job.reported == []
 
 
 def test_a_second_copy_of_a_key_is_named_as_the_reason(start_job: StartJob) -> None:
@@ -375,7 +404,9 @@ def test_a_second_copy_of_a_key_is_named_as_the_reason(start_job: StartJob) -> N
     job.train(change=sign_twice)
     job.train()
 
-    assert (job.last_vote.reasons, job.paid_steps(), job.reported) == ((SECOND_COPY,), 1, [])
+    assert job.last_vote.reasons == (SECOND_COPY,)
+    assert job.paid_steps() == 1
+    assert job.reported == []
 
 
 def test_a_gradient_that_the_optimizer_cannot_apply_is_refused(
@@ -386,7 +417,9 @@ def test_a_gradient_that_the_optimizer_cannot_apply_is_refused(
     monkeypatch.setattr("verifier.replica.apply_gradient", lambda *_, **__: overflow(torch.zeros(1)))
     job.train()
 
-    assert (job.dropped, job.reported, job.findings[0].cursor) == ({FIRST}, [], 1)
+    assert job.dropped == {FIRST}
+    assert job.reported == []
+    assert job.findings[0].cursor == 1
 
 
 def test_a_false_report_of_divergence_drops_the_worker_and_does_not_end_the_job(start_job: StartJob) -> None:
@@ -394,7 +427,10 @@ def test_a_false_report_of_divergence_drops_the_worker_and_does_not_end_the_job(
     job.train(2)
     job.train(lies={0: ("gradient", overflow)})
 
-    assert (job.dropped, job.paid_steps(), job.records[-1].last, job.reported) == ({FIRST}, 2, False, [])
+    assert job.dropped == {FIRST}
+    assert job.paid_steps() == 2
+    assert not job.records[-1].last
+    assert job.reported == []
 
 
 @pytest.mark.parametrize("stages", [1, 2])
@@ -405,8 +441,11 @@ def test_a_job_that_diverges_ends_with_its_finite_steps_and_no_drop(start_job: S
         patch.setattr("verifier.replica.train_pipeline_step", lambda *_, **__: overflow(torch.zeros(1)))
         job.train(lies={stages - 1: ("gradient", overflow)})
 
-    assert (job.records[-1].last, job.paid_steps(), job.dropped) == (True, 3, set())
-    assert (job.last_vote.reasons, job.records[-1].checkpoint) == ((DIVERGED_REASON,), digest_checkpoint(states))
+    assert job.records[-1].last
+    assert job.paid_steps() == 3
+    assert job.dropped == set()
+    assert job.last_vote.reasons == (DIVERGED_REASON,)
+    assert job.records[-1].checkpoint == digest_checkpoint(states)
     assert len(job.last_vote.audited) == 3  # A false step could have led there.
 
 
@@ -416,7 +455,10 @@ def test_a_step_that_is_not_deterministic_ends_the_job_and_blames_nobody(start_j
     job.verifiers[0].stages[0].lie = ("gradient", lambda gradient: gradient / next(factors))
     job.train()
 
-    assert (job.records[-1].last, job.paid_steps(), job.dropped, job.findings) == (True, 1, set(), [])
+    assert job.records[-1].last
+    assert job.paid_steps() == 1
+    assert job.dropped == set()
+    assert job.findings == []
     assert "cannot replay" in job.last_vote.reasons[-1]
 
 
@@ -444,7 +486,9 @@ def test_the_steps_of_a_suspect_are_not_paid_if_they_cannot_be_audited(start_job
     job.train(settle=False)
     job.accuse(job.parties[0], SECOND)
 
-    assert (job.records[-1].last, job.paid_steps(SECOND), job.dropped) == (True, 0, set())
+    assert job.records[-1].last
+    assert job.paid_steps(SECOND) == 0
+    assert job.dropped == set()
 
 
 def test_a_broken_device_is_not_blamed_on_the_job(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -462,7 +506,8 @@ def test_a_replay_that_overflows_is_a_drop_and_no_violation(start_job: StartJob)
     job.verifiers[0].stages[0].lie = ("gradient", overflow)
     job.train()
 
-    assert (job.dropped, job.reported) == ({FIRST}, [])
+    assert job.dropped == {FIRST}
+    assert job.reported == []
 
 
 @pytest.mark.parametrize("slashes", [False, True])
@@ -474,7 +519,8 @@ def test_in_a_gpu_class_a_cheat_is_reported_only_if_the_network_slashes_there(
     job.train()
     job.train(lies=SMALL_LIE)
 
-    assert (job.dropped, job.reported) == ({FIRST}, [FIRST] * slashes)
+    assert job.dropped == {FIRST}
+    assert job.reported == [FIRST] * slashes
 
 
 @pytest.mark.parametrize("damage", ["*.json", "*.safetensors"])
@@ -485,7 +531,8 @@ def test_without_an_intact_qualifying_step_a_cheat_is_only_dropped(start_job: St
     path.write_bytes(b"damaged")
     job.train(lies=SMALL_LIE)
 
-    assert (job.dropped, job.reported) == ({FIRST}, [])
+    assert job.dropped == {FIRST}
+    assert job.reported == []
 
 
 def test_a_step_that_cannot_qualify_is_followed_by_another_first_step(
@@ -496,7 +543,8 @@ def test_a_step_that_cannot_qualify_is_followed_by_another_first_step(
     job.train()
     job.train(lies=SMALL_LIE)
 
-    assert (causes(job), job.reported) == ([(FIRST, 1, "first step")], [])
+    assert causes(job) == [(FIRST, 1, "first step")]
+    assert job.reported == []
 
 
 def test_a_worker_gets_one_finding_and_one_report_however_often_its_round_is_checked(start_job: StartJob) -> None:
@@ -506,7 +554,8 @@ def test_a_worker_gets_one_finding_and_one_report_however_often_its_round_is_che
     job.train(lies=SMALL_LIE)
     job.train(lies={0: ("gradient", lambda gradient: gradient + 300)})
 
-    assert (causes(job), job.reported) == ([(FIRST, 2, "rule")], [FIRST])
+    assert causes(job) == [(FIRST, 2, "rule")]
+    assert job.reported == [FIRST]
 
 
 def test_a_finding_counts_also_after_the_verifiers_process_has_failed_for_good(start_job: StartJob) -> None:
@@ -540,5 +589,7 @@ def test_a_false_step_that_was_found_before_a_crash_is_audited_again(
     verifier = job.restart_verifier()
     job.settle()
 
-    assert (job.paid_steps(), job.dropped, job.reported) == (4, {FIRST}, [FIRST])
+    assert job.paid_steps() == 4
+    assert job.dropped == {FIRST}
+    assert job.reported == [FIRST]
     assert verifier.num_runs[0] <= 5  # Each false step is replayed twice, and the honest one once.

@@ -25,10 +25,12 @@ def test_a_replacement_catches_up_from_the_updates(start_job: StartJob, stages: 
     job.train(lies=SMALL_LIE)
     replacement = job.claim(0)
     job.settle()
-    assert (job.uploaded_steps, digest_checkpoint(job.rebuild())) == (set(), digest_checkpoint(states))
+    assert job.uploaded_steps == set()
+    assert digest_checkpoint(job.rebuild()) == digest_checkpoint(states)
 
     job.train(2)
-    assert (job.paid_steps(replacement), job.dropped) == (2, {FIRST})
+    assert job.paid_steps(replacement) == 2
+    assert job.dropped == {FIRST}
 
 
 def test_checkpoints_are_uploaded_at_their_interval_and_at_the_end(start_job: StartJob) -> None:
@@ -103,7 +105,9 @@ def test_a_verifier_uploads_the_newest_checkpoint_and_leaves_a_job_without_worke
     job.train(2)
     job.train(lies=SMALL_LIE)
     job.wait(CONTACT_SECONDS // 2)
-    assert (job.verifiers[0].is_active, job.uploaded_steps) == (True, set())
+    assert job.verifiers[0].is_active
+    assert job.uploaded_steps == set()
 
     job.wait(2)
-    assert (job.verifiers[0].is_active, job.uploaded_steps) == (False, {2})
+    assert not job.verifiers[0].is_active
+    assert job.uploaded_steps == {2}

@@ -36,7 +36,8 @@ def test_a_long_evaluation_delays_no_vote_and_gives_the_loss_of_a_local_run(
     job = start_job(corpus=corpus, eval_sequences=63, eval_steps=100)
     weights = [state.weights for state in job.rebuild()]
     job.train(4)
-    assert (job.paid_steps(), list_evaluated_steps(job)) == (4, [])
+    assert job.paid_steps() == 4
+    assert list_evaluated_steps(job) == []
 
     job.wait(32)
     local = evaluate(job.build_stages(), weights, held_out_batch(job.spec, corpus), config=training_config(job.spec))
@@ -66,7 +67,9 @@ def test_a_closed_job_gets_only_a_last_evaluation_that_its_steps_have_paid_for(
     job.leave()
     job.wait(3)
 
-    assert (job.paid_steps(), list_evaluated_steps(job), job.verifiers[0].is_active) == (2, expected, False)
+    assert job.paid_steps() == 2
+    assert list_evaluated_steps(job) == expected
+    assert not job.verifiers[0].is_active
     assert job.uploaded_steps == {2}
 
 
@@ -97,7 +100,8 @@ def test_all_verifiers_measure_the_same_bits_and_ignore_a_liar(start_job: StartJ
     )
     losses = [[message for message in own if isinstance(message, HeldOutLossMessage)] for own in (first, second)]
     assert losses[0] == losses[1]
-    assert ([message.steps for message in losses[0]], job.paid_steps()) == ([0, 2, 4, 5], 5)
+    assert [message.steps for message in losses[0]] == [0, 2, 4, 5]
+    assert job.paid_steps() == 5
 
 
 def test_a_restarted_verifier_uploads_the_best_checkpoint_that_it_has_measured(
@@ -113,7 +117,8 @@ def test_a_restarted_verifier_uploads_the_best_checkpoint_that_it_has_measured(
     job.train(2)
 
     found = [(message.steps, message.loss) for message in job.messages(HeldOutLossMessage)]
-    assert (found, job.uploaded_steps) == ([(0, 500_000), (3, 2_000_000), (5, 3_000_000)], {3, 5})
+    assert found == [(0, 500_000), (3, 2_000_000), (5, 3_000_000)]
+    assert job.uploaded_steps == {3, 5}
 
 
 @pytest.mark.parametrize("rewards", [(1e30, -2.0, -3.0), (-1e30, -2.0, None)])
@@ -128,7 +133,8 @@ def test_the_best_checkpoint_has_the_highest_reward_of_any_sign_and_size(
 
     first, *points = (message.to_point() for message in job.messages(HeldOutLossMessage))
     assert abs(first.merit) > 9e9
-    assert ([point.reward for point in points], job.uploaded_steps) == (list(rewards[1:]), {3, 5})
+    assert [point.reward for point in points] == list(rewards[1:])
+    assert job.uploaded_steps == {3, 5}
 
 
 def test_held_out_data_that_keeps_crashing_the_process_is_given_up(
@@ -144,7 +150,8 @@ def test_held_out_data_that_keeps_crashing_the_process_is_given_up(
     job = start_job(steps=5, eval_sequences=2, eval_steps=1)
     job.train(5)
 
-    assert (job.paid_steps(), len(crashes)) == (5, 2)
+    assert job.paid_steps() == 5
+    assert len(crashes) == 2
 
 
 @pytest.mark.parametrize("error", [NonFiniteError, ProcessFailedError])

@@ -84,7 +84,9 @@ def test_a_hostile_function_only_ends_its_job(
 
     (reason,) = job.last_vote.reasons
     assert "the reward function" in reason
-    assert (job.records[-1].last, job.dropped, is_fined(job)) == (True, set(), False)
+    assert job.records[-1].last
+    assert job.dropped == set()
+    assert not is_fined(job)
     assert job.paid_steps() == 2 or place != "later step"
     assert not sandboxes()
 
@@ -95,7 +97,8 @@ def test_rows_that_would_fill_the_memory_are_not_parsed(start_job: StartJob, mon
     Holder(job).train(job.settle)
 
     assert "MiB" in job.last_vote.reasons[0]
-    assert (job.records[-1].last, job.dropped) == (True, set())
+    assert job.records[-1].last
+    assert job.dropped == set()
 
 
 def test_the_time_of_a_step_includes_its_rewards(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -130,4 +133,5 @@ def test_a_failure_in_the_last_evaluation_reaches_the_submitter(start_job: Start
 
     points = tuple(message.to_point() for message in job.messages(HeldOutLossMessage))
     lines = describe_changes(TrainProgress(steps=1), TrainProgress(steps=1, held_out=points), with_step=False)
-    assert "after step 1" in lines[-1] and "too slow on this machine" in lines[-1]
+    assert "after step 1" in lines[-1]
+    assert "too slow on this machine" in lines[-1]

@@ -109,7 +109,8 @@ def test_judges_take_turns_until_a_report_is_upheld_or_two_have_refused_it() -> 
     for number in range(1, 5):
         assert find_turns(with_class=(worker_address(number),))[number] == 0
     after_refusal = find_turns("refused")
-    assert (after_refusal[:2], set(after_refusal[2:])) == ([None, None], {0, 1, 2})
+    assert after_refusal[:2] == [None, None]
+    assert set(after_refusal[2:]) == {0, 1, 2}
     assert find_turns("upheld") == find_turns("refused", "undecided") == [None] * 5
     assert sorted(find_turns(countersignatures=2)[1:]) == [0, 0, 1, 2]
     assert sorted(find_turns("upheld", "refused", countersignatures=2)[3:]) == [0, 1]
@@ -123,8 +124,10 @@ def test_a_true_report_is_countersigned_and_slashed(start_job: StartJob, stages:
     bench = Bench(job).advance(6)
 
     (slash,) = job.chain.slashes
-    assert (slash.report.accused, slash.countersigners) == (LeaseId(stages - 1, 1), (bench.participant.account,))
-    assert (outcomes(job), len(bench.started)) == (["upheld"], 1)
+    assert slash.report.accused == LeaseId(stages - 1, 1)
+    assert slash.countersigners == (bench.participant.account,)
+    assert outcomes(job) == ["upheld"]
+    assert len(bench.started) == 1
 
 
 def test_the_reporter_never_judges_its_own_case_and_sends_the_slash_only_after_the_judge(start_job: StartJob) -> None:
@@ -138,7 +141,9 @@ def test_the_reporter_never_judges_its_own_case_and_sends_the_slash_only_after_t
         bystander.advance()
         reporter.advance()
 
-    assert (len(job.chain.slashes), reporter.started, bystander.started) == (1, [], [])
+    assert len(job.chain.slashes) == 1
+    assert reporter.started == []
+    assert bystander.started == []
 
 
 def test_a_slash_waits_for_all_countersignatures(start_job: StartJob) -> None:
@@ -180,7 +185,9 @@ def test_a_report_of_an_honest_step_is_refused_without_a_countersignature(start_
     Bench(job).advance()
 
     (ruling,) = job.messages(RulingMessage)
-    assert (ruling.outcome, ruling.signature, job.chain.slashes) == ("refused", None, [])
+    assert ruling.outcome == "refused"
+    assert ruling.signature is None
+    assert job.chain.slashes == []
     assert "equals the replay" in ruling.reason
 
 
@@ -213,7 +220,9 @@ def test_doctored_evidence_is_never_upheld(start_job: StartJob) -> None:
         post_report(job, reporter, doctored.to_bytes(), violation=open_envelope(doctored.false_step.message).digest)
         Bench(job, judge).advance()
         (ruling,) = job.messages(RulingMessage)
-        assert (ruling.outcome, reason in ruling.reason, ruling.signature) == (outcome, True, None), ruling
+        assert ruling.outcome == outcome, ruling
+        assert reason in ruling.reason, ruling
+        assert ruling.signature is None, ruling
 
 
 def test_a_judge_does_not_countersign_in_a_class_in_which_its_network_does_not_slash(start_job: StartJob) -> None:
@@ -225,7 +234,8 @@ def test_a_judge_does_not_countersign_in_a_class_in_which_its_network_does_not_s
     job.chain.network = network
     Bench(job).advance()
 
-    assert (outcomes(job), job.chain.slashes) == (["undecided"], [])
+    assert outcomes(job) == ["undecided"]
+    assert job.chain.slashes == []
 
 
 def test_reports_of_strangers_and_about_nobody_are_ignored(start_job: StartJob) -> None:
@@ -346,7 +356,8 @@ def test_junk_and_missing_evidence_do_not_hold_up_a_true_report(start_job: Start
     bench.advance(6)
 
     rulings = {ruling.case: ruling.outcome for ruling in job.messages(RulingMessage)}
-    assert (rulings, bench.started[0].case.id) == ({junk: "refused", job.chain.slashes[0].case: "upheld"}, missing)
+    assert rulings == {junk: "refused", job.chain.slashes[0].case: "upheld"}
+    assert bench.started[0].case.id == missing
 
 
 @pytest.mark.parametrize("error", [ProcessFailedError, DeviceError])
@@ -365,7 +376,8 @@ def test_a_failed_replay_is_no_ruling_and_is_tried_again_after_a_pause(
                 bench.advance()
             return
         bench.advance()
-    assert (len(bench.advance().started), outcomes(job)) == (1, [])
+    assert len(bench.advance().started) == 1
+    assert outcomes(job) == []
 
     job.clock.advance(2 * bench.participant.idle_seconds)
     bench.advance()

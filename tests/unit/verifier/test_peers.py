@@ -58,7 +58,8 @@ def test_a_round_that_the_slowest_verifier_refutes_in_time_is_not_paid(start_job
     job.verifiers[2].is_busy = False
     job.wait(SEND_SECONDS)
 
-    assert (job.paid_steps(), job.dropped) == (0, {FIRST})
+    assert job.paid_steps() == 0
+    assert job.dropped == {FIRST}
 
 
 def test_a_finding_does_not_wait_for_the_upload_of_its_evidence(start_job: StartJob) -> None:
@@ -87,7 +88,8 @@ def test_a_verifier_that_is_late_is_awaited_once_but_still_gets_a_cheat_caught(s
     job.train(lies=SMALL_LIE)
     job.wait(SEND_SECONDS)
 
-    assert (job.paid_steps(), job.dropped) == (8, {FIRST})
+    assert job.paid_steps() == 8
+    assert job.dropped == {FIRST}
 
 
 def test_the_wait_is_not_counted_against_a_worker_and_costs_no_further_audits(start_job: StartJob) -> None:
@@ -99,9 +101,11 @@ def test_the_wait_is_not_counted_against_a_worker_and_costs_no_further_audits(st
         job.train()
     job.wait(110)
 
-    assert (job.verifiers[0].num_runs, job.paid_steps()) == ([2], 0)
+    assert job.verifiers[0].num_runs == [2]
+    assert job.paid_steps() == 0
     job.wait(30)
-    assert (job.paid_steps() >= 2, job.dropped) == (True, set())
+    assert job.paid_steps() >= 2
+    assert job.dropped == set()
 
 
 @pytest.mark.parametrize("is_closed", [False, True])
@@ -122,7 +126,8 @@ def test_waits_leave_time_to_pay_all_rounds_of_a_closed_job_or_a_departed_worker
         job.wait(seconds)
         liar.approve_everything()
 
-    assert (job.paid_steps(), job.dropped) == (4, set())
+    assert job.paid_steps() == 4
+    assert job.dropped == set()
 
 
 def test_an_outage_of_the_coordinator_does_not_end_the_wait(start_job: StartJob) -> None:
@@ -184,7 +189,8 @@ def test_a_record_that_pays_nothing_does_not_wait(start_job: StartJob) -> None:
     job.train(lies=SMALL_LIE)
     job.wait(SEND_SECONDS)
 
-    assert (job.dropped, job.messages(PassMessage)) == ({FIRST}, [])
+    assert job.dropped == {FIRST}
+    assert job.messages(PassMessage) == []
 
 
 @pytest.mark.parametrize("num_verifiers", [1, 2])
@@ -192,7 +198,8 @@ def test_verifiers_that_must_all_sign_send_no_pass(start_job: StartJob, num_veri
     job = start_job(num_verifiers=num_verifiers)
     job.train(4)
 
-    assert (job.paid_steps(), job.messages(PassMessage)) == (4, [])
+    assert job.paid_steps() == 4
+    assert job.messages(PassMessage) == []
 
 
 def test_a_verifier_that_restarts_during_the_wait_goes_on(start_job: StartJob) -> None:
@@ -203,7 +210,8 @@ def test_a_verifier_that_restarts_during_the_wait_goes_on(start_job: StartJob) -
     job.restart_verifier(2)
     job.wait(SEND_SECONDS)
 
-    assert (job.paid_steps(), count_own(job, 0, PassMessage)) == (4, 1)
+    assert job.paid_steps() == 4
+    assert count_own(job, 0, PassMessage) == 1
 
 
 @pytest.mark.parametrize(("cursors", "audits"), [((1, 2, 3), 4), ((99,), 3)])
@@ -215,7 +223,8 @@ def test_false_findings_cost_one_audit_at_most(start_job: StartJob, cursors: tup
     job.accuse(job.parties[2], cursor=6 if audits == 4 else 1)
     job.train(4)
 
-    assert (job.verifiers[0].num_runs, job.paid_steps()) == ([audits], 8)
+    assert job.verifiers[0].num_runs == [audits]
+    assert job.paid_steps() == 8
 
 
 def test_a_verifier_whose_finding_is_refuted_is_not_awaited(start_job: StartJob) -> None:
@@ -250,7 +259,8 @@ def test_verifiers_that_find_different_cheats_agree_on_the_first(start_job: Star
         job.train(lies={stage: SMALL_LIE[0]}, settle=False)
     job.settle()
 
-    assert (job.dropped, job.paid_steps()) == ({FIRST}, 0)
+    assert job.dropped == {FIRST}
+    assert job.paid_steps() == 0
 
 
 def test_a_finding_about_an_incomplete_step_is_replayed(start_job: StartJob) -> None:
@@ -274,7 +284,8 @@ def test_a_worker_cannot_split_the_verifiers_by_withdrawing_a_divergence(start_j
 
     job.train(change=diverge_first)
 
-    assert (job.dropped, job.paid_steps()) == ({FIRST}, 1)
+    assert job.dropped == {FIRST}
+    assert job.paid_steps() == 1
 
 
 def test_a_flood_evicts_only_its_senders_messages(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -320,7 +331,8 @@ def run_with_liar(start_job: StartJob, seed: int) -> Counter[str]:
         let_the_liar_act(generator.randint(1, 15))
         job.verifiers[slow].is_busy = False
         let_the_liar_act(SEND_SECONDS + 1)
-        assert (job.dropped, job.paid_steps()) == (cheats, 0)
+        assert job.dropped == cheats
+        assert job.paid_steps() == 0
         job.claim(0)
         job.wait(SEND_SECONDS + 1)
 
@@ -334,9 +346,11 @@ def run_with_liar(start_job: StartJob, seed: int) -> Counter[str]:
         let_the_liar_act(0 if job.records[-1].last else 1)
 
     # The contract pays every admitted verifier for each recorded step, whoever has signed.
-    assert (job.records[-1].last, job.records[-1].cursors) == (True, (job.spec.training.steps,))
+    assert job.records[-1].last
+    assert job.records[-1].cursors == (job.spec.training.steps,)
     assert job.records[-1].checkpoint == digest_checkpoint(states)
-    assert (job.dropped, {slash.report.accused for slash in job.chain.slashes} - cheats) == (cheats, set())
+    assert job.dropped == cheats
+    assert {slash.report.accused for slash in job.chain.slashes} - cheats == set()
     assert all(job.paid_steps(lease) == job.spec.training.steps for lease in job.workers.keys() - cheats)
     return liar.sent
 

@@ -79,7 +79,10 @@ def test_a_worker_with_another_result_is_dropped_in_that_step_and_paid_up_to_it(
     job.train()
     job.train(lies=lies)
 
-    assert (job.paid_steps(), job.dropped, is_fined(job), job.records[-1].last) == (1, {FIRST}, False, False)
+    assert job.paid_steps() == 1
+    assert job.dropped == {FIRST}
+    assert not is_fined(job)
+    assert not job.records[-1].last
 
 
 @pytest.mark.parametrize(("kind", "change"), [("probabilities", fail), ("gradient", OTHER_SCORES[0][1])])
@@ -89,7 +92,9 @@ def test_a_reward_hides_no_false_step(start: StartJob, monkeypatch: pytest.Monke
     grade_at_verifier(monkeypatch, change)
     job.train(lies={0: (kind, lambda tensor: tensor * 0.99)})
 
-    assert (job.reported, job.paid_steps(), job.records[-1].last) == ([FIRST], 0, False)
+    assert job.reported == [FIRST]
+    assert job.paid_steps() == 0
+    assert not job.records[-1].last
 
 
 def test_a_false_reward_is_no_way_out_after_a_false_step(start: StartJob) -> None:
@@ -98,7 +103,8 @@ def test_a_false_reward_is_no_way_out_after_a_false_step(start: StartJob) -> Non
     job.train(lies=SMALL_LIE)
     job.train(lies=OTHER_SCORES)
 
-    assert (job.reported, job.paid_steps()) == ([FIRST], 0)
+    assert job.reported == [FIRST]
+    assert job.paid_steps() == 0
 
 
 def test_a_false_built_in_reward_costs_the_deposit_and_no_stake(start: StartJob) -> None:
@@ -106,7 +112,9 @@ def test_a_false_built_in_reward_costs_the_deposit_and_no_stake(start: StartJob)
     job.train()
     job.train(lies=OTHER_SCORES)
 
-    assert (job.records[-1].faulty, job.reported, job.paid_steps()) == ((FIRST,), [], 1)
+    assert job.records[-1].faulty == (FIRST,)
+    assert job.reported == []
+    assert job.paid_steps() == 1
 
 
 @pytest.mark.parametrize("lie", [OTHER_SCORES[0], ("scores", fail)], ids=["differs", "fails"])
@@ -125,7 +133,10 @@ def test_an_unpaid_worker_leaves_without_a_fine(start: StartJob, lie: Any) -> No
     job.settle()
     job.train()
 
-    assert (job.dropped, is_fined(job), job.paid_steps(), job.paid_steps(successor)) == (set(), False, 0, 1)
+    assert job.dropped == set()
+    assert not is_fined(job)
+    assert job.paid_steps() == 0
+    assert job.paid_steps(successor) == 1
 
 
 @pytest.mark.parametrize("replicas", [1, 2])
@@ -139,7 +150,9 @@ def test_an_unpaid_worker_that_does_not_leave_is_dropped(start: StartJob, replic
         if FIRST in job.dropped:
             break
 
-    assert (job.dropped, is_fined(job), job.reported) == ({FIRST}, True, [])
+    assert job.dropped == {FIRST}
+    assert is_fined(job)
+    assert job.reported == []
     assert job.chain.get_job().time - job.chain.get_lease(JOB, FIRST).claimed_at > MIN_HOLD_SECONDS
 
 
@@ -184,7 +197,9 @@ def test_verifiers_whose_gradings_differ_fine_nobody(start: StartJob, results: t
     if is_paid and not job.paid_steps():  # The others wait once for the pass of a verifier that has stopped auditing.
         job.wait_for_record(limit=2000)
 
-    assert (job.paid_steps() > 0, job.dropped, is_fined(job)) == (is_paid, set(), False)
+    assert (job.paid_steps() > 0) == is_paid
+    assert job.dropped == set()
+    assert not is_fined(job)
 
 
 def test_a_function_that_fails_everywhere_ends_the_job_with_its_finished_steps(start: StartJob) -> None:
@@ -195,8 +210,11 @@ def test_a_function_that_fails_everywhere_ends_the_job_with_its_finished_steps(s
     Holder(job := start(row)).train(job.settle)
 
     (reason,) = job.last_vote.reasons
-    assert "rewards.py, line 3" in reason and f"row {row}" in reason
-    assert (job.records[-1].last, job.paid_steps(), job.dropped) == (True, 2, set())
+    assert "rewards.py, line 3" in reason
+    assert f"row {row}" in reason
+    assert job.records[-1].last
+    assert job.paid_steps() == 2
+    assert job.dropped == set()
     assert digest_checkpoint(job.rebuild()) == job.records[-1].checkpoint
 
 
@@ -204,14 +222,16 @@ def test_a_silent_worker_is_not_fined_for_a_function_that_fails(start: StartJob)
     job = start("row[0]")
     job.wait_for_record()
 
-    assert (job.records[-1].last, job.dropped) == (True, set())
+    assert job.records[-1].last
+    assert job.dropped == set()
 
 
 def test_a_failure_on_a_held_out_row_ends_the_job(start: StartJob) -> None:
     job = start(103, eval_sequences=4)
     job.wait(3)
 
-    assert (job.records[-1].last, job.dropped) == (True, set())
+    assert job.records[-1].last
+    assert job.dropped == set()
     assert "row 103" in job.last_vote.reasons[0]
 
 
@@ -225,7 +245,9 @@ def test_a_busy_machine_may_fail_once_in_each_evaluation(start: StartJob, monkey
     job.train(2)
     job.wait(3)
 
-    assert (job.records[-1].last, job.paid_steps(), next(calls)) == (False, 2, 6)
+    assert not job.records[-1].last
+    assert job.paid_steps() == 2
+    assert next(calls) == 6
 
 
 @pytest.mark.parametrize("kind", ["fails", "varies"])
@@ -237,7 +259,10 @@ def test_a_function_that_the_verifier_cannot_repeat_ends_the_job(
     grade_at_verifier(monkeypatch, fail if kind == "fails" else lambda scores: scores + next(calls))
     job.train()
 
-    assert (job.records[-1].last, job.paid_steps(), job.dropped, job.findings) == (True, 1, set(), [])
+    assert job.records[-1].last
+    assert job.paid_steps() == 1
+    assert job.dropped == set()
+    assert job.findings == []
 
 
 def test_one_failure_at_the_verifier_changes_nothing(start: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -245,4 +270,6 @@ def test_one_failure_at_the_verifier_changes_nothing(start: StartJob, monkeypatc
     grade_at_verifier(monkeypatch, lambda scores: scores if next(calls) else fail(scores))
     job.train()
 
-    assert (job.records[-1].last, job.paid_steps(), next(calls)) == (False, 1, 2)
+    assert not job.records[-1].last
+    assert job.paid_steps() == 1
+    assert next(calls) == 2

@@ -74,7 +74,9 @@ def test_a_malformed_shard_ends_the_job_with_the_steps_before_it(post_shards: Po
 
     holder.train(verify)
 
-    assert (job.records[-1].last, job.paid_steps(), job.dropped) == (True, 2, set())
+    assert job.records[-1].last
+    assert job.paid_steps() == 2
+    assert job.dropped == set()
     assert order[2][:16] in reasons[0] == job.last_vote.reasons[0]
 
 
@@ -88,7 +90,9 @@ def test_a_late_shard_is_awaited(post_shards: PostShards) -> None:
     job.wait(20)
     job.train(3)
 
-    assert (job.records[-1].last, job.paid_steps(), job.dropped) == (False, 4, set())
+    assert not job.records[-1].last
+    assert job.paid_steps() == 4
+    assert job.dropped == set()
 
 
 def test_a_missing_shard_ends_a_swarm_and_the_other_replica_is_paid(post_shards: PostShards) -> None:
@@ -97,7 +101,9 @@ def test_a_missing_shard_ends_a_swarm_and_the_other_replica_is_paid(post_shards:
     job.start().train(replica=0)
 
     assert job.wait_for_record() >= WAIT_SECONDS - 5
-    assert (job.records[-1].last, job.records[-1].cursors, job.dropped) == (True, (2, 0), set())
+    assert job.records[-1].last
+    assert job.records[-1].cursors == (2, 0)
+    assert job.dropped == set()
     assert order[3][:16] in job.last_vote.reasons[0]
 
 
@@ -108,7 +114,9 @@ def test_a_closed_job_does_not_wait_for_a_shard_before_it_pays(post_shards: Post
     job.chain.close_job(JOB)
     job.wait(2)
 
-    assert (job.records[-1].last, job.paid_steps(), job.dropped) == (True, 1, set())
+    assert job.records[-1].last
+    assert job.paid_steps() == 1
+    assert job.dropped == set()
 
 
 @pytest.mark.parametrize("is_newcomer", [False, True])
@@ -126,4 +134,5 @@ def test_nobody_is_blamed_for_a_lost_shard_that_the_verifier_has_read(
     del job.storage.blobs[order[0]]
     job.wait(ROUNDS.step_seconds + ROUNDS.timeout_seconds + WAIT_SECONDS + 20)
 
-    assert (job.records[-1].last, job.dropped) == (True, set())
+    assert job.records[-1].last
+    assert job.dropped == set()

@@ -68,12 +68,11 @@ def test_the_recorded_state_has_the_bits_of_a_local_run(start_job: StartJob, opt
 
     job.train_round()
 
-    assert (job.records[-1].last, job.records[-1].cursors, job.uploaded_steps) == (
-        True,
-        (3 * size, 2 * size),
-        {5 * size},
-    )
-    assert (job.paid_steps(), job.findings) == (3 * size, [])
+    assert job.records[-1].last
+    assert job.records[-1].cursors == (3 * size, 2 * size)
+    assert job.uploaded_steps == {5 * size}
+    assert job.paid_steps() == 3 * size
+    assert job.findings == []
 
 
 def test_a_round_without_a_flag_or_a_draw_has_no_audit(start_job: StartJob) -> None:
@@ -82,7 +81,9 @@ def test_a_round_without_a_flag_or_a_draw_has_no_audit(start_job: StartJob) -> N
 
     job.train_round()
 
-    assert (job.paid_steps(), job.verifiers[0].num_runs, job.last_vote.audited) == (1, [1, 1], ())
+    assert job.paid_steps() == 1
+    assert job.verifiers[0].num_runs == [1, 1]
+    assert job.last_vote.audited == ()
 
 
 def test_a_verifier_keeps_no_update_in_memory_and_none_of_an_earlier_round_on_disk(start_job: StartJob) -> None:
@@ -106,7 +107,9 @@ def test_a_false_update_is_left_out_with_its_replica_and_reported(start_job: Sta
     job = start_job(replicas=2, audit="all", **options)
     job.train_round(lies={FIRST: NUDGE})
 
-    assert (job.dropped, job.reported, job.records[-1].cursors[0]) == ({FIRST}, [FIRST], 0)
+    assert job.dropped == {FIRST}
+    assert job.reported == [FIRST]
+    assert job.records[-1].cursors[0] == 0
     assert recorded_state(job) == train_locally(job, [[(1, 0)]])
     assert [(replica.replica, replica.cursor) for replica in job.snapshot.plan.replicas] == [(0, 0)]
 
@@ -116,7 +119,9 @@ def test_an_update_that_disagrees_with_the_others_is_audited_in_the_first_round(
     job.train_round(lies={THIRD: ("gradient", torch.neg), idle: ("gradient", torch.zeros_like)})
 
     assert "agreement" in job.findings[0].details
-    assert (job.dropped, job.records[-1].cursors, job.last_vote.audited) == ({THIRD, idle}, (1, 1, 0, 1, 0), ())
+    assert job.dropped == {THIRD, idle}
+    assert job.records[-1].cursors == (1, 1, 0, 1, 0)
+    assert job.last_vote.audited == ()
     assert recorded_state(job) == train_locally(job, [[(0, 0), (1, 0), (3, 0)]])
 
 
@@ -125,7 +130,9 @@ def test_a_false_alarm_costs_an_audit_and_is_published(start_job: StartJob, monk
     monkeypatch.setattr("sentinel_market.verification.agreement.measure_shortfalls", lambda _: {0: 0.0, 1: 1.0, 2: 0.0})
     job.train_round()
 
-    assert (job.records[-1].cursors, job.last_vote.audited, job.last_vote.flagged) == ((1, 1, 1), ((1, 0),), (1,))
+    assert job.records[-1].cursors == (1, 1, 1)
+    assert job.last_vote.audited == ((1, 0),)
+    assert job.last_vote.flagged == (1,)
 
 
 def test_a_round_ends_at_the_cut_and_the_missing_batch_is_read_next(start_job: StartJob) -> None:
@@ -133,7 +140,8 @@ def test_a_round_ends_at_the_cut_and_the_missing_batch_is_read_next(start_job: S
     job.train_round(skip=[THIRD])
 
     assert 5 <= job.wait_for_record() <= 7
-    assert (job.records[-1].cursors, job.dropped) == ((1, 1, 0), set())
+    assert job.records[-1].cursors == (1, 1, 0)
+    assert job.dropped == set()
     assert [replica.members for replica in job.snapshot.plan.replicas] == [(SECOND,), (THIRD,), (FIRST,)]
 
 
@@ -165,7 +173,8 @@ def test_a_worker_that_is_awaited_at_two_cuts_in_a_row_loses_its_slot(start_job:
         job.train_round(skip=skip)
         job.wait(7 if skip else 0)
 
-    assert (job.dropped, job.last_vote.reasons) == ({slow}, (LATE_TWICE,))
+    assert job.dropped == {slow}
+    assert job.last_vote.reasons == (LATE_TWICE,)
     assert not job.chain.get_lease(JOB, slow).burnt
 
 
@@ -216,7 +225,8 @@ def test_a_stage_that_delivers_just_before_each_cut_does_not_get_its_neighbour_d
         job.train(replica=late.replica, change=lambda sent: None if sent.worker == SECOND else sent)
         job.wait_for_record()
 
-    assert (sum(job.records[-1].cursors), job.dropped) == (2, set())
+    assert sum(job.records[-1].cursors) == 2
+    assert job.dropped == set()
 
 
 def test_a_silent_stage_cannot_keep_the_same_neighbour_from_its_pay(start_job: StartJob) -> None:
@@ -244,7 +254,9 @@ def test_a_worker_that_has_lost_contact_holds_a_round_up_only_for_a_contact_peri
     job.train_round(skip=[SECOND])
 
     assert job.wait_for_record() < 70
-    assert (job.paid_steps(), job.last_vote.reasons, job.verifiers[0].num_runs) == (1, (LOST_CONTACT,), [1])
+    assert job.paid_steps() == 1
+    assert job.last_vote.reasons == (LOST_CONTACT,)
+    assert job.verifiers[0].num_runs == [1]
 
 
 def test_a_closed_job_finishes_and_pays_its_round(start_job: StartJob) -> None:
@@ -254,7 +266,8 @@ def test_a_closed_job_finishes_and_pays_its_round(start_job: StartJob) -> None:
     job.wait(10)
     job.train(replica=1)
 
-    assert (job.records[-1].last, job.records[-1].cursors) == (True, (1, 1))
+    assert job.records[-1].last
+    assert job.records[-1].cursors == (1, 1)
 
 
 def test_a_closed_job_waits_for_a_stage_whose_neighbour_has_delivered_and_left(start_job: StartJob) -> None:
@@ -266,7 +279,8 @@ def test_a_closed_job_waits_for_a_stage_whose_neighbour_has_delivered_and_left(s
     job.post(job.workers[FIRST], *withheld)
     job.settle()
 
-    assert (job.records[-1].last, job.records[-1].cursors) == (True, (1, 1))
+    assert job.records[-1].last
+    assert job.records[-1].cursors == (1, 1)
 
 
 def test_a_newcomer_gets_on_the_roster_only_when_it_has_qualified(start_job: StartJob) -> None:
@@ -308,7 +322,8 @@ def test_a_newcomer_that_does_not_qualify_is_dropped_and_not_reported(
         job.wait(0 if lie else 25)
         job.train_round()
 
-    assert (job.dropped, job.reported) == ({newcomer}, [])
+    assert job.dropped == {newcomer}
+    assert job.reported == []
     assert next(vote.reasons for vote in job.messages(VoteMessage) if vote.reasons) == (reason,)
 
 
@@ -318,7 +333,8 @@ def test_a_record_drops_one_lease_of_a_slot_at_most_because_the_contract_takes_n
         job.leave(cheat)
         job.qualify(job.claim(cheat.slot, qualifies=False), NUDGE)
     job.train_round(lies={SECOND: NUDGE, THIRD: NUDGE})
-    assert (job.paid_steps(), job.dropped) == (1, {SECOND, THIRD})
+    assert job.paid_steps() == 1
+    assert job.dropped == {SECOND, THIRD}
 
     job.train_round()
 
@@ -333,7 +349,9 @@ def test_a_job_whose_qualifying_step_overflows_ends_without_a_drop(post_job: Sta
     job.restart_verifier().stages[0].lie = ("gradient", overflow)
     job.settle()
 
-    assert (job.records[-1].last, job.last_vote.reasons, job.dropped) == (True, (DIVERGED_REASON,), set())
+    assert job.records[-1].last
+    assert job.last_vote.reasons == (DIVERGED_REASON,)
+    assert job.dropped == set()
 
 
 def test_a_merge_that_overflows_ends_the_job(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -341,7 +359,9 @@ def test_a_merge_that_overflows_ends_the_job(start_job: StartJob, monkeypatch: p
     monkeypatch.setattr("verifier.checkpoints.apply_merged", Mock(side_effect=NonFiniteError("it overflows")))
     job.train_round()
 
-    assert (job.records[-1].last, job.last_vote.reasons, job.paid_steps()) == (True, (DIVERGED_REASON,), 0)
+    assert job.records[-1].last
+    assert job.last_vote.reasons == (DIVERGED_REASON,)
+    assert job.paid_steps() == 0
 
 
 def test_a_verifier_that_has_missed_rounds_follows_the_merged_updates(start_job: StartJob) -> None:

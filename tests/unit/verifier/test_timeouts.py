@@ -96,8 +96,11 @@ def test_a_worker_out_of_contact_is_dropped_after_a_period_and_paid_for_its_step
     del job.worker_states[FIRST]
 
     assert job.wait_for_record() == after(CONTACT_SECONDS)
-    assert (job.dropped, job.paid_steps(), job.last_vote.reasons) == ({FIRST}, 2, (LOST_CONTACT,))
-    assert (job.verifiers[0].num_runs, job.findings) == ([2], [])
+    assert job.dropped == {FIRST}
+    assert job.paid_steps() == 2
+    assert job.last_vote.reasons == (LOST_CONTACT,)
+    assert job.verifiers[0].num_runs == [2]
+    assert job.findings == []
 
 
 def test_a_worker_in_contact_is_dropped_only_after_the_verifier_has_computed_its_step(start_job: StartJob) -> None:
@@ -105,7 +108,9 @@ def test_a_worker_in_contact_is_dropped_only_after_the_verifier_has_computed_its
     job.train(2)  # Fast steps save up no time.
 
     assert job.wait_for_record() == after(SLOW_SECONDS)
-    assert (job.dropped, job.last_vote.reasons, job.verifiers[0].num_runs) == ({FIRST}, (TOO_SLOW,), [3])
+    assert job.dropped == {FIRST}
+    assert job.last_vote.reasons == (TOO_SLOW,)
+    assert job.verifiers[0].num_runs == [3]
 
 
 def test_the_status_of_a_verifier_names_the_awaited_worker(start_job: StartJob) -> None:
@@ -113,7 +118,8 @@ def test_the_status_of_a_verifier_names_the_awaited_worker(start_job: StartJob) 
     job.wait(20)
 
     status, _ = job.storage.statuses[job.parties[0].key.address]
-    assert (status.state, status.awaited) == ("working", (Awaited(worker=FIRST, seconds=20, seconds_left=200),))
+    assert status.state == "working"
+    assert status.awaited == (Awaited(worker=FIRST, seconds=20, seconds_left=200),)
 
 
 @pytest.mark.parametrize(("seconds", "paid_steps"), [(ROUNDS.step_seconds, 4), (170, 1)])
@@ -125,7 +131,8 @@ def test_delays_beyond_the_time_of_a_step_add_up(start_job: StartJob, seconds: i
         if job.dropped:
             break
 
-    assert (job.paid_steps(), bool(job.dropped)) == (paid_steps, paid_steps < 4)
+    assert job.paid_steps() == paid_steps
+    assert bool(job.dropped) == (paid_steps < 4)
 
 
 @pytest.mark.parametrize(
@@ -140,7 +147,9 @@ def test_a_step_that_is_too_slow_at_the_verifier_too_ends_the_job_without_a_drop
     job.train()
     job.wait_for_record()
 
-    assert (bool(job.dropped), job.records[-1].last, job.paid_steps()) == (is_dropped, not is_dropped, 1)
+    assert bool(job.dropped) == is_dropped
+    assert job.records[-1].last == (not is_dropped)
+    assert job.paid_steps() == 1
 
 
 def test_a_worker_that_has_given_up_is_not_blamed_for_a_step_that_overflows_everywhere(start_job: StartJob) -> None:
@@ -151,7 +160,8 @@ def test_a_worker_that_has_given_up_is_not_blamed_for_a_step_that_overflows_ever
     del job.worker_states[FIRST]
     job.wait_for_record()
 
-    assert (job.dropped, job.last_vote.reasons) == (set(), (DIVERGED_REASON,))
+    assert job.dropped == set()
+    assert job.last_vote.reasons == (DIVERGED_REASON,)
 
 
 def test_in_a_pipeline_the_silent_stage_is_the_one_that_has_its_inputs(start_job: StartJob) -> None:
@@ -161,7 +171,9 @@ def test_in_a_pipeline_the_silent_stage_is_the_one_that_has_its_inputs(start_job
     job.worker_states.clear()
     job.wait_for_record()
 
-    assert (job.dropped, job.paid_steps(), job.paid_steps(SECOND)) == ({SECOND}, 1, 1)
+    assert job.dropped == {SECOND}
+    assert job.paid_steps() == 1
+    assert job.paid_steps(SECOND) == 1
 
 
 @pytest.mark.parametrize("is_in_contact", [False, True])
@@ -172,7 +184,9 @@ def test_a_stage_that_is_silent_after_a_false_input_is_not_blamed(start_job: Sta
     if not is_in_contact:
         del job.worker_states[SECOND]
     job.wait_for_record()
-    assert (job.dropped, job.reported, job.paid_steps()) == ({FIRST}, [FIRST], 0)
+    assert job.dropped == {FIRST}
+    assert job.reported == [FIRST]
+    assert job.paid_steps() == 0
 
     job.worker_states[SECOND] = "working"
     job.claim(0)
@@ -242,7 +256,8 @@ def test_a_verifier_whose_uploads_are_refused_says_so_and_blames_nobody(start_jo
     job.verifiers[0].session.outbox.add("evidence", blobs=[bytes(11)])
     job.wait(SLOW_SECONDS + 10)
     status, _ = job.storage.statuses[job.parties[0].key.address]
-    assert (status.state, status.reason) == ("queued", "the limit is 10")
+    assert status.state == "queued"
+    assert status.reason == "the limit is 10"
 
     job.storage.max_blob_bytes = None
     job.settle()
@@ -268,7 +283,8 @@ def test_an_outage_that_spares_the_verifier_costs_only_an_unpaid_worker_its_depo
     del job.worker_states[FIRST]
     job.wait(85)
 
-    assert (job.dropped, job.chain.get_lease(JOB, FIRST).burnt) == ({FIRST}, is_burnt)
+    assert job.dropped == {FIRST}
+    assert job.chain.get_lease(JOB, FIRST).burnt == is_burnt
 
 
 @pytest.mark.parametrize(
@@ -279,7 +295,9 @@ def test_a_false_or_malformed_step_costs_a_paid_worker_its_deposit(start_job: St
     job.train(4)
     job.train(**fault)
 
-    assert (job.paid_steps(), job.records[-1].faulty, job.chain.get_lease(JOB, FIRST).burnt) == (4, (FIRST,), True)
+    assert job.paid_steps() == 4
+    assert job.records[-1].faulty == (FIRST,)
+    assert job.chain.get_lease(JOB, FIRST).burnt
 
 
 @pytest.mark.parametrize("is_true", [True, False])
@@ -292,7 +310,8 @@ def test_a_worker_that_cannot_upload_is_excused_only_while_the_verifier_cannot_e
     if is_true:
         assert job.wait_for_record(SLOW_SECONDS + 100) is None
         status, _ = job.storage.statuses[job.parties[0].key.address]
-        assert (status.state, status.reason) == ("queued", "the limit is 1,000")
+        assert status.state == "queued"
+        assert status.reason == "the limit is 1,000"
         job.storage.max_blob_bytes = None
 
     assert SLOW_SECONDS <= job.wait_for_record() <= SLOW_SECONDS + CONTACT_SECONDS
@@ -314,7 +333,8 @@ def test_a_false_obstacle_does_not_keep_a_verifier_with_a_slow_uplink_uploading(
     monkeypatch.setattr("verifier.obstacles.StorageCheck._store_probe", probe)
     job.wait_for_record()
 
-    assert (job.dropped, probe.call_count) == ({FIRST}, 1 + SLOW_SECONDS // CONTACT_SECONDS)
+    assert job.dropped == {FIRST}
+    assert probe.call_count == 1 + SLOW_SECONDS // CONTACT_SECONDS
 
 
 def test_data_that_the_coordinator_has_lost_is_restored_before_a_worker_is_blamed(start_job: StartJob) -> None:
@@ -331,7 +351,9 @@ def test_a_round_ends_by_time_with_the_steps_that_have_arrived(start_job: StartJ
     job = start_job(rounds=replace(ROUNDS, seconds=30))
     job.train(2)
 
-    assert (job.wait_for_record(), job.paid_steps(), job.dropped) == (after(30), 2, set())
+    assert job.wait_for_record() == after(30)
+    assert job.paid_steps() == 2
+    assert job.dropped == set()
 
 
 def test_a_worker_that_leaves_and_finishes_its_round_is_paid_in_full(start_job: StartJob) -> None:
@@ -342,7 +364,9 @@ def test_a_worker_that_leaves_and_finishes_its_round_is_paid_in_full(start_job: 
     job.train(5)  # It has run ahead.
     job.wait(300)
 
-    assert (job.paid_steps(), job.dropped, job.records[-1].roster) == (6, set(), (GAP,))
+    assert job.paid_steps() == 6
+    assert job.dropped == set()
+    assert job.records[-1].roster == (GAP,)
 
 
 @pytest.mark.parametrize(("state", "seconds"), [("working", ROUNDS.step_seconds + CONTACT_SECONDS), ("skipping", 10)])
@@ -354,7 +378,9 @@ def test_a_worker_that_leaves_without_a_step_is_dropped_and_cannot_outwait_the_r
     job.leave()
 
     assert job.wait_for_record() == after(seconds)
-    assert (job.dropped, job.last_vote.reasons, job.paid_steps()) == ({FIRST}, (LEFT,), 0)
+    assert job.dropped == {FIRST}
+    assert job.last_vote.reasons == (LEFT,)
+    assert job.paid_steps() == 0
 
 
 def test_a_step_of_a_worker_that_has_left_can_end_the_round_by_time(start_job: StartJob) -> None:
@@ -363,7 +389,8 @@ def test_a_step_of_a_worker_that_has_left_can_end_the_round_by_time(start_job: S
     job.wait(10)
     job.train()
 
-    assert (job.paid_steps(), job.dropped) == (1, set())
+    assert job.paid_steps() == 1
+    assert job.dropped == set()
 
 
 def test_a_stage_is_not_blamed_for_silence_after_its_neighbour_has_left(start_job: StartJob) -> None:
@@ -372,7 +399,8 @@ def test_a_stage_is_not_blamed_for_silence_after_its_neighbour_has_left(start_jo
     job.leave(SECOND)
 
     assert job.wait_for_record() == after(ROUNDS.step_seconds + CONTACT_SECONDS)
-    assert (job.dropped, job.paid_steps(SECOND)) == (set(), 1)
+    assert job.dropped == set()
+    assert job.paid_steps(SECOND) == 1
 
 
 def test_a_verifier_that_has_not_seen_a_worker_leave_blames_nobody_and_the_others_give_in(start_job: StartJob) -> None:
@@ -382,7 +410,9 @@ def test_a_verifier_that_has_not_seen_a_worker_leave_blames_nobody_and_the_other
     job.restart_verifier(1)
 
     assert job.wait_for_record() == pytest.approx(ROUNDS.step_seconds + 3 * CONTACT_SECONDS + 4, abs=4)
-    assert (has_voted_to_drop(job), job.dropped, job.paid_steps()) == (True, set(), 1)
+    assert has_voted_to_drop(job)
+    assert job.dropped == set()
+    assert job.paid_steps() == 1
 
 
 def test_a_closed_job_ends_with_a_record_that_pays_all_steps(start_job: StartJob) -> None:
@@ -393,7 +423,10 @@ def test_a_closed_job_ends_with_a_record_that_pays_all_steps(start_job: StartJob
     job.train()
     job.wait_for_record()
 
-    assert (job.records[-1].last, job.paid_steps(), job.dropped, job.uploaded_steps) == (True, 2, set(), {2})
+    assert job.records[-1].last
+    assert job.paid_steps() == 2
+    assert job.dropped == set()
+    assert job.uploaded_steps == {2}
     assert not job.verifiers[0].is_active
 
 
@@ -408,7 +441,9 @@ def test_a_submitter_that_holds_a_slot_cannot_delay_the_last_record_beyond_the_g
     job.train(change=lambda message: message if message.worker == FIRST and message.kind == "tensor" else None)
     job.wait(100)
 
-    assert (job.paid_steps(), job.records[-1].last, job.dropped) == (3, True, set())
+    assert job.paid_steps() == 3
+    assert job.records[-1].last
+    assert job.dropped == set()
 
 
 @pytest.mark.parametrize(("seconds", "paid_steps"), [(SLASHABLE_SECONDS // 2 - 1, 4), (SLASHABLE_SECONDS // 2, 0)])
@@ -421,7 +456,8 @@ def test_steps_are_paid_only_while_there_is_time_to_slash_them(
     job.clock.advance(seconds)
     job.settle()
 
-    assert (job.paid_steps(), job.dropped) == (paid_steps, set())
+    assert job.paid_steps() == paid_steps
+    assert job.dropped == set()
 
 
 def test_verifiers_that_disagree_about_a_step_neither_pay_nor_drop_its_worker(start_job: StartJob) -> None:

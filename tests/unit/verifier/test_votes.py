@@ -46,7 +46,8 @@ def test_a_quorum_needs_valid_signatures_of_enough_different_verifiers(post_job:
     assert count(vote(job, second, other)) is None
     assert count(vote(job, second, record, signs=other)) is None
     found, signatures = count(vote(job, second, record, signs=other), vote(job, third, record))
-    assert (found, [bool(signature) for signature in signatures]) == (record, [True, False, True])
+    assert found == record
+    assert [bool(signature) for signature in signatures] == [True, False, True]
     assert count(vote(job, job.cold_keys[job.parties[1].account], record)) is not None
     job.chain.admitted.remove(job.parties[2].account)
     assert count(vote(job, third, record)) is None
@@ -101,7 +102,8 @@ def test_a_verifier_sends_in_its_turn_and_pauses_after_a_rejection(post_job: Sta
         sent += [seconds] * (job.chain.close_round.call_count - len(sent))
         job.clock.advance(1)
 
-    assert (sent, raised) == ([2 * TURN_SECONDS, 3 * TURN_SECONDS], [error] * (error == "OutOfGas"))
+    assert sent == [2 * TURN_SECONDS, 3 * TURN_SECONDS]
+    assert raised == [error] * (error == "OutOfGas")
 
 
 def test_a_job_is_accepted_at_the_threshold_and_an_idle_one_ends_when_it_is_closed(post_job: StartJob) -> None:
@@ -109,11 +111,13 @@ def test_a_job_is_accepted_at_the_threshold_and_an_idle_one_ends_when_it_is_clos
     first, second = (IdleJobVoter(party, JOB, job.spec) for party in job.parties[:2])
     for voter in (first, first):
         voter.advance()
-    assert (len(job.storage.feed), job.records) == (1, [])
+    assert len(job.storage.feed) == 1
+    assert job.records == []
 
     for voter in (second, first, second, first):
         voter.advance()
-    assert (len(job.storage.feed), [record.last for record in job.records]) == (2, [False])
+    assert len(job.storage.feed) == 2
+    assert [record.last for record in job.records] == [False]
 
     job.chain.close_job(JOB)
     for voter in (first, second, first):
@@ -127,7 +131,8 @@ def test_the_last_record_of_an_idle_job_keeps_its_checkpoint(start_job: StartJob
     job.chain.close_job(JOB)
     IdleJobVoter(job.parties[0], JOB, job.spec).advance()
 
-    assert (job.records[-1].last, job.records[-1].checkpoint) == (True, digest_checkpoint(states))
+    assert job.records[-1].last
+    assert job.records[-1].checkpoint == digest_checkpoint(states)
 
 
 def test_two_verifiers_of_three_finish_a_job(start_job: StartJob) -> None:
@@ -138,7 +143,9 @@ def test_two_verifiers_of_three_finish_a_job(start_job: StartJob) -> None:
         states = job.train()
         job.wait(int(TURN_SECONDS) + 1)
 
-    assert (job.records[-1].last, job.paid_steps(), job.dropped) == (True, 3, set())
+    assert job.records[-1].last
+    assert job.paid_steps() == 3
+    assert job.dropped == set()
     assert job.records[-1].checkpoint == digest_checkpoint(states)
 
 
@@ -151,7 +158,8 @@ def test_a_verifier_that_has_missed_an_update_goes_on_from_the_record_of_the_oth
     job.train(2)
     job.wait_for_record()
 
-    assert (job.paid_steps(), job.dropped) == (4, set())
+    assert job.paid_steps() == 4
+    assert job.dropped == set()
 
 
 def test_a_step_that_arrives_just_before_the_vote_is_paid(start_job: StartJob) -> None:
@@ -179,7 +187,9 @@ def test_a_verifier_without_gas_says_so_in_its_status_until_the_record_is_sent(s
 
     job.train(ROUNDS.steps)
     state, reason = read_status()
-    assert state == "working" and "gas" in reason and "secret" not in reason
+    assert state == "working"
+    assert "gas" in reason
+    assert "secret" not in reason
 
     del job.chain.close_round
     assert read_status() == ("working", "")

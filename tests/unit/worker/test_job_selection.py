@@ -100,9 +100,12 @@ def test_only_spare_and_queued_workers_stand_still() -> None:
     plan = plan_round(JOB, spec, make_record((*first_leases(2, 1, 0), GAP), (0, 0)), PARENT)
     assert [standstill(job, slot, plan=plan) is None for slot in range(3)] == [False, True, True]
     abandoned = standstill(accepted_job([2], stages=2, replicas=2), 2, plan=plan)
-    assert abandoned is not None and (abandoned.missing, abandoned.waiting) == (1, 1)
+    assert abandoned is not None
+    assert abandoned.missing == 1
+    assert abandoned.waiting == 1
     queued = standstill(accepted_job([0]), 0, verifier_status("queued"))
-    assert queued is not None and queued.missing == 0
+    assert queued is not None
+    assert queued.missing == 0
 
 
 def test_a_queued_worker_leaves_only_for_work_that_another_verifier_can_start() -> None:

@@ -31,16 +31,20 @@ def test_a_worker_that_is_stopped_waits_for_the_hold_and_owes_its_round(start_jo
     holder = Holder(job := start_job())
     job.chain.leave_slot = Mock(wraps=job.chain.leave_slot)
     append_record(job, 8, paid=8)
-    assert holder.update() and holder.lease_manager.reason is None
+    assert holder.update()
+    assert holder.lease_manager.reason is None
     if cause == "stop":
         holder.participant.stopping.set()
     else:
         holder.availability.reason = "its owner has paused it"
 
-    assert holder.update(MIN_HOLD_SECONDS - 1) and isinstance(holder.lease_manager.reason, StoppedError)
+    assert holder.update(MIN_HOLD_SECONDS - 1)
+    assert isinstance(holder.lease_manager.reason, StoppedError)
     assert not job.chain.leave_slot.called
-    assert holder.update(1) and not holder.holds_slot
-    assert holder.update() and holder.lease_manager.last_cursor == 8 + ROUNDS.steps
+    assert holder.update(1)
+    assert not holder.holds_slot
+    assert holder.update()
+    assert holder.lease_manager.last_cursor == 8 + ROUNDS.steps
 
     append_record(job, 12, paid=4)
     assert not holder.update()
@@ -64,7 +68,8 @@ def test_a_worker_that_has_left_does_not_wait_for_ever_for_its_neighbours(start_
     holder.lease_manager.leave(StoppedError("second"))
     holder.update(MIN_HOLD_SECONDS, has_delivered=False)
 
-    assert holder.update() and holder.update(2 * DROP_SECONDS - 1)
+    assert holder.update()
+    assert holder.update(2 * DROP_SECONDS - 1)
     assert not holder.update(1)
     assert str(holder.lease_manager.reason) == "first"
 
@@ -107,14 +112,17 @@ def test_a_worker_leaves_a_job_that_stands_still(start_job: StartJob) -> None:
     holder = Holder(job := start_job())
     holder.update(max_stall_seconds(job.spec) + 1)
 
-    assert isinstance(holder.lease_manager.reason, JobNotWorthwhileError) and not holder.holds_slot
+    assert isinstance(holder.lease_manager.reason, JobNotWorthwhileError)
+    assert not holder.holds_slot
 
 
 def test_a_worker_leaves_and_owes_nothing_when_the_verifiers_stay_away(start_job: StartJob) -> None:
     holder, patience = Holder(start_job()), (CONTACT_PERIODS_TO_LEAVE - 1) * CONTACT_SECONDS
     for returns in (True, False):
         holder.verifier_state = None
-        assert holder.update(CONTACT_SECONDS) and holder.update(1) and holder.update(patience)
+        assert holder.update(CONTACT_SECONDS)
+        assert holder.update(1)
+        assert holder.update(patience)
         holder.verifier_state = "working" if returns else None
         assert holder.update(1) == holder.holds_slot == returns
 
@@ -130,7 +138,8 @@ def test_a_worker_that_cannot_leave_yet_goes_on_when_the_verifiers_return(start_
         holder.update(CONTACT_SECONDS)
     holder.verifier_state = "working"
 
-    assert holder.update(1) and holder.lease_manager.reason is None
+    assert holder.update(1)
+    assert holder.lease_manager.reason is None
 
 
 def test_a_worker_that_cannot_reach_the_coordinator_blames_neither_the_verifiers_nor_the_pay(
@@ -160,7 +169,8 @@ def test_a_queued_job_is_no_stall(start_job: StartJob) -> None:
     holder = Holder(job := start_job(), promised_seconds=1, min_hourly_pay=PRICE)
     holder.verifier_state = "queued"
 
-    assert holder.update(2 * max_stall_seconds(job.spec)) and holder.lease_manager.reason is None
+    assert holder.update(2 * max_stall_seconds(job.spec))
+    assert holder.lease_manager.reason is None
 
 
 def test_a_worker_that_cannot_start_looks_for_other_work_after_the_hold(post_job: StartJob) -> None:
@@ -190,8 +200,10 @@ def test_a_worker_logs_a_stall_and_its_end(start_job: StartJob, caplog: pytest.L
         job.chain.confirmed_block = lambda: holder.session.snapshot.job.block
     for _ in range(3):
         holder.update(230)
-    assert "is stalled" in caplog.text and "no longer" not in caplog.text
-    assert ("coordinator" in caplog.text, "no new block" in caplog.text) == (job.storage.is_down, cause == "no block")
+    assert "is stalled" in caplog.text
+    assert "no longer" not in caplog.text
+    assert ("coordinator" in caplog.text) == job.storage.is_down
+    assert ("no new block" in caplog.text) == (cause == "no block")
 
     vars(job.chain).pop("confirmed_block", None)
     append_record(job, 0)

@@ -34,7 +34,9 @@ def test_a_worker_runs_ahead_of_the_records_up_to_a_fifth_of_the_job(start_job: 
     holder.train(verify)
 
     assert published == [2, 4, 6, 8, 10]
-    assert (job.records[-1].last, job.paid_steps(), job.findings) == (True, 10, [])
+    assert job.records[-1].last
+    assert job.paid_steps() == 10
+    assert job.findings == []
     assert {step.cursor for step in holder.session.outbox.labels()} == {8, 9}  # Paid uploads are deleted.
 
 
@@ -52,7 +54,9 @@ def test_a_worker_that_restarts_replays_its_updates_and_signs_no_step_twice(star
     holder.train(holder.abandoning.set)
     job.settle()
 
-    assert (holder.stage.num_runs, len(job.messages(UpdateMessage)), job.paid_steps()) == (1, 3, 3)
+    assert holder.stage.num_runs == 1
+    assert len(job.messages(UpdateMessage)) == 3
+    assert job.paid_steps() == 3
 
 
 def test_a_worker_that_has_left_finishes_its_round_and_no_more(start_job: StartJob) -> None:
@@ -62,7 +66,9 @@ def test_a_worker_that_has_left_finishes_its_round_and_no_more(start_job: StartJ
     holder.train(pytest.fail)
     job.settle()
 
-    assert (len(job.messages(UpdateMessage)), job.paid_steps(), job.dropped) == (ROUNDS.steps, ROUNDS.steps, set())
+    assert len(job.messages(UpdateMessage)) == ROUNDS.steps
+    assert job.paid_steps() == ROUNDS.steps
+    assert job.dropped == set()
     assert not holder.update()
 
 
@@ -71,7 +77,9 @@ def test_a_worker_stops_when_the_job_is_closed_and_is_paid_for_all_its_updates(s
     holder.train(lambda: job.chain.close_job(JOB))
     job.wait(200)
 
-    assert (job.records[-1].last, job.paid_steps(), len(job.messages(UpdateMessage))) == (True, 5, 5)
+    assert job.records[-1].last
+    assert job.paid_steps() == 5
+    assert len(job.messages(UpdateMessage)) == 5
 
 
 @pytest.mark.parametrize(("obstacle", "reason"), [("fetch", "the coordinator lacks"), ("store", "the limit is 10")])
@@ -93,7 +101,8 @@ def test_a_job_that_really_diverges_ends_with_its_finite_steps(start_job: StartJ
     job = start_job(steps=200, learning_rate=10.0, weight_decay=10.0, rounds=replace(ROUNDS, steps=20))
     Holder(job).train(job.settle)
 
-    assert (job.last_vote.reasons, job.dropped) == ((DIVERGED_REASON,), set())
+    assert job.last_vote.reasons == (DIVERGED_REASON,)
+    assert job.dropped == set()
     assert 0 < job.paid_steps() == len(job.messages(UpdateMessage)) < 200
     assert digest_checkpoint(job.rebuild()) == job.records[-1].checkpoint
 

@@ -34,14 +34,17 @@ def test_a_worker_finishes_its_round_and_is_paid_before_it_goes(start_job: Start
         job.chain.close_job(JOB)
     else:
         holder.participant.stopping.set()
-    assert holder.update() and holder.update()
+    assert holder.update()
+    assert holder.update()
 
     holder.train(pytest.fail)
     assert not holder.update()
     holder.lease_manager.release()
     train_other(job)
 
-    assert (job.paid_steps(), job.dropped, holder.holds_slot) == (2, set(), False)
+    assert job.paid_steps() == 2
+    assert job.dropped == set()
+    assert not holder.holds_slot
 
 
 def test_a_worker_that_restarts_after_its_update_does_not_compute_it_again(start_job: StartJob) -> None:
@@ -50,7 +53,9 @@ def test_a_worker_that_restarts_after_its_update_does_not_compute_it_again(start
     holder = Holder(job)
     holder.train(lambda: train_other(job))
 
-    assert (holder.stage.num_runs, len(job.messages(UpdateMessage)), job.paid_steps()) == (0, 2, 2)
+    assert holder.stage.num_runs == 0
+    assert len(job.messages(UpdateMessage)) == 2
+    assert job.paid_steps() == 2
 
 
 def test_a_worker_catches_up_although_the_coordinator_has_lost_the_merged_update(start_job: StartJob) -> None:

@@ -49,7 +49,8 @@ def make_options(**changes: Any) -> RoleOptions:
 def test_working_hours(windows: list[str], day_and_time: str, hours_left: float, next_start: str) -> None:
     hours, now = WorkingHours.parse(windows), datetime.fromisoformat(f"2026-01-{day_and_time}")
     assert hours.is_open(now) == (hours_left > 0)
-    assert (hours.seconds_left(now), hours.next_start(now)) == (3600 * hours_left, next_start)
+    assert hours.seconds_left(now) == 3600 * hours_left
+    assert hours.next_start(now) == next_start
 
 
 @pytest.mark.parametrize("window", ["", "22-7", "25:00-07:00", "weekend", "22:00"])

@@ -40,7 +40,8 @@ def test_a_worker_waits_at_the_limit_of_unrecorded_steps_until_a_record_passes_o
 
     append_record(job, 1, paid=1)
 
-    assert not leaves(holder) and holder.pay.may_start_step()
+    assert not leaves(holder)
+    assert holder.pay.may_start_step()
     assert [holder.pay.is_unrecorded(StepId(run, cursor)) for cursor in (0, 1)] == [False, True]
 
 
@@ -58,7 +59,8 @@ def test_the_steps_of_a_run_that_has_ended_are_settled(start_job: StartJob) -> N
     for step in (own, other):
         holder.pay.add_step(step, 1.0)
     leaves(holder)
-    assert (holder.pay.is_unrecorded(own), holder.pay.is_unrecorded(other)) == (True, False)
+    assert holder.pay.is_unrecorded(own)
+    assert not holder.pay.is_unrecorded(other)
 
     append_record(job, 0, roster=(GAP,))
     leaves(holder)
@@ -103,7 +105,8 @@ def test_a_worker_leaves_a_job_that_stands_still(start_job: StartJob, progress: 
         "excuse": holder.pay.excuse_wait,
         "catching up": holder.pay.excuse_catching_up,
     }[progress]()
-    assert not leaves(holder) and not leaves(holder, limit)
+    assert not leaves(holder)
+    assert not leaves(holder, limit)
     assert holder.pay.seconds_since_step == (2 if progress == "payment" else 1) * limit
 
     append_record(job, 1)  # A record that pays nothing is no progress.
@@ -118,7 +121,8 @@ def test_only_time_on_the_roster_counts_against_the_promised_pay(start_job: Star
     job.clock.advance(1000)
     holder.pay.excuse_catching_up()
 
-    assert not leaves(holder, 600) and not leaves(holder, 4 * 10 * 3)
+    assert not leaves(holder, 600)
+    assert not leaves(holder, 4 * 10 * 3)
     assert leaves(holder, 1)
 
 

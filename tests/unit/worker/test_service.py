@@ -84,7 +84,8 @@ def test_a_worker_takes_only_an_accepted_open_job_whose_verifiers_are_in_contact
     (candidate,) = worker.find_candidates([JOB])
     assert candidate.opening.hourly_pay == hourly_price(PRICE, worker_seconds(job.spec, CPU))
     job.clock.advance(1)
-    assert not worker.find_candidates([JOB]) and "verifiers" in read_reason(job, participant)
+    assert not worker.find_candidates([JOB])
+    assert "verifiers" in read_reason(job, participant)
 
     job.clock.advance(CONTACT_SECONDS)
     offer(job)
@@ -109,7 +110,8 @@ def test_a_worker_claims_when_the_auction_reaches_its_price(post_job: StartJob) 
     price, participant = step_price(10**12, worker_seconds(job.spec, CPU)), job.add_participant()
     worker = make_worker(participant, hourly_price=10**12)
     offer(job, opening_price=price - 1, highest_price=price, auction_period=10)
-    assert not worker.find_candidates([JOB]) and "not yet risen" in read_reason(job, participant)
+    assert not worker.find_candidates([JOB])
+    assert "not yet risen" in read_reason(job, participant)
 
     offer(job, opening_price=price)
     job.clock.advance(9)
@@ -155,7 +157,8 @@ def test_a_drop_that_cannot_be_read_is_explained_later_unless_the_chain_has_undo
         with pytest.raises(TransactionRejectedError):
             worker.resume_slots()
 
-    assert not worker.resume_slots() and not worker.resume_slots()
+    assert not worker.resume_slots()
+    assert not worker.resume_slots()
     assert caplog.text.count("this worker was dropped") == (not is_undone)
 
 
@@ -183,7 +186,9 @@ def test_a_worker_returns_after_a_drop_until_it_has_lost_too_many_deposits(
 
     for _ in range(MAX_LOSSES):
         drop_and_explain(1)
-    assert LOST_CONTACT in caplog.text and "keeps its deposit" in caplog.text and "burnt" not in caplog.text
+    assert LOST_CONTACT in caplog.text
+    assert "keeps its deposit" in caplog.text
+    assert "burnt" not in caplog.text
     for _ in range(MAX_LOSSES - 1):
         drop_and_explain(0)
     with pytest.raises(ConfigError, match=f"{MAX_LOSSES} times"):
@@ -203,7 +208,8 @@ def test_a_restarted_worker_leaves_a_job_whose_record_is_unfit_and_does_not_retu
     worker.resume_slots()
 
     offer(job)
-    assert not job.chain.get_job().holders and not worker.find_candidates([JOB])
+    assert not job.chain.get_job().holders
+    assert not worker.find_candidates([JOB])
     assert "record" in read_reason(job, participant)
 
 

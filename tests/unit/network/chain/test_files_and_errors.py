@@ -31,7 +31,8 @@ def test_a_network_file_is_read_back_with_checksums(tmp_path: Path) -> None:
     for name in CONTRACTS:
         lower_case = lower_case.replace(name.lower().encode(), name.encode())
     assert parse_network(lower_case, "file").contracts == NETWORK.contracts
-    assert "s3cret" not in repr(NETWORK) and NETWORK.redacted().rpc == ("rpc.example",)
+    assert "s3cret" not in repr(NETWORK)
+    assert NETWORK.redacted().rpc == ("rpc.example",)
 
 
 @pytest.mark.parametrize(
@@ -63,7 +64,8 @@ def test_a_damaged_journal_is_named_with_the_way_out(tmp_path: Path, damage: byt
 def test_journals_of_two_chains_are_apart(tmp_path: Path) -> None:
     journal = Journal.open(tmp_path, chain_id=1, genesis="0x" + "01" * 32, sender="0xAB")
     journal.prepare(JournalEntry("0x01", 4, "pay", target="0x02", data=b"", raw=b""))
-    assert (journal.next_nonce(2), journal.next_nonce(9)) == (5, 9)
+    assert journal.next_nonce(2) == 5
+    assert journal.next_nonce(9) == 9
     assert Journal.open(tmp_path, chain_id=1, genesis="0x" + "02" * 32, sender="0xAB").next_nonce(0) == 0
     assert Journal.open(tmp_path, chain_id=1, genesis="0x" + "01" * 32, sender="0xab").next_nonce(0) == 5
 
@@ -84,7 +86,8 @@ def test_every_error_is_shown_whatever_its_values() -> None:
         values = [HOSTILE_VALUES.get(kind) or 2 ** int(kind[4:]) - 1 for kind in kinds]
         error = decode_revert(selector + encode(kinds, values), intent="try")
         assert error.name == entry["name"]
-        assert str(error).startswith("cannot try: ") and str(error).isprintable()
+        assert str(error).startswith("cannot try: ")
+        assert str(error).isprintable()
         assert decode_revert(selector + b"\xff").name in (entry["name"], "Reverted")
 
 

@@ -45,7 +45,8 @@ def test_a_later_start_remembers_the_options_and_may_change_the_ways() -> None:
     stored = resolve_options(REAL | {"behind_proxy": True, "database": "postgresql://db.example/a", "fee_bps": 0}, None)
     assert resolve_options({}, stored) == stored
     moved = resolve_options({"rpc": ("https://other.example",)}, stored)
-    assert (moved.fee_bps, moved.database) == (0, stored.database)
+    assert moved.fee_bps == 0
+    assert moved.database == stored.database
     assert public_url("market.example", moved) == "https://market.example"
 
 

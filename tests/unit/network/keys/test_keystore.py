@@ -28,7 +28,8 @@ def keys(tmp_path: Path) -> Keystore:
 def test_round_trip(keys: Keystore) -> None:
     identity = keys.get("alice")
     hot, cold = keys.open_hot("alice", PASSWORD), keys.open_cold("alice", PASSWORD)
-    assert (identity.account, identity.hot) == (cold.address, hot.address)
+    assert identity.account == cold.address
+    assert identity.hot == hot.address
     assert identity.account != identity.hot
     assert recover(bytes(32), hot.sign(bytes(32))) == identity.hot
     assert keys.identities() == [identity]

@@ -19,7 +19,8 @@ def test_the_default_port_is_that_of_http(address: str, port: int, monkeypatch: 
     monkeypatch.setenv("https_proxy", address)
     monkeypatch.setenv("no_proxy", "")
     proxy = find_proxy(urlsplit("https://market.example"))
-    assert proxy is not None and proxy.port == port
+    assert proxy is not None
+    assert proxy.port == port
 
 
 @pytest.mark.parametrize(

@@ -90,7 +90,8 @@ def test_neither_later_tokens_nor_other_documents_change_a_bit() -> None:
         tensor[:, :, 530:] *= -1000
     with portable_arithmetic():
         first, second = (attend(*tensors, make_mask(), scaling=0.25) for tensors in (inputs, changed))
-    assert same_bits(first[0, 300:530], second[0, 300:530]) and same_bits(first[1, 70:530], second[1, 70:530])
+    assert same_bits(first[0, 300:530], second[0, 300:530])
+    assert same_bits(first[1, 70:530], second[1, 70:530])
     assert (first[:, 530:] != second[:, 530:]).all()
 
 
@@ -100,7 +101,8 @@ def test_a_query_that_sees_no_key_gives_zeros() -> None:
     inputs = make_inputs(3)
     with portable_arithmetic():
         output = attend(*inputs, mask, scaling=1.0)
-    assert not output[:, 0].any() and output[:, 1:].any(dim=-1).all()
+    assert not output[:, 0].any()
+    assert output[:, 1:].any(dim=-1).all()
 
 
 def test_hidden_tiles_are_skipped_and_no_scores_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:

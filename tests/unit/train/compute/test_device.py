@@ -61,8 +61,10 @@ def test_a_gpu_is_an_untested_class_of_its_own_and_is_priced_as_a_gpu(
 ) -> None:
     device = choose_device()
     native = classes.identify_class(device)
-    assert native.kind == kind and describe_untested(device)
-    assert not is_slashable(native, [], test_token=True) and is_slashable(native, [native.id], test_token=False)
+    assert native.kind == kind
+    assert describe_untested(device)
+    assert not is_slashable(native, [], test_token=True)
+    assert is_slashable(native, [native.id], test_token=False)
     assert usual_hourly_price(free_device_memory(device) or 0) > usual_hourly_price(0)
 
 
@@ -78,7 +80,8 @@ def test_rdna3_is_not_tried_with_tensor_cores_and_mps_not_at_all(kind: str, monk
 def test_a_machine_without_a_gpu_uses_its_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("torch.cuda.is_available", lambda: False)
     monkeypatch.setattr("torch.backends.mps.is_available", lambda: False)
-    assert choose_device() == "cpu" and describe_untested("cpu") is None
+    assert choose_device() == "cpu"
+    assert describe_untested("cpu") is None
     with pytest.raises(ConfigError, match="mps"):
         classes.class_fields("mps")
 
@@ -148,4 +151,5 @@ def test_cudnn_is_off_only_while_a_step_computes(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(torch.backends.cudnn, "enabled", True)
     with classes.class_settings(threads=1):
         during = torch.backends.cudnn.enabled
-    assert (during, torch.backends.cudnn.enabled) == (False, True)
+    assert not during
+    assert torch.backends.cudnn.enabled

@@ -50,7 +50,8 @@ def test_a_kernel_runs_eagerly_if_the_compiler_fails(
 @pytest.mark.usefixtures("compiled")
 def test_a_compiled_kernel_has_the_known_digest(caplog: pytest.LogCaptureFixture) -> None:
     assert dict(compute_digests(["operations/exp"])).items() < load_vectors()["digests"].items()
-    assert torch._dynamo.utils.counters["stats"]["unique_graphs"] and "more slowly" not in caplog.text
+    assert torch._dynamo.utils.counters["stats"]["unique_graphs"]
+    assert "more slowly" not in caplog.text
 
 
 @pytest.mark.soak
@@ -100,4 +101,5 @@ def test_compiled_kernels_give_the_known_digests_on_other_machines(capability: s
         text=True,
         check=False,
     )
-    assert result.returncode == 0 and "more slowly" not in result.stderr, result.stdout + result.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "more slowly" not in result.stderr, result.stdout + result.stderr

@@ -40,7 +40,8 @@ def test_topk_takes_the_lowest_index_among_equal_scores() -> None:
     with portable_arithmetic():
         values, indices = scores.topk(4)
         values.sum().backward()
-    assert indices.tolist() == [2, 4, 1, 3] and scores.grad.nonzero().flatten().tolist() == [1, 2, 3, 4]
+    assert indices.tolist() == [2, 4, 1, 3]
+    assert scores.grad.nonzero().flatten().tolist() == [1, 2, 3, 4]
 
 
 @pytest.mark.parametrize(

@@ -58,7 +58,8 @@ def truncating_tensor_core(a: Tensor, b: Tensor) -> Tensor:
 
 def assert_exact(a: Tensor, b: Tensor) -> Tensor:
     """Check that the product of these codes is exact however it is computed, and return it."""
-    assert torch.equal(a.half().float(), a.round()) and torch.equal(b.half().float(), b.round())
+    assert torch.equal(a.half().float(), a.round())
+    assert torch.equal(b.half().float(), b.round())
     assert (a.long().abs() @ b.long().abs()).max() < 2**24
     expected, order = a.long() @ b.long(), torch.randperm(len(b))
     assert torch.equal(integer_matmul(a[None], b[None])[0].long(), expected)
@@ -97,7 +98,8 @@ def test_the_codes_are_within_their_bounds_at_every_length(pattern: str) -> None
     """Zeros change no code, so one call holds a row of each length."""
     rows = PATTERNS[pattern](2 * torch.rand(4, MAX_TERMS) - 1).repeat(MAX_TERMS // 4, 1)
     codes, _ = to_codes(rows.tril(), 1)
-    assert codes.abs().max() <= 2**11 and codes.double().square().sum(dim=1).max() < 2**24
+    assert codes.abs().max() <= 2**11
+    assert codes.double().square().sum(dim=1).max() < 2**24
     assert torch.equal(codes[99, :100], to_codes(rows[99, :100], 0)[0])
 
 
@@ -128,7 +130,8 @@ def test_the_chunks_of_a_stored_matrix_change_no_bit(chunk_size: int, num_rows: 
 @pytest.mark.parametrize("value", [math.nan, math.inf])
 def test_a_product_with_zeros_keeps_nan_and_has_no_negative_zero(value: float, columns: int) -> None:
     result = products.matmul(torch.tensor([[value, 1.0], [-1.0, -2.0]]), torch.zeros(2, columns))
-    assert result[0].isnan().all() and same_bits(result[1], torch.zeros(columns))
+    assert result[0].isnan().all()
+    assert same_bits(result[1], torch.zeros(columns))
 
 
 def test_an_outer_product_is_rounded_once() -> None:

@@ -72,7 +72,8 @@ def test_an_asynchronous_copy_arrives_when_it_is_awaited() -> None:
         second = torch.ones(4).pin_memory().to("cuda", non_blocking=True)
     assert first.isnan().all()
     torch.cuda.current_stream().wait_event(event)
-    assert first.sum() == 4 and second.isnan().all()
+    assert first.sum() == 4
+    assert second.isnan().all()
 
     on_host = first.to("cpu", non_blocking=True)
     first.zero_()
@@ -87,8 +88,10 @@ def test_without_values_it_counts_memory_and_kernels() -> None:
     with trace_kernels() as launches:
         (x @ x.T).exp_()
     assert [(launch.name, launch.outputs[0].nbytes) for launch in launches] == [("mm", 1 << 32), ("exp_", 1 << 32)]
-    assert (torch.cuda.memory_allocated(), torch.cuda.max_memory_allocated()) == (1 << 32, 1 << 33)
-    assert x.isfinite().all() and x[:8].isfinite().all()
+    assert torch.cuda.memory_allocated() == 1 << 32
+    assert torch.cuda.max_memory_allocated() == 1 << 33
+    assert x.isfinite().all()
+    assert x[:8].isfinite().all()
 
 
 UNDEFINED: dict[str, Callable[[Tensor], Tensor]] = {

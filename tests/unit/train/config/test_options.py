@@ -57,7 +57,8 @@ def test_the_help_lists_the_common_options_first() -> None:
     text = tune.get_help(click.Context(tune))
     words = ("Common options:", "--epochs", "--out", "Optimizer:", "--weight-decay", "Prices (on a network):")
     positions = [text.index(word) for word in words]
-    assert positions == sorted(positions) and "\n  MODEL\n" not in text
+    assert positions == sorted(positions)
+    assert "\n  MODEL\n" not in text
 
 
 @pytest.mark.parametrize(
@@ -87,7 +88,8 @@ def test_a_bad_option_is_named_with_its_value_and_its_range(values: dict[str, An
 
 
 def test_an_amount_may_be_a_number() -> None:
-    assert (Options(budget=5).budget, Options(budget=1e-7).budget) == ("5", "0.0000001")
+    assert Options(budget=5).budget == "5"
+    assert Options(budget=1e-7).budget == "0.0000001"
 
 
 def test_flags_override_single_values_of_the_config_file(tmp_path: Path) -> None:

@@ -152,7 +152,8 @@ def test_a_label_of_0_or_1_may_be_a_class_so_the_user_decides() -> None:
 )
 def test_a_mark_that_cannot_be_honoured_is_refused(row: dict[str, Any], sentence: str) -> None:
     refusal = get_refusal([OTHER_ROW, row])
-    assert refusal.startswith("row 2 of a.jsonl ") and sentence in refusal
+    assert refusal.startswith("row 2 of a.jsonl ")
+    assert sentence in refusal
 
 
 def test_ignoring_a_column_leaves_the_marks_of_messages_alone() -> None:
@@ -223,7 +224,8 @@ def test_preference_data_is_recognised_and_its_advice_teaches_the_chosen_answer(
 ) -> None:
     assert "is preference data" in get_refusal([row])
     advised, prepared = with_advised_map(row)
-    assert (advised, taught(prepared)) == (mapping, [wanted])
+    assert advised == mapping
+    assert taught(prepared) == [wanted]
 
 
 def test_a_chosen_chat_is_learned_from_where_it_leaves_the_rejected_one() -> None:
@@ -343,7 +345,8 @@ def test_rows_that_would_teach_something_else(row: dict[str, Any], sentence: str
 def test_context_is_not_repeated_and_not_lost() -> None:
     passage = "The shop closes at two."
     prepared = prepare_rows([{"prompt": f"{passage} q", "context": passage, "completion": "a"}])
-    assert taught(prepared) == [f"U:{passage} q$ A:«a$»"] and "not used: context" in report_text(prepared)
+    assert taught(prepared) == [f"U:{passage} q$ A:«a$»"]
+    assert "not used: context" in report_text(prepared)
     row = {"messages": [user("q"), assistant("a")], "documents": [{"text": "c"}]}
     assert "--map ignore=documents" in get_refusal([row])
     assert "Columns not used: documents." in report_text(with_advised_map(row)[1])
@@ -455,7 +458,8 @@ def test_tools_and_results_that_are_written_out_are_not_doubled() -> None:
         *tool_chat(assistant("call"), {"role": "tool", "content": "<tool_response>\n9\n</tool_response>"}),
     ]
     text = teach({"tools": [FUNCTION], "messages": messages}, family="qwen3")[0]
-    assert (text.count("Opening hours"), text.count("<tool_response>")) == (1, 1)
+    assert text.count("Opening hours") == 1
+    assert text.count("<tool_response>") == 1
 
 
 def test_two_answers_in_a_row() -> None:
@@ -595,7 +599,8 @@ def test_a_pair_is_formatted_once(family: str, prompt: str, completion: str, wan
 
 def test_the_quote_says_what_formatted_text_teaches() -> None:
     prepared = prepare_rows([{"text": f"{CHATML}a"}])
-    assert prepared.chat and "user turns" in report_text(prepared)
+    assert prepared.chat
+    assert "user turns" in report_text(prepared)
     assert "<|eot_id|> belongs to another model's format" in report_text(prepare_rows([{"text": f"{LLAMA_CHAT}a"}]))
     row = {"prompt": "What is <|im_end|>?", "completion": "a"}
     assert "a message contains <|im_end|>, which the model reads as a special" in report_text(prepare_rows([row]))

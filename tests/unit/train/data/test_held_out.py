@@ -60,8 +60,11 @@ def test_everything_can_be_trained_on(rows: list[Any], pairs: bool, held_out: An
     prepared = run(rows, held_out=held_out, pairs=pairs)
     data, seq_len = prepared.corpus.to_bytes(), prepared.corpus.seq_len
     corpus = Corpus.from_bytes(data, seq_len=seq_len, vocab_size=len(TOKENIZER))
-    assert (len(corpus.train), len(corpus.validation), prepared.held_out) == (len(rows), 0, [])
-    assert prepared.report.sentences() and not prepared.report.warnings()
+    assert len(corpus.train) == len(rows)
+    assert len(corpus.validation) == 0
+    assert prepared.held_out == []
+    assert prepared.report.sentences()
+    assert not prepared.report.warnings()
 
 
 @pytest.mark.parametrize(("held_out", "num_held_out"), [(0, 0), (0.2, 4)])
@@ -69,7 +72,8 @@ def test_a_share_replaces_the_own_split_which_is_still_not_trained_on(held_out: 
     write("d/train.jsonl", jsonl([*FACTS[:20], FACTS[20] | {"split": "test"}]))
     write("d/test.jsonl", jsonl(FACTS[21:]))
     prepared = run("d", held_out=held_out)
-    assert (len(prepared.corpus.train), len(prepared.held_out)) == (20 - num_held_out, num_held_out)
+    assert len(prepared.corpus.train) == 20 - num_held_out
+    assert len(prepared.held_out) == num_held_out
     assert "d/test.jsonl" in prepared.report.left_out[0]
 
 

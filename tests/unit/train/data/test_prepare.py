@@ -256,10 +256,8 @@ def test_the_hub_loader_on_local_files(tmp_path: Path, monkeypatch: pytest.Monke
     write("hub/ann/code/code.py", "open('ran', 'w')")
     for name in "ann/pairs", "ann/pairs:default":
         corpus = run(name).corpus
-        assert (sorted(unpack(corpus.train)), unpack(corpus.validation)) == (
-            expected(PAIRS),
-            expected([("other", "split")]),
-        )
+        assert sorted(unpack(corpus.train)) == expected(PAIRS)
+        assert unpack(corpus.validation) == expected([("other", "split")])
     for name in "ann/gone", "ann/code", "ann/pairs:gone":
         assert refusal(name).startswith(f"there is no file or folder {name},")
     assert not Path("ran").exists()
@@ -328,7 +326,8 @@ def test_examples_are_packed_whole_and_tightly() -> None:
 
 def test_copies_are_never_in_both_parts() -> None:
     corpus = run(write("a.jsonl", jsonl(ROWS * 10)), held_out=0.3).corpus
-    assert (len(corpus.train), len(corpus.validation)) == (20, 10)
+    assert len(corpus.train) == 20
+    assert len(corpus.validation) == 10
     assert set(unpack(corpus.train)).isdisjoint(unpack(corpus.validation))
     prepared = run("a.jsonl", held_out=write("b.jsonl", jsonl(ROWS[:1])))
     assert set(unpack(prepared.corpus.train)) == set(expected(PAIRS[1:]))

@@ -112,7 +112,8 @@ def test_a_function_gets_a_row_of_trl_unchanged(prompt: Any, columns: dict[str, 
 def test_a_function_gets_the_built_fields_and_their_columns() -> None:
     columns = {"nums": [1, 2], "goal": {"sum": 3}}
     _, row = read_first([columns], PYTHON, prompt="Use {nums}.", completion="{goal.sum}")
-    assert (row.prompt, row.columns) == ("Use [1, 2].", columns | {"completion": 3})
+    assert row.prompt == "Use [1, 2]."
+    assert row.columns == columns | {"completion": 3}
 
 
 def test_the_types_of_arrow() -> None:
@@ -147,7 +148,8 @@ def test_one_prompt_with_different_columns_is_no_duplicate() -> None:
 def test_the_row_of_a_metric(row: dict[str, Any], pairs: bool, prompt: Any, columns: dict[str, Any]) -> None:
     train = [{"prompt": "other", "chosen": "a", "rejected": "b"} if pairs else {"text": "other"}]
     (sample,) = prepare(train, get_tokenizer("smollm2"), max_seq_len=512, held_out=[row], pairs=pairs).held_out
-    assert (sample.row.prompt, sample.row.references) == (prompt, ("a",))
+    assert sample.row.prompt == prompt
+    assert sample.row.references == ("a",)
     assert {name: sample.row.columns.get(name) for name in columns} == columns
 
 

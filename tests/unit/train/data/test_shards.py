@@ -62,7 +62,9 @@ def test_shards_hold_the_rows_of_one_file_mixed_across_blocks(
     monkeypatch.setattr("sentinel_market.train.data.prepare.BLOCK_TOKENS", 200 * 64)
     _, whole = prepare_corpus(lora, held_out=0)
 
-    assert (len(corpus.shards), len(corpus.train), whole.shards) == (24, 8, ())
+    assert len(corpus.shards) == 24
+    assert len(corpus.train) == 8
+    assert whole.shards == ()
     assert read_texts(corpus, range(200)) == marked_texts(whole.train, TOKENIZER)
     first_shard = read_texts(corpus, range(8))
     assert first_shard[0] < read_texts(corpus, range(200))[50] < read_texts(corpus, range(200))[150] < first_shard[-1]
@@ -72,7 +74,8 @@ def test_later_blocks_leave_out_held_out_rows_and_other_splits(lora: ModelSectio
     _, corpus = prepare_corpus(lora, [*ROWS, *ROWS[:50], {"text": "test", "split": "test"}], held_out=0.2)
 
     held_out = marked_texts(corpus.validation, TOKENIZER)
-    assert (len(held_out), corpus.num_rows) == (10, 230)
+    assert len(held_out) == 10
+    assert corpus.num_rows == 230
     assert set(held_out).isdisjoint(read_texts(corpus, range(230)))
 
 
@@ -142,5 +145,6 @@ def test_a_file_is_read_in_chunks_of_whole_lines() -> None:
 
     text = "caf\u00e9 au lait\n" * 30
     chunks = [row["text"] for row in read_rows(Path(write("a.txt", text)))]
-    assert (len(chunks), "".join(chunks)) == (4, text)
+    assert len(chunks) == 4
+    assert "".join(chunks) == text
     assert list(read_rows(Path(write("b.txt", text.encode("utf-16"))))) == [{"text": text}]

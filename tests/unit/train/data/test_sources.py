@@ -53,7 +53,9 @@ def conversation(number: int, turns: int = 3) -> dict[str, Any]:
 def test_a_conversation_is_never_in_both_parts(rows: list[dict[str, Any]], seed: int) -> None:
     train, held_out = words_by_split(run(rows, held_out=0.25, seed=seed))
     whole_words = {word for word in train | held_out if word[-1].isdigit()}
-    assert len(whole_words) == 10 and held_out & whole_words and not train & held_out & whole_words
+    assert len(whole_words) == 10
+    assert held_out & whole_words
+    assert not train & held_out & whole_words
 
 
 def test_chats_with_the_same_greeting_are_different_conversations() -> None:

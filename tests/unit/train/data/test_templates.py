@@ -113,7 +113,8 @@ def split_answers(ids: list[int], mask: list[Any]) -> list[tuple[list[int], list
 def test_each_answer_has_the_prompt_and_the_mask_of_apply_chat_template(family: str, chat: str) -> None:
     if (family, chat) in REFUSED:
         sentence = get_refusal([CHATS[chat]], family)
-        assert REFUSED[family, chat] in sentence and "such as Qwen/Qwen3-0.6B" in sentence
+        assert REFUSED[family, chat] in sentence
+        assert "such as Qwen/Qwen3-0.6B" in sentence
         return
     documents = unpack_tokens(prepare_rows([CHATS[chat]], family).corpus.train)
     answers = [answer for ids, learned in documents for answer in split_answers(ids, learned)]

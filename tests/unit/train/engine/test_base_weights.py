@@ -94,7 +94,8 @@ def test_the_matrices_stay_in_their_files_and_take_the_estimated_bytes(nf4: Mode
     kept: list[Tensor] = []
     with torch.autograd.graph.saved_tensors_hooks(lambda tensor: kept.append(tensor) or tensor, lambda tensor: tensor):
         layer.mlp.up_proj.base_layer(torch.zeros(1, nf4.dim, requires_grad=True))
-    assert kept and all(map(is_mapped_from_store, kept))
+    assert kept
+    assert all(map(is_mapped_from_store, kept))
 
 
 @on_gpu()

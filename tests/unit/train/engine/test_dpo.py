@@ -120,7 +120,8 @@ def test_a_tie_counts_half(section: ModelSection) -> None:
     model = StageModel(section)
     batch = load_batch(pairs().validation, 0, CONFIG)
     metrics = evaluate([model], [model.initial_weights(0)], batch, config=CONFIG)
-    assert (metrics.loss, metrics.accuracy) == (pytest.approx(math.log(2)), 0.5)
+    assert metrics.loss == pytest.approx(math.log(2))
+    assert metrics.accuracy == 0.5
 
 
 def test_activation_checkpointing_gives_the_same_gradient(section: ModelSection) -> None:

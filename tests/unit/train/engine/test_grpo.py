@@ -179,7 +179,9 @@ def test_the_held_out_reward_does_not_depend_on_the_batch_size(lora: ModelSectio
         evaluate([job.model], [job.weights], held_out_batch(job.spec, corpus), config=job.config) for job in jobs
     )
     assert whole == in_parts
-    assert (whole.loss, whole.accuracy) == (None, None) and whole.reward
+    assert whole.loss is None
+    assert whole.accuracy is None
+    assert whole.reward
 
 
 def test_updates_and_evidence_carry_the_whole_claim(job: Job) -> None:

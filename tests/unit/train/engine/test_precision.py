@@ -47,13 +47,15 @@ def test_a_base_of_16_bits_is_not_copied_and_computes_as_its_fp32_copy(
     )
     wide.checkpoints = narrow.checkpoints
     model = narrow.stages[0]
-    assert (model.section.base_bits, wide.stages[0].section.base_bits) == (16, 32)
+    assert model.section.base_bits == 16
+    assert wide.stages[0].section.base_bits == 32
 
     kept: list[Tensor] = []
     with torch.autograd.graph.saved_tensors_hooks(lambda tensor: kept.append(tensor) or tensor, lambda tensor: tensor):
         assert distance(compute_job_gradient(narrow), compute_job_gradient(wide)) < 1e-4
     kept_in_16_bits = [tensor for tensor in kept if tensor.dtype == torch.bfloat16]
-    assert kept_in_16_bits and all(map(is_mapped_from_store, kept_in_16_bits))
+    assert kept_in_16_bits
+    assert all(map(is_mapped_from_store, kept_in_16_bits))
 
 
 def test_a_job_cannot_understate_the_size_of_its_base(lora: ModelSection) -> None:

@@ -190,7 +190,8 @@ def test_the_outcome_is_stored_until_the_compiler_changes(
     machine.verdicts[COMPILED] = "no compiler"
     assert machine.start_program() == SelfTest(EAGER, ("no compiler",))
     machine.verdicts.clear()
-    assert (machine.start_program().implementation, machine.tried) == (EAGER, [])
+    assert machine.start_program().implementation == EAGER
+    assert machine.tried == []
 
     compiler.touch(0o700)
     assert machine.start_program() == SelfTest(COMPILED)
@@ -200,7 +201,8 @@ def test_a_damaged_outcome_is_redone_and_the_doctor_replaces_one(machine: Script
     machine.start_program()
     (stored,) = self_test._kernels_folder().glob("*.json")
     stored.write_bytes(stored.read_bytes()[:-9])
-    assert (machine.start_program().implementation, machine.tried) == (COMPILED, [COMPILED])
+    assert machine.start_program().implementation == COMPILED
+    assert machine.tried == [COMPILED]
 
     machine.verdicts = {COMPILED: "wrong", EAGER: "wrong"}
     assert machine.start_program(again=True) == machine.start_program() == SelfTest(None, ("wrong",))
@@ -211,7 +213,8 @@ def test_a_damaged_outcome_is_redone_and_the_doctor_replaces_one(machine: Script
 def test_a_crash_falls_back_and_is_not_stored(machine: ScriptedMachine) -> None:
     machine.verdicts[COMPILED] = ProcessFailedError("out of memory")
     result = machine.start_program()
-    assert result.implementation == EAGER and "out of memory" in result.describe()
+    assert result.implementation == EAGER
+    assert "out of memory" in result.describe()
 
     machine.verdicts.clear()
     assert machine.start_program() == SelfTest(COMPILED)

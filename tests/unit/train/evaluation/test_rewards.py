@@ -51,7 +51,10 @@ def test_progress_shows_rewards_and_the_most_varied_group(capsys: pytest.Capture
     group = choose_group(
         prompts, Completions(tokens=tokens, probabilities=torch.ones(4, 3), scores=scores), sampling, step=3
     )
-    assert (group.prompt, group.reference, group.best, group.flat_groups) == ("second?", "two", ("goodgood", 0.75), 1)
+    assert group.prompt == "second?"
+    assert group.reference == "two"
+    assert group.best == ("goodgood", 0.75)
+    assert group.flat_groups == 1
 
     held_out = (HeldOutPoint(0, "", reward=-12.5), HeldOutPoint(2, ""))
     progress = TrainProgress(steps=9, step=3, reward=0.75, held_out=held_out, sample=group)
@@ -59,8 +62,11 @@ def test_progress_shows_rewards_and_the_most_varied_group(capsys: pytest.Capture
         printer.show(progress)
         printer.show(replace(progress, step=4))
     output = capsys.readouterr().out
-    assert "reward 0.750" in output and "reward -12.500" in output and "loss" not in output
-    assert output.count("goodgood") == 1 and "\x1b" not in output
+    assert "reward 0.750" in output
+    assert "reward -12.500" in output
+    assert "loss" not in output
+    assert output.count("goodgood") == 1
+    assert "\x1b" not in output
 
 
 def test_a_run_logs_rewards_of_any_sign_and_size_and_warns_without_a_gradient(
@@ -78,13 +84,16 @@ def test_a_run_logs_rewards_of_any_sign_and_size_and_warns_without_a_gradient(
     ).output
 
     assert "Training reward: -300.000 at first" in output
-    assert "steps 1 to 5" in output and "4 of 4 groups" in output
+    assert "steps 1 to 5" in output
+    assert "4 of 4 groups" in output
     *_, row = csv.DictReader(Path("out/reward.csv").read_text().splitlines())
     expected = {"reward": -300, "rewards/fine/mean": -150, "rewards/exact/mean": 0, "frac_reward_zero_std": 1}
     assert {name: float(row[f"train/{name}"]) for name in expected} == expected
     assert float(row["train/learning_rate"]) > float(row["train/grad_norm"]) == 0
     record = read_record(Path("out"))
-    assert (record.last_reward, record.held_out_reward, record.last_loss) == (-300, -300, None)
+    assert record.last_reward == -300
+    assert record.held_out_reward == -300
+    assert record.last_loss is None
     assert "| held-out reward after | -300.0000 |" in Path("out/README.md").read_text()
     assert {"reward.csv", "samples.jsonl"} <= record.files.keys()
     assert find_changes(Path("out")) == []

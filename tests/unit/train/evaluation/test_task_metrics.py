@@ -48,10 +48,14 @@ def test_a_metric_is_measured_before_and_after(tmp_path: Path, monkeypatch: pyte
     first, second = tmp_path / "first", tmp_path / "second"
     (metric,) = tune(tiny_model(), data, out=first, steps=20, metrics=["exact"], metric_examples=4).record.metrics
 
-    assert (metric.examples, metric.before, metric.after, metric.majority) == (4, 0, 1, 1)
+    assert metric.examples == 4
+    assert metric.before == 0
+    assert metric.after == 1
+    assert metric.majority == 1
     assert find_changes(first) == []
     samples = [json.loads(line) for line in (first / "samples.jsonl").read_text().splitlines()]
     assert [(sample["after"], sample["cut_off"]) for sample in samples] == [("ok", ["before"])] * 4
 
     with_reference, without_reference = resume(first, out=second, steps=1, metrics=["exact", "length"]).record.metrics
-    assert (with_reference.before, without_reference.majority) == (1, 0)
+    assert with_reference.before == 1
+    assert without_reference.majority == 0

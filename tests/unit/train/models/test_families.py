@@ -258,7 +258,8 @@ def test_other_published_layouts_give_the_same_model(tmp_path: Path, family: str
     unused = "mtp.layers.0.mlp.experts.0.up_proj" if saving else "model.language_model.layers.3.self_attn.k_proj"
     save_file(load_file(file) | {f"{unused}.weight": torch.ones(2, 2)}, file)
     usual, other = load_test_model(write_model(tmp_path / "usual", family)), load_test_model(file.parent)
-    assert (usual.fused_experts, other.fused_experts) == (not saving, True)
+    assert usual.fused_experts == (not saving)
+    assert other.fused_experts
     assert torch.equal(StageModel(usual)(PACKED), StageModel(other)(PACKED))
 
 

@@ -176,7 +176,8 @@ def test_the_quote_warns_that_workers_need_access(hub, tmp_path, info, word):
     assert "HF_TOKEN" not in str(folder_edits.quote_for(NAME, tmp_path))
     hub.info = info
     text = " ".join(str(folder_edits.quote_for(NAME, tmp_path)).split())
-    assert f"is {word}" in text and "HF_TOKEN" in text
+    assert f"is {word}" in text
+    assert "HF_TOKEN" in text
 
 
 def test_named_chat_templates_are_downloaded(hub):

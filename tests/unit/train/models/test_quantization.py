@@ -76,7 +76,9 @@ def test_double_quantization_has_the_values_of_bitsandbytes(saved: Path) -> None
     from transformers import AutoModelForCausalLM
 
     model, network = load_test_model(saved), AutoModelForCausalLM.from_pretrained(saved, dtype=torch.float32)
-    assert (model.quantization, model.quantized_files, len(get_quantized_parameters(model))) == ("nf4", True, 28)
+    assert model.quantization == "nf4"
+    assert model.quantized_files
+    assert len(get_quantized_parameters(model)) == 28
     for name in get_quantized_parameters(model):
         weight = network.get_parameter(name.replace(".base_layer", ""))
         assert weight.quant_state.nested

@@ -189,7 +189,9 @@ def test_an_unchanged_result_has_no_changes(results: dict[str, SampleResult]) ->
     assert (results["gemma"].folder / weights.INDEX_FILE).is_file()
     assert len({path.stat().st_mode for path in list_result_files(results["merged"].folder).values()}) == 1
     card = (results["adapter"].folder / "README.md").read_text()
-    assert "| 50 of 600 |" in card and "| 1.2500 |" in card and "| trained by | a test |" in card
+    assert "| 50 of 600 |" in card
+    assert "| 1.2500 |" in card
+    assert "| trained by | a test |" in card
 
 
 def test_a_changed_byte_is_found_in_each_file(folder: Path) -> None:
@@ -256,10 +258,12 @@ def test_a_run_continues_behind_the_replica_that_has_read_furthest(results: dict
     sample = results["merged"]
     start = read_record(sample.folder).end
     blobs = read_checkpoint_blobs(sample.folder, sample.record.spec, start.checkpoint)
-    assert (start, blobs) == (StartSection(checkpoint=digest_blob(blobs[-1]), steps=50, sequences=400), sample.blobs)
+    assert start == StartSection(checkpoint=digest_blob(blobs[-1]), steps=50, sequences=400)
+    assert blobs == sample.blobs
     spec = replace(make_job_spec(sample.record.model, replicas=2), start=start)
     again = spec.checkpoint_after((3, 5), start.checkpoint)
-    assert (again.steps, again.sequences) == (58, 400 + 10 * 8)
+    assert again.steps == 58
+    assert again.sequences == 400 + 10 * 8
 
 
 def test_nothing_is_overwritten(results: dict[str, SampleResult], tmp_path: Path) -> None:

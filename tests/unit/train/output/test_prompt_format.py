@@ -152,7 +152,8 @@ def test_reasoning_with_thinking_off_is_reported() -> None:
     write_base()
     for arguments, is_reported in ((OFF, True), (ON, False)):
         report = plan(make_rows(arguments, "Hm.")).report
-        assert report is not None and ("enable_thinking" in " ".join(report.sentences())) == is_reported
+        assert report is not None
+        assert ("enable_thinking" in " ".join(report.sentences())) == is_reported
 
 
 def test_a_result_warns_of_the_path_in_its_adapter_config(capsys: pytest.CaptureFixture[str]) -> None:

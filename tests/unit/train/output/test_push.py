@@ -91,7 +91,8 @@ def test_the_model_loads_from_what_is_uploaded_and_nothing_private_is(
     assert hub.settings["visibility"] == "private"
     assert {"README.md", "tokenizer.json", "chat_template.jinja", "LICENSE"} <= hub.files.keys()
     for name, content in hub.files.items():
-        assert "/" not in name and str(merged.folder.parent).encode() not in content
+        assert "/" not in name
+        assert str(merged.folder.parent).encode() not in content
         (tmp_path / name).write_bytes(content)
     tokens = torch.arange(16)[None]
     logits = AutoModelForCausalLM.from_pretrained(tmp_path)(tokens).logits

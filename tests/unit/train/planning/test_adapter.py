@@ -53,13 +53,15 @@ def first_logits(quoted: Quote) -> torch.Tensor:
     """Return the logits of the checkpoint from which a job starts."""
     spec = with_base_digest(quoted.spec, quoted.source).checked()
     *blobs, manifest = quoted.start_blobs
-    assert (spec.start.checkpoint, spec.start.steps) == (digest_blob(manifest), 0)
+    assert spec.start.checkpoint == digest_blob(manifest)
+    assert spec.start.steps == 0
     assert CheckpointManifest.for_stages(manifest, spec.parallelism.stages).stages == tuple(map(digest_blob, blobs))
     activation = None
     for index, blob in enumerate(blobs):
         stage = StageModel(spec.model, index, len(blobs))
         checkpoint = Checkpoint.from_bytes(blob, size=stage.size)
-        assert checkpoint.step == 0 and not checkpoint.second_moment.any()
+        assert checkpoint.step == 0
+        assert not checkpoint.second_moment.any()
         stage.load_weights(checkpoint.weights)
         activation = stage(TOKENS, activation)
     assert activation is not None
@@ -116,7 +118,8 @@ def test_the_data_of_dpo_has_the_adapter_as_its_reference(base: Path, tmp_path: 
     assert corpus.reference_adapter is not None
     weights = Checkpoint.from_bytes(quoted.start_blobs[0], size=len(corpus.reference_adapter)).weights
     for batch in (train_batch(spec, corpus, 0, 3), held_out_batch(spec, corpus)):
-        assert batch.reference_adapter is not None and torch.equal(batch.reference_adapter, weights)
+        assert batch.reference_adapter is not None
+        assert torch.equal(batch.reference_adapter, weights)
     assert rebuild_data(spec, quoted.source) == quoted.data
 
     for wrong in (weights[:-256], weights.double(), weights / 0):

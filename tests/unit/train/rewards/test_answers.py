@@ -71,7 +71,8 @@ def test_training_and_generation_read_the_same_answer(kind: str, prompt: str, co
     sampling = SamplingSection(max_tokens=99, stop_tokens=tuple(stop_tokens), rewards=(parse_reward("exact"),))
 
     read = read_completion(make_vocabulary(tokenizer, len(tokenizer)), prompt_ids, ids, sampling)
-    assert (read.text, read.answer) == (tokenizer.decode(ids, skip_special_tokens=True), answer)
+    assert read.text == tokenizer.decode(ids, skip_special_tokens=True)
+    assert read.answer == answer
     assert Encoder(tokenizer).read_response(prompt_ids, ids).answer == answer
 
 
@@ -84,6 +85,10 @@ def test_the_metric_and_generate_see_the_final_answer(tmp_path: Path, monkeypatc
     (metric,) = tune(tiny_model(), rows, out=tmp_path / "out", steps=30, **options).record.metrics
 
     sample = json.loads((tmp_path / "out" / "samples.jsonl").read_text().splitlines()[0])
-    assert (metric.after, sample["expected"], sample["after"], sample["reasoning"][1]) == (1, "r", "r", "b?")
+    assert metric.after == 1
+    assert sample["expected"] == "r"
+    assert sample["after"] == "r"
+    assert sample["reasoning"][1] == "b?"
     result = CliRunner().invoke(cli, ["generate", str(tmp_path / "out"), "7"])
-    assert (result.stdout, "b?" in result.stderr) == ("r\n", True)
+    assert result.stdout == "r\n"
+    assert "b?" in result.stderr

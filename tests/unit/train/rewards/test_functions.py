@@ -235,7 +235,8 @@ if __name__ == "__main__":
 
 def test_the_source_has_only_the_needed_statements_on_their_lines(load):
     source = read_source(load(SCRIPT))
-    assert (source.file, source.function) == ("rewards.py", "f")
+    assert source.file == "rewards.py"
+    assert source.function == "f"
     assert "secret" not in source.text
     assert source.text.splitlines()[:5] == ["import os, re", "from math import floor", "", "SCALE = 2", ""]
     assert source.text.splitlines()[6:] == SCRIPT.splitlines()[6:16]

@@ -51,7 +51,9 @@ def test_a_failed_function_keeps_the_steps_and_the_corrected_run_ends_like_an_un
     assert len(steps_seen) == 11
     assert resumed.record.checkpoint == undisturbed.record.checkpoint
     (metric,) = resumed.record.metrics
-    assert metric.name == "code_points" and metric.after < -90 and "%" not in str(metric)
+    assert metric.name == "code_points"
+    assert metric.after < -90
+    assert "%" not in str(metric)
 
 
 def test_the_source_in_a_result_folder_runs_only_in_the_sandbox() -> None:

@@ -50,7 +50,9 @@ def _output(sentinel: CommandLine, *arguments: str, code: int = 2) -> str:
 @pytest.mark.parametrize("function", ["typo", "closed"])
 def test_wrong_parameters_are_found_before_training(sentinel: CommandLine, function: str) -> None:
     output = _output(sentinel, *_GRPO, "--reward", f"mine.py:{function}", "--dry-run")
-    assert f"{function} (mine.py, line" in output and "cannot be called" in output and "level" in output
+    assert f"{function} (mine.py, line" in output
+    assert "cannot be called" in output
+    assert "level" in output
 
 
 def test_data_without_answers(sentinel: CommandLine) -> None:
@@ -60,14 +62,17 @@ def test_data_without_answers(sentinel: CommandLine) -> None:
 
 def test_the_ways_on_after_a_crash(sentinel: CommandLine) -> None:
     output = _output(sentinel, *_GRPO, "--reward", "mine.py:letters", "--reward", "mine.py:crash", "--out", "out")
-    assert "ZeroDivisionError" in output and "another --out resumes" in output
+    assert "ZeroDivisionError" in output
+    assert "another --out resumes" in output
     assert "Step 1 Say" in output
 
     resume = ("job", "continue", "out", "--out", "more", "-y")
     assert "--reward for each" in _output(sentinel, *resume, "--reward", "mine.py:crash", "--dry-run")
     output = _output(sentinel, *resume)
-    assert "saved copies" in output and "No module named 'string'" in output
+    assert "saved copies" in output
+    assert "No module named 'string'" in output
     output = _output(sentinel, *resume, "--reward", "mine.py:letters", "--reward", "mine.py:typo", "--dry-run")
     assert "cannot be called" in output
     output = _output(sentinel, *resume, "--reward", "mine.py:letters", "--reward", "mine.py:crash", "--dry-run", code=0)
-    assert "Nothing was started" in output and "saved copies" not in output
+    assert "Nothing was started" in output
+    assert "saved copies" not in output
