@@ -133,11 +133,6 @@ def watch(context: CommandContext, *, number: int, key: str, once: bool) -> None
 @_key
 @click.option("--merge", is_flag=True, help="Save the merged model instead of only the adapter.")
 @click.option(
-    "--with-updates",
-    is_flag=True,
-    help="Also download the signed updates for a replay. The job must have used --keep-history.",
-)
-@click.option(
     "--record", type=int, metavar="NUMBER", help="Download the checkpoint of this round record instead of the latest."
 )
 @click.option("--base", type=click.Path(path_type=Path), help="Local copy of a base model that is not on the Hub.")

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from sentinel_market.cli.common import DEFAULT_DEVICE_HELP, DEVICE_HELP, CommandContext, command, subcommand
+from sentinel_market.cli.common import DEFAULT_DEVICE_HELP, CommandContext, command, subcommand
 from sentinel_market.utils.errors import ChainMismatchError, ChainUnavailableError, ConfigError
 from sentinel_market.utils.text import escape_controls
 
@@ -69,29 +69,18 @@ def generate(
     )
 
 
-@subcommand(model, "verify", example="sentinel model verify my-model\nsentinel model verify my-model --audit 5")
+@subcommand(model, "verify", example="sentinel model verify my-model")
 @_folder
 @click.option("--chain", is_flag=True, help="Fail unless the current network confirms the job and its records.")
-@click.option("--replay", is_flag=True, help="Rebuild the weights from the updates saved by `job pull --with-updates`.")
-@click.option(
-    "--audit",
-    metavar="N",
-    type=click.IntRange(0),
-    default=0,
-    help="Also audit N random steps; needs the job's compute class.",
-)
-@click.option("--device", default="cpu", show_default=True, help=DEVICE_HELP)
-def verify(context: CommandContext, folder: Path, *, chain: bool, replay: bool, audit: int, device: str) -> int:
+def verify(context: CommandContext, folder: Path, *, chain: bool) -> int:
     """Verify a fine-tuned model against its run.json and the chain, and report any modified files."""
     from sentinel_market.submitter.verify import verify_result
-    from sentinel_market.train.compute.device import require_device
 
-    require_device(device)
     try:
         reader = context.reader
     except (ConfigError, ChainMismatchError, ChainUnavailableError):
         reader = None
-    check = verify_result(folder, reader, replay=replay, num_audits=audit, device=device)
+    check = verify_result(folder, reader)
     lines = list(check.sentences)
     if check.problems:
         lines = [f"{folder} fails a check:"]

@@ -3,7 +3,7 @@
 1. `Client.quote` plans and prices a job with its `Options`, and returns a `Quote` (package `quoting`).
 2. `Client.post` pays for it, uploads its data (`transfers`), and waits for its verifiers to accept it.
 3. `Client.follow` yields its `JobProgress` (`progress`), which it reads from the job's `history`.
-4. `Client.result` downloads the model (`pull`), and adds a `receipt` that `verify` and `replay` check.
+4. `Client.result` downloads the model (`pull`), and adds a `receipt` that `verify` checks.
 
 The classes below are imported on first use, because commands that only read a job need no torch.
 """

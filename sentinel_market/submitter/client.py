@@ -443,7 +443,6 @@ class Client:
         folder: str | Path,
         *,
         merge: bool = False,
-        with_updates: bool = False,
         record: int | None = None,
         base: Path | None = None,
         chat: bool = False,
@@ -455,7 +454,6 @@ class Client:
             number: The number of the job. It does not have to be finished.
             folder: A new or empty folder.
             merge: Write the full model instead of an adapter.
-            with_updates: Keep all updates, so that `sentinel model verify --replay` can rebuild the weights.
             record: Take the checkpoint of the round record with this number, counted from 1.
             base: A copy of the base model, if that is a folder which has moved or is on another machine.
             chat: Whether the data were chats. The machine that posted the job knows that already.
@@ -479,7 +477,6 @@ class Client:
             expand_path(folder),
             source=source,
             merge=merge,
-            with_updates=with_updates,
             record=record,
             chat_template=chat_template,
         )

@@ -159,7 +159,7 @@ class Options(TrainOptions):
     )
     keep_history: bool = option(
         False,
-        "Pay to keep all updates until a day after the end, for `job pull --with-updates` and `--record`.",
+        "Pay to keep earlier checkpoints until a day after the end, for `job pull --record`.",
         group=_ROUNDS,
     )
 

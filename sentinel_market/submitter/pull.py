@@ -18,14 +18,12 @@ from sentinel_market.protocol.rounds import audited_share
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.receipt import Receipt, UpdateSigner
 from sentinel_market.submitter.records import paid_steps
-from sentinel_market.submitter.updates import UPDATES_FILE, index_updates, recorded_updates
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.config.metrics import find_best
-from sentinel_market.train.config.spec import shard_bytes
 from sentinel_market.train.data.tokenization.template_option import make_saved_template, read_template_option
 from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.engine.completions import Completions
-from sentinel_market.train.engine.inputs import list_shards, read_corpus, training_config
+from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.train.engine.payloads import decode_completions, max_update_bytes
 from sentinel_market.train.engine.stage import StageLayout
 from sentinel_market.train.models.architecture import require_valid_architecture
@@ -35,7 +33,7 @@ from sentinel_market.train.output.blobs import write_blob
 from sentinel_market.train.output.folder import prepare_base, require_empty_folder, staging_folder, write_result
 from sentinel_market.train.output.record import BEST_FOLDER, RunRecord, RunSources, read_record
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.utils.errors import ConfigError, MalformedError
+from sentinel_market.utils.errors import ConfigError
 
 
 def pull_result(
@@ -44,7 +42,6 @@ def pull_result(
     *,
     source: RunSources,
     merge: bool = False,
-    with_updates: bool = False,
     record: int | None = None,
     chat_template: str = "",
 ) -> RunRecord:
@@ -55,7 +52,6 @@ def pull_result(
         folder: A new or empty folder.
         source: The submitter's names for the model and the data.
         merge: Write the full model in place of an adapter.
-        with_updates: Also keep the data and the signed gradient of every step, for `replay.replay_result`.
         record: The number of the record whose checkpoint is written. The default is the newest.
         chat_template: A value of `--chat-template`, which replaces the template of `source`.
 
@@ -72,12 +68,10 @@ def pull_result(
         tokenizer.chat_template = read_template_option(chat_template, tokenizer) or tokenizer.chat_template
         source = replace(source, saved_template=make_saved_template(tokenizer, []))
 
-    receipt = _make_receipt(history, number).model_copy(update={"with_updates": with_updates})
+    receipt = _make_receipt(history, number)
     run = _make_run_record(history, receipt, source)
     with staging_folder(folder) as staging:
         _save_checkpoint(history, staging, number)
-        if with_updates:
-            _save_updates(history, staging, receipt)
         best_steps = _write_best(history, staging / BEST_FOLDER, run, base_folder=base_folder)
         run = run.model_copy(update={"best_steps": best_steps, "merged": merge and run.model.method == "lora"})
         receipt.write(staging)
@@ -207,7 +201,9 @@ def download_completions(history: JobHistory, update: UpdateMessage) -> Completi
     """Return the completions of a step, if the job samples. Raises CoordinatorUnavailableError, MalformedError."""
     require_valid_architecture(history.spec.model)
     layout, config = _Layout(history.spec, 0), training_config(history.spec)
-    blob = _download_blob(history, update.blob, max_bytes=max_update_bytes(layout, config), name="an update")
+    blob = history.coordinator.get_blob(history.job.id, update.blob, max_bytes=max_update_bytes(layout, config))
+    if blob is None:
+        raise _missing(history, "an update")
     return decode_completions(blob, layout, config)
 
 
@@ -227,40 +223,6 @@ class _Layout(StageLayout):
 def _save_checkpoint(history: JobHistory, folder: Path, record: int) -> None:
     for blob in download_checkpoint(history, record):
         write_blob(folder, blob)
-
-
-def _save_updates(history: JobHistory, folder: Path, receipt: Receipt) -> None:
-    """Save the inputs of a replay: any starting checkpoint, the data, and the recorded steps' signed updates."""
-    spec, rounds = receipt.spec, history.rounds[: len(receipt.records)]
-    if spec.start.checkpoint:
-        _save_checkpoint(history, folder, 0)
-    write_blob(folder, data := _download_blob(history, spec.data.digest, max_bytes=spec.data.size, name="the data"))
-    batches = range(max(rounds[-1].record.cursors) * spec.parallelism.replicas)
-    for digest in list_shards(spec, read_corpus(spec, data), batches):
-        write_blob(folder, _download_blob(history, digest, max_bytes=shard_bytes(spec.model.seq_len), name="the data"))
-    updates = index_updates(history.read_messages(), rounds, {signer.worker: signer.key for signer in receipt.signers})
-    with (folder / UPDATES_FILE).open("wb") as file:
-        for stage in range(spec.parallelism.stages):
-            limit = max_update_bytes(_Layout(spec, stage), training_config(spec))
-            try:
-                recorded = [
-                    signed
-                    for round_ in rounds
-                    for replica in round_.plan.replicas
-                    for signed in recorded_updates(updates, round_, replica, stage=stage)
-                ]
-            except MalformedError as error:
-                raise ConfigError(f"the coordinator has lost updates ({error}); leave out --with-updates") from None
-            for signed in recorded:
-                write_blob(folder, _download_blob(history, signed.message.blob, max_bytes=limit, name="all updates"))
-                file.write(signed.envelope.to_bytes() + b"\n")
-
-
-def _download_blob(history: JobHistory, digest: str, *, max_bytes: int, name: str) -> bytes:
-    data = history.coordinator.get_blob(history.job.id, digest, max_bytes=max_bytes)
-    if data is None:
-        raise _missing(history, name)
-    return data
 
 
 def _missing(history: JobHistory, name: str) -> BlobMissingError:

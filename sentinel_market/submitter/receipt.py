@@ -42,7 +42,6 @@ class Receipt(BaseModel):
         records: All round records, from the acceptance to the one whose checkpoint the folder holds.
         signers: The workers that those records pay, with their keys.
         unaudited: Steps that too few verifiers audited, by workers that failed an audit.
-        with_updates: Whether the folder also has the data and every signed update.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -56,7 +55,6 @@ class Receipt(BaseModel):
     records: Annotated[tuple[RoundRecord, ...], Field(min_length=1)]
     signers: tuple[UpdateSigner, ...]
     unaudited: tuple[UnauditedSteps, ...] = ()
-    with_updates: bool = False
 
     @property
     def end(self) -> StartSection:

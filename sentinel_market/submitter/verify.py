@@ -1,7 +1,7 @@
 """Verifies that a result directory holds the output of its job. This is `sentinel model verify`.
 
-The trainer compares the files and the weights with `run.json`. This module compares that with the receipt, and the
-receipt with the chain. Only the last comparison shows that the folder is not forged as a whole.
+The trainer compares the files and the weights with `run.json`. This module compares `run.json` with the receipt, and
+the receipt with the chain. Only the last comparison shows that the folder is not forged as a whole.
 """
 
 from __future__ import annotations
@@ -11,14 +11,12 @@ from pathlib import Path
 
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.submitter.receipt import RECEIPT_FILE, Receipt, read_receipt
-from sentinel_market.submitter.records import describe_steps, paid_steps
-from sentinel_market.submitter.replay import replay_result
+from sentinel_market.submitter.records import paid_steps
 from sentinel_market.train.output.record import BEST_FOLDER, RECORD_FILE, RunRecord, read_record
 from sentinel_market.train.output.verify import find_changes
 from sentinel_market.utils.errors import (
     ChainMismatchError,
     ChainUnavailableError,
-    ConfigError,
     MalformedError,
 )
 
@@ -32,26 +30,21 @@ class ResultCheck:
     confirmed_by_chain: bool = False
 
 
-def verify_result(
-    folder: Path, chain: ChainClient | None, *, replay: bool = False, num_audits: int = 0, device: str = "cpu"
-) -> ResultCheck:
+def verify_result(folder: Path, chain: ChainClient | None) -> ResultCheck:
     """Check a result as far as possible. A chain that is gone is not a problem, and a local run has none.
 
     Args:
         chain: A client of the job's chain, or None to skip the comparison with it.
-        replay: Also rebuild the weights from the workers' signed gradients.
-        num_audits: The number of random steps to audit, which needs the job's compute class. It implies `replay`.
 
     Raises:
-        UserError: A check that was asked for cannot be made.
+        UserError: The folder is not a result, or its receipt is damaged.
     """
-    if problems := find_changes(folder):
+    problems = find_changes(folder)
+    if problems:
         return ResultCheck(problems=tuple(problems))
     run, receipt = read_record(folder), read_receipt(folder)
     matches = f"All {len(run.files)} files match {RECORD_FILE}."
     if receipt is None:
-        if replay or num_audits:
-            raise ConfigError(f"{folder} is from a local run, which keeps no updates; leave out --replay and --audit")
         return ResultCheck(
             sentences=(
                 matches,
@@ -59,7 +52,8 @@ def verify_result(
                 "NOT CHECKED: how they were trained, because a local run has no verifier and no chain.",
             )
         )
-    if problems := differences_from_receipt(folder, run, receipt):
+    problems = differences_from_receipt(folder, run, receipt)
+    if problems:
         return ResultCheck(problems=tuple(problems))
     sentences = [
         f"{matches} Nobody signs the tokenizer, the losses or the README.",
@@ -80,14 +74,6 @@ def verify_result(
     else:
         sentences.append("The chain confirms the job's settings, verifiers, workers and records.")
 
-    if not problems and (replay or num_audits):
-        replayed = replay_result(folder, num_audits=num_audits, device=device)
-        problems = list(replayed.problems)
-        origin = "the checkpoint at the start" if receipt.spec.start.checkpoint else "the base"
-        sentences.append(f"Every checkpoint follows to the bit from {origin} and the signed updates.")
-        if replayed.audited:
-            steps = describe_steps(replayed.audited, receipt.spec)
-            sentences.append(f"This machine has audited {steps}, and got the same bits.")
     if problems:
         return ResultCheck(problems=tuple(problems))
     return ResultCheck(sentences=(*sentences, *receipt.warnings()), confirmed_by_chain=not unchecked_reason)

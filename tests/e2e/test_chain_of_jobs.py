@@ -13,9 +13,10 @@ import pytest
 import torch
 
 from lab.harness.network import PASSWORD, LabNetwork
+from sentinel_market.submitter import Client
+from sentinel_market.submitter.pull import download_checkpoint
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.output.blobs import read_checkpoints
-from sentinel_market.train.output.record import read_record
+from sentinel_market.train.output.blobs import decode_checkpoints
 from sentinel_market.train.output.weights import ADAPTER_FILE, read_tensors, trained_tensors
 from tests.e2e.test_tune import sentinel
 from tests.support.models import write_model, write_peft_adapter
@@ -46,12 +47,12 @@ def train(command: str) -> Any:
 
 
 def assert_started_from(job: int, adapter: str) -> None:
-    """The job's result follows bit for bit from the tensors in the folder `adapter`."""
-    folder = Path(f"job-{job}")
-    sentinel("job", "pull", str(job), str(folder), "--with-updates")
-    sentinel("model", "verify", str(folder), "--replay", "--chain")
-    spec = read_record(folder).spec
-    weights = [checkpoint.weights for checkpoint in read_checkpoints(folder, spec, spec.start.checkpoint)]
+    """The checkpoint from which the job started has exactly the tensors in the folder `adapter`."""
+    with Client() as client:
+        history = client.history(job)
+        spec = history.spec
+        *blobs, _ = download_checkpoint(history, record=0)
+    weights = [checkpoint.weights for checkpoint in decode_checkpoints(spec.model, blobs)]
     expected = read_tensors(Path(adapter), ADAPTER_FILE)
     torch.testing.assert_close(trained_tensors(spec.model, weights), expected, atol=0, rtol=0)
 

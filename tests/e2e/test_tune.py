@@ -148,8 +148,8 @@ def test_jobs_on_a_network_are_refunded_pulled_and_continued(tmp_path: Path, mon
         assert Path("alone", ADAPTER_FILE).read_bytes() == Path(first["result"], ADAPTER_FILE).read_bytes()
         sentinel("tune", "base", "rows.jsonl", "--steps", "4", "--audit", "all", *flags, code=2)
         assert "step 4/4" in sentinel("job", "watch", "1")
-        sentinel("job", "pull", "1", "whole", "--merge", "--with-updates")
-        sentinel("model", "verify", "whole", "--replay")
+        sentinel("job", "pull", "1", "whole", "--merge")
+        sentinel("model", "verify", "whole")
 
         prices = {"opening_price": 0.01, "budget": 1}
         result = sentinel_market.tune("base", "rows.jsonl", steps=2, network=True, out="python", **prices)

@@ -29,7 +29,6 @@ from sentinel_market.submitter.books import acceptance_fees
 from sentinel_market.submitter.quoting.quote import EarlierJob
 from sentinel_market.submitter.quoting.request import NetworkRules
 from sentinel_market.submitter.receipt import read_receipt
-from sentinel_market.submitter.replay import replay_result
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.config.spec import StartSection
 from sentinel_market.train.engine.inputs import read_corpus
@@ -41,7 +40,6 @@ from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.train.tune import plan_run
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ChainUnavailableError, ConfigError, CoordinatorUnavailableError, FatalError
-from sentinel_market.utils.files import cache_folder
 from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.text import short_address
 from tests.support.coordinator import RunningCoordinator
@@ -422,9 +420,7 @@ def test_a_swarm_trains_on_shards_that_are_uploaded_after_its_acceptance(
         sam.market.start_worker()
     list(sam.client.follow(number, interval=0.5))
 
-    assert sam.client.result(number, "model", with_updates=True).steps == 8
-    shutil.rmtree(cache_folder() / "shards")
-    assert replay_result(Path("model")).problems == ()
+    assert sam.client.result(number, "model").steps == 8
 
 
 @pytest.mark.soak
@@ -440,7 +436,7 @@ def test_a_swarm_with_local_steps_gives_the_result_of_its_local_run_and_is_conti
     reports = list(sam.client.follow(sam.post(quote), interval=0.5))
     assert reports[-1].step == 10
     assert reports[-1].notes == ()
-    record = sam.client.result(1, "model", with_updates=True)
+    record = sam.client.result(1, "model")
 
     plan = plan_run(tiny_model(), "rows.jsonl", TrainOptions(**shape), load_settings())
     with closing(LocalRun(replace(plan, spec=record.spec), load_settings().runs_dir)) as run:
@@ -451,15 +447,15 @@ def test_a_swarm_with_local_steps_gives_the_result_of_its_local_run_and_is_conti
     assert (record.first_loss, record.last_loss) == pytest.approx((local.first_loss, local.last_loss), abs=1e-5)
     assert sam.client.history(1).metrics == {at: pytest.approx(values, abs=1e-5) for at, values in run.metrics.items()}
     assert {name for name in local.files if record.files.get(name) != local.files[name]} <= {"README.md", "loss.csv"}
-    assert "audited steps 1-10," in sentinel("model", "verify", "model", "--chain", "--replay", "--audit", "5")
+    sentinel("model", "verify", "model", "--chain")
 
     # This checkpoint was never uploaded.
     sentinel("job", "pull", "1", "earlier", "--record", "3")
     sentinel("model", "verify", "earlier", "--chain")
     assert read_record(Path("earlier")).steps == 4
     sentinel("job", "continue", "earlier", "--yes", "--out", "continued")
-    sentinel("job", "pull", "2", "again", "--with-updates")
-    sentinel("model", "verify", "again", "--chain", "--replay")
+    sentinel("job", "pull", "2", "again")
+    sentinel("model", "verify", "again", "--chain")
     stages = [
         read_checkpoint_blobs(Path(name), record.spec, read_record(Path(name)).checkpoint)[0]
         for name in ("model", "continued")

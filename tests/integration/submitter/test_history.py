@@ -35,7 +35,7 @@ from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.output.record import BEST_FOLDER, RunSources, read_record
 from sentinel_market.train.output.store import RunStore
-from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, MalformedError
+from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError
 from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.text import short_address
 from tests.support.jobs_on_chain import accept_job, close_round, make_record
@@ -250,10 +250,6 @@ def test_a_history_goes_on_when_the_coordinator_is_away_or_loses_its_storage(
     assert record.first_loss is None
     assert record.last_loss == 3.0
     assert record.held_out == ()
-    market.client.put_blob(script.job_id, chats().to_bytes())
-    with pytest.raises(ConfigError, match="has lost updates"):
-        pull_result(late, tmp_path / "updates", source=source, with_updates=True)
-    assert not list((tmp_path / "updates").iterdir())
 
 
 def test_an_unfit_record_is_named_and_the_job_can_be_closed(script: ScriptedJob) -> None:

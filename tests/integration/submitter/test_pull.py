@@ -17,8 +17,6 @@ from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.incidents import describe_incidents
 from sentinel_market.submitter.pull import pull_result
 from sentinel_market.submitter.receipt import read_receipt
-from sentinel_market.submitter.replay import replay_result
-from sentinel_market.submitter.updates import UPDATES_FILE
 from sentinel_market.submitter.verify import verify_result
 from sentinel_market.train.compute.device import Devices
 from sentinel_market.train.config.spec import ModelSection
@@ -34,13 +32,6 @@ from verifier.replica import SoloTracker, StepStatus
 from worker.trainer import StageTrainer
 
 pytestmark = [pytest.mark.chain, pytest.mark.live]
-
-
-class QuietCheat(StageTrainer):
-    """It halves its gradient from the third step on. The screen has no averages yet, so only an audit shows that."""
-
-    def compute_gradient(self, config: TrainingConfig) -> Tensor:
-        return super().compute_gradient(config) * (0.5 if (self.cursor or 0) >= 2 else 1)
 
 
 class LateCheat(StageTrainer):
@@ -75,7 +66,7 @@ def follow(market: Market, job_id: str) -> JobHistory:
     return history
 
 
-def test_a_job_is_pulled_replayed_audited_and_continued(market: Market, base: ModelSection, tmp_path: Path) -> None:
+def test_a_job_is_pulled_verified_and_continued(market: Market, base: ModelSection, tmp_path: Path) -> None:
     spec, verifier, folder = make_spec(base), market.start_verifier(), tmp_path / "result"
     market.start_worker()
     history = follow(market, market.post(spec, [verifier.party]))
@@ -84,7 +75,7 @@ def test_a_job_is_pulled_replayed_audited_and_continued(market: Market, base: Mo
     assert describe_incidents(history) == []
     assert [vote.record for vote in history.votes] == list(range(1, history.job.rounds + 1))
 
-    run = pull_result(history, folder, source=RunSources(model=base.name), with_updates=True)
+    run = pull_result(history, folder, source=RunSources(model=base.name))
     receipt = read_receipt(folder)
     assert run.steps == 10
     assert list(receipt.records) == market.records(history.job.id)
@@ -96,10 +87,9 @@ def test_a_job_is_pulled_replayed_audited_and_continued(market: Market, base: Mo
     assert float(rows[-1]["eval/loss"]) == run.held_out_loss
     assert rows[-1]["step"] == "10"
     assert spec.compute_class.id[:8] in (folder / "README.md").read_text()
-    check = verify_result(folder, market.chain, num_audits=10)
+    check = verify_result(folder, market.chain)
     assert check.problems == ()
     assert check.confirmed_by_chain
-    assert "audited steps 1-10," in check.sentences[-1]
 
     start, blobs = run.end, read_checkpoint_blobs(folder, spec, run.checkpoint)
     second = replace(spec, start=start, training=replace(spec.training, steps=2))
@@ -107,29 +97,27 @@ def test_a_job_is_pulled_replayed_audited_and_continued(market: Market, base: Mo
         follow(market, market.post(second, [verifier.party], blobs=blobs)),
         tmp_path / "second",
         source=run.source,
-        with_updates=True,
     )
-    assert verify_result(tmp_path / "second", market.chain, num_audits=2).problems == ()
+    assert verify_result(tmp_path / "second", market.chain).problems == ()
     assert read_record(tmp_path / "second").end.steps == 12
 
     # A forger can make a receipt that agrees with itself, but not one that agrees with the chain.
     other_rate = replace(spec, training=replace(spec.training, learning_rate=0.002))
     other_key = (replace(receipt.signers[0], key=verifier.party.account),)
     other_record = (*receipt.records[:-1], replace(receipt.records[-1], last=False))
-    for forged, word, replay_problem in (
-        ({"spec": other_rate}, "settings", "the checkpoint of record 3 does not follow from the updates"),
-        ({"signers": other_key}, "workers", "is missing"),
-        ({"records": other_record}, "records", ""),
+    for forged, word in (
+        ({"spec": other_rate}, "settings"),
+        ({"signers": other_key}, "workers"),
+        ({"records": other_record}, "records"),
     ):
         forged_receipt = receipt.model_copy(update=forged)
         forged_receipt.write(folder)
         forge_record(folder, spec=forged_receipt.spec.train_spec)
         assert find_changes(folder) == []
         assert verify_result(folder, market.chain).problems == (f"the job on the chain has other {word}",)
-        assert replay_problem in "".join(replay_result(folder).problems)
 
 
-def test_two_stages_with_two_replicas_are_replayed_but_not_audited(
+def test_the_result_of_two_stages_with_two_replicas_names_each_workers_share(
     market: Market, base: ModelSection, localnet, tmp_path: Path
 ) -> None:
     spec = make_spec(base, steps=15, stages=2, replicas=2, rounds=RoundsSection(steps=1, keep_history=True))
@@ -147,31 +135,14 @@ def test_two_stages_with_two_replicas_are_replayed_but_not_audited(
         market.wait_until(is_staffed)
     market.start_verifier(verifier)
     folder = tmp_path / "result"
-    pull_result(follow(market, job_id), folder, source=RunSources(model=base.name), merge=True, with_updates=True)
+    pull_result(follow(market, job_id), folder, source=RunSources(model=base.name), merge=True)
     assert sorted(read_receipt(folder).steps_by_account().values()) == [7, 7, 8, 8]
     assert (folder / "README.md").read_text().count("| 23.3 % |") == 2
 
-    check = verify_result(folder, localnet.deploy().reader, replay=True)
+    check = verify_result(folder, localnet.deploy().reader)
     assert check.problems == ()
     assert not check.confirmed_by_chain
     assert "does not have this job" in " ".join(check.sentences)
-    with pytest.raises(ConfigError, match="cannot be audited afterwards"):
-        replay_result(folder, num_audits=1)
-    (folder / UPDATES_FILE).write_text("".join((folder / UPDATES_FILE).read_text().splitlines(keepends=True)[1:]))
-    assert replay_result(folder).problems == ("the signed update of slot 0, lease 1 for step 1 is missing",)
-
-
-@pytest.mark.usefixtures("no_audit_before_records")
-def test_the_submitters_audit_finds_a_false_step_that_was_recorded(
-    market: Market, base: ModelSection, tmp_path: Path
-) -> None:
-    verifier = market.start_verifier()
-    market.start_worker(trainer=QuietCheat)
-    job_id = market.post(make_spec(base, steps=3, num_audits=0), [verifier.party])
-    pull_result(follow(market, job_id), tmp_path / "result", source=RunSources(model=base.name), with_updates=True)
-    assert verify_result(tmp_path / "result", market.chain, replay=True).problems == ()
-    (problem,) = verify_result(tmp_path / "result", market.chain, num_audits=3).problems
-    assert problem.startswith("the update of step 3 fails its audit")
 
 
 @pytest.mark.usefixtures("no_audit_before_records")

@@ -280,7 +280,6 @@ def test_a_result_is_merged_and_verified_but_no_chain_vouches_for_it(sentinel: C
     sentinel("model", "merge", "model", "merged")
     assert not sentinel.json("model", "verify", "merged")["confirmed_by_chain"]
     sentinel("model", "verify", "model", "--chain", code=6)
-    assert "--replay" in sentinel("model", "verify", "model", "--replay", code=2).output
 
 
 def test_a_run_that_diverges_writes_its_last_and_best_checkpoints_and_is_then_forgotten(

@@ -313,7 +313,6 @@ def test_the_commands(folder: Path, tmp_path: Path) -> None:
     answer = json.loads(run("generate", folder, "hi", "--max-tokens", 5, "--json"))["answer"]
     assert [answer] == answer_all(generator, [generator.prompt("hi")], 5)
     assert "NOT CHECKED: how they were trained" in run("model", "verify", folder)
-    assert "keeps no updates" in run("model", "verify", folder, "--replay", code=2)
     run("model", "verify", folder, "--chain", code=6)
     flip(folder / "README.md", 7)
     assert "README.md was changed" in run("model", "verify", folder, code=6)
