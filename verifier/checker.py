@@ -1,4 +1,4 @@
-"""Screen and regrade each step, audit it if there is a cause, and find the guilty pipeline stage.
+"""Screen and regrade each step, audit it if there is a trigger, and find the guilty pipeline stage.
 
 `verifier.replica` calls `StepChecker.check_step` for each complete step, and `audit_step` for the one step of a round
 that it audits before the record. A swarm instead compares its updates with `find_disagreeing`.
@@ -15,9 +15,10 @@ from pathlib import Path
 
 from torch import Tensor
 
+from sentinel_market.protocol.causes import Cause, Trigger
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import Cause, ScreenHistory, StepMessage
+from sentinel_market.protocol.messages import Reason, ScreenHistory, StepMessage, to_printable
 from sentinel_market.protocol.rounds import audit_rate, number_steps
 from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.train.engine.pipeline import boundary_shape, decode_published
@@ -43,8 +44,8 @@ from verifier.qualification import Qualifications
 
 log = logging.getLogger(__name__)
 
-Causes = Mapping[int, tuple[Cause, str]]
-"""The cause of each audited stage's audit, with its details."""
+Triggers = Mapping[int, tuple[Trigger, str]]
+"""The trigger of each audited stage's audit, with its details."""
 
 
 @dataclass(frozen=True)
@@ -62,7 +63,7 @@ class StageFault:
     Attributes:
         cursor: The step that is refused.
         reason: The defect, as a phrase for logs and votes.
-        cause: The trigger of the check. With "reward" the worker is dismissed, and otherwise it loses its deposit.
+        trigger: The trigger of the check. The worker is faulty, unless this is `Trigger.REWARD`.
         details: The screen's figures, or the broken rule.
         audit: The audit that it has failed. It is None if the step is refused without one, or for its scores.
         screen: The history of the metric that the web page plots.
@@ -71,10 +72,15 @@ class StageFault:
     stage: int
     cursor: int
     reason: str
-    cause: Cause = "rule"
+    trigger: Trigger = Trigger.RULE
     details: str = ""
     audit: FailedAudit | None = None
     screen: ScreenHistory | None = None
+
+    def to_drop(self) -> Reason:
+        """Return the reason for dropping the worker."""
+        cause = Cause.REWARD_MISMATCH if self.trigger is Trigger.REWARD else Cause.FAULT
+        return Reason(cause=cause, details=to_printable(self.reason))
 
 
 class StepChecker:
@@ -123,7 +129,7 @@ class StepChecker:
         self._gradings.clear()
 
     def check_step(self, step: SignedStep, *, suspects: Collection[LeaseId]) -> StageFault | None:
-        """Screen a step, audit each stage that has a cause or is held by a suspect, and return the fault or None.
+        """Screen a step, audit each stage that has a trigger or is held by a suspect, and return the fault or None.
 
         Raises:
             RewardError: The step has passed its audit, but a reward does not work on this machine.
@@ -142,20 +148,22 @@ class StepChecker:
 
         claims = [claim.signed for claim in (*step.tensors, *step.updates)]
         suspects = {*suspects, *(signed.message.worker for signed in claims if (self._folder / signed.digest).exists())}
-        causes = {}
+        triggers = {}
         for update in step.updates:
-            if cause := self._find_cause(update, screening, suspects):
-                causes[update.stage] = cause
+            if trigger := self._find_trigger(update, screening, suspects):
+                triggers[update.stage] = trigger
         # The audit comes first, so that a reward cannot hide false completions or a false gradient.
         if objection := self._grade(step.updates[0]):
-            causes[0] = "rule", str(objection)
-        if fault := self._audit_stages(step, causes, screen_log, flags=screening.flags):
+            triggers[0] = Trigger.RULE, str(objection)
+        if fault := self._audit_stages(step, triggers, screen_log, flags=screening.flags):
             return fault
         if isinstance(objection, RewardError):
             raise objection
         if objection:
-            kind: Cause = "reward" if self._has_code else "rule"  # Built-in rewards are the same on all machines.
-            return StageFault(stage=0, cursor=step.cursor, reason=objection, cause=kind)
+            kind: Trigger = (
+                Trigger.REWARD if self._has_code else Trigger.RULE
+            )  # Built-in rewards are the same on all machines.
+            return StageFault(stage=0, cursor=step.cursor, reason=objection, trigger=kind)
 
         for update in filter(self.has_passed, step.updates):
             self._qualifications.add(update)
@@ -185,9 +193,9 @@ class StepChecker:
         Args:
             flag: The result of `find_disagreeing` for it. Without one, the audit is a random one.
         """
-        cause: Cause = "screen" if flag else "random audit"
+        trigger: Trigger = Trigger.SCREEN if flag else Trigger.RANDOM_AUDIT
         screen_log = self.get_screen_log(step.replica, range(step.cursor + 1))
-        return self._audit_stages(step, dict.fromkeys(range(len(self._stages)), (cause, flag)), screen_log)
+        return self._audit_stages(step, dict.fromkeys(range(len(self._stages)), (trigger, flag)), screen_log)
 
     def sample_direction(self, update: SignedStepClaim) -> Tensor:
         """Return the part of an update that `find_disagreeing` reads."""
@@ -220,7 +228,7 @@ class StepChecker:
         first_false = self._find_first_false(tensors)
         if first_false is None:
             return None
-        return self._make_fault(first_false, "suspect", "a later stage could not go on")
+        return self._make_fault(first_false, Trigger.FOLLOW_UP, "a later stage could not go on")
 
     def get_screen_log(self, replica: int, cursors: range) -> ScreenLog:
         """Return the screen's metrics of these steps of a replica, as far as they are still logged."""
@@ -240,37 +248,37 @@ class StepChecker:
                 self._gradings[digest] = error
         return self._gradings[digest]
 
-    def _find_cause(
+    def _find_trigger(
         self, update: SignedStepClaim, screening: Screening, suspects: Collection[LeaseId]
-    ) -> tuple[Cause, str] | None:
-        """Return the cause of an update's audit with its details, or None if it needs no audit."""
+    ) -> tuple[Trigger, str] | None:
+        """Return the trigger of an update's audit with its details, or None if it needs no audit."""
         worker = update.signed.message.worker
         if worker not in self._qualifications:
-            return "first step", ""
+            return Trigger.QUALIFYING_STEP, ""
         if broken_rule := find_broken_rule(self._stages[update.stage], update.claim, self._config):
-            return "rule", broken_rule
+            return Trigger.RULE, broken_rule
         if flag := _find_flag(screening.flags, update.stage):
             # A flag taints the other stages too. Their values may enter the averages only after an audit.
-            return "screen", str(flag)
+            return Trigger.SCREEN, str(flag)
         if self.is_drawn(update.signed.message):
-            return "random audit", ""
-        return ("suspect", "") if worker in suspects else None
+            return Trigger.RANDOM_AUDIT, ""
+        return (Trigger.FOLLOW_UP, "") if worker in suspects else None
 
     def _audit_stages(
-        self, step: SignedStep, causes: Causes, screen_log: ScreenLog, *, flags: Sequence[ScreenFlag] = ()
+        self, step: SignedStep, triggers: Triggers, screen_log: ScreenLog, *, flags: Sequence[ScreenFlag] = ()
     ) -> StageFault | None:
-        """Audit the stages that have a cause. If one fails, blame the first false claim of the step in causal order.
+        """Audit the stages that have a trigger. If one fails, blame the first false claim of the step in causal order.
 
         So the inputs of the guilty claim were true, and no stage can provoke a slash of its neighbour.
         """
-        failed = self._find_first_false([update for update in step.updates if update.stage in causes])
+        failed = self._find_first_false([update for update in step.updates if update.stage in triggers])
         if failed is None:
             return None
         guilty = self._find_first_false([*step.tensors, *step.updates]) or failed
-        # The guilty stage may have had no cause of its own, if the audit of another stage has led to it.
-        cause, details = causes.get(guilty.stage, ("suspect", f"stage {failed.stage} has failed its audit"))
+        # The guilty stage may have had no trigger of its own, if the audit of another stage has led to it.
+        trigger, details = triggers.get(guilty.stage, (Trigger.FOLLOW_UP, f"stage {failed.stage} has failed its audit"))
         history = build_history(screen_log, guilty.stage, _find_flag(flags, guilty.stage)) if screen_log else None
-        return self._make_fault(guilty, cause, details, screen=history)
+        return self._make_fault(guilty, trigger, details, screen=history)
 
     def _find_first_false(self, claims: Sequence[SignedStepClaim]) -> SignedStepClaim | None:
         return next((claim for claim in claims if not self._audit(claim).passed), None)
@@ -294,14 +302,14 @@ class StepChecker:
         return self._results[digest]
 
     def _make_fault(
-        self, claim: SignedStepClaim, cause: Cause, details: str, *, screen: ScreenHistory | None = None
+        self, claim: SignedStepClaim, trigger: Trigger, details: str, *, screen: ScreenHistory | None = None
     ) -> StageFault:
         result = self._audit(claim)
         return StageFault(
             stage=claim.stage,
             cursor=claim.signed.message.cursor,
             reason=result.reason,
-            cause=cause,
+            trigger=trigger,
             details=details,
             audit=FailedAudit(claim, result.result),
             screen=screen,

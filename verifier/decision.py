@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, LeaseId
+from sentinel_market.protocol.messages import Reason
 from sentinel_market.protocol.rounds import (
     ReplicaResult,
     RoundPlan,
@@ -40,13 +41,13 @@ class RoundState:
     """
 
     results: Sequence[ReplicaResult]
-    faulty: Mapping[LeaseId, str]
-    dismissed: Mapping[LeaseId, str] = field(default_factory=dict)
+    faulty: Mapping[LeaseId, Reason]
+    dismissed: Mapping[LeaseId, Reason] = field(default_factory=dict)
     admitted: Collection[LeaseId]
     expected: Collection[LeaseId]
-    timed_out: Mapping[LeaseId, str]
+    timed_out: Mapping[LeaseId, Reason]
     compute_ms: Mapping[LeaseId, int]
-    failure: str | None
+    failure: Reason | None
     seconds: float
     is_cut: bool = False
     late: Collection[LeaseId] = ()
@@ -68,10 +69,10 @@ class RoundEnd:
 
     results: tuple[ReplicaResult, ...]
     roster: tuple[LeaseId, ...]
-    dropped: Mapping[LeaseId, str]
+    dropped: Mapping[LeaseId, Reason]
     faulty: frozenset[LeaseId]
     last: bool
-    failure: str | None
+    failure: Reason | None
     has_timeouts: bool
 
 
@@ -90,7 +91,7 @@ def decide_round_ends(spec: JobSpec, plan: RoundPlan, job: Job, *, state: RoundS
 
 
 def _end_if_due(
-    spec: JobSpec, plan: RoundPlan, job: Job, *, state: RoundState, dropped: Mapping[LeaseId, str]
+    spec: JobSpec, plan: RoundPlan, job: Job, *, state: RoundState, dropped: Mapping[LeaseId, Reason]
 ) -> RoundEnd | None:
     """Return the end of the round with these drops, or None if the round should continue."""
     workers = set(state.admitted) - dropped.keys()

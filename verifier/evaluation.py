@@ -18,7 +18,7 @@ from torch import Tensor
 from sentinel_market.node.job_process import require_working_devices
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.costs.workload import evaluation_part_size
-from sentinel_market.protocol.messages import HeldOutLossMessage, encode_metric, to_micronats, to_printable
+from sentinel_market.protocol.messages import HeldOutLossMessage, Reason, encode_metric, to_micronats
 from sentinel_market.train.config.metrics import find_best
 from sentinel_market.train.config.spec import PPM
 from sentinel_market.train.engine.inputs import held_out_batch, training_config
@@ -60,7 +60,7 @@ class HeldOutEvaluator:
     """
 
     def __init__(self, context: JobContext, checkpoints: CheckpointManager) -> None:
-        self.failure: str | None = None
+        self.failure: Reason | None = None
         self._checkpoints = checkpoints
         self._context = context
         self._session = session = context.session
@@ -152,10 +152,10 @@ class HeldOutEvaluator:
             if not pending.has_retried:
                 pending.has_retried = True
                 return None
-            self.failure = str(error)
+            self.failure = Reason.from_error(error)
             self._pending.clear()
             # After the last step, no record is left to carry the reason.
-            return report(loss=None, error=to_printable(self.failure)) if pending.steps == spec.training.steps else None
+            return report(loss=None, error=self.failure.details) if pending.steps == spec.training.steps else None
         except ProcessFailedError:
             require_working_devices(self._session.participant.devices)
             self._count_failure()

@@ -24,8 +24,9 @@ from torch import Tensor
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.node.job_process import require_working_devices
 from sentinel_market.node.snapshot import JobSnapshot
+from sentinel_market.protocol.causes import Cause, Trigger
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import DIVERGED_REASON
+from sentinel_market.protocol.messages import Reason
 from sentinel_market.protocol.rounds import ReplicaPlan, ReplicaResult
 from sentinel_market.protocol.status import Awaited
 from sentinel_market.train.data.shards import ShardError
@@ -51,7 +52,7 @@ from verifier.replica import JobContext, ReplicaTracker, SoloTracker, StepStatus
 from verifier.reporter import Reporter
 from verifier.shards import QUALIFYING_BATCHES, ShardCheck
 from verifier.swarm import SwarmTracker, clear_spool
-from verifier.timeouts import LATE_TWICE, LOST_CONTACT, STAYED, Deadline, WorkerClocks, find_liable
+from verifier.timeouts import Deadline, WorkerClocks, find_liable
 from verifier.votes import RecordSender, publish_vote
 
 log = logging.getLogger(__name__)
@@ -101,7 +102,7 @@ class _Round:
     is_cut: bool = False
     manifests: dict[tuple[ReplicaResult, ...], bytes] = field(default_factory=dict)
     has_diverged: bool = False
-    shard_failure: str | None = None
+    shard_failure: Reason | None = None
 
     @property
     def late(self) -> set[LeaseId]:
@@ -119,14 +120,14 @@ class _Round:
         return len(self.process_failures) < MAX_PROCESS_FAILURES
 
     @property
-    def failure(self) -> str | None:
+    def failure(self) -> Reason | None:
         """The failure that ends the job early, or None."""
         for tracker in self.trackers:
             if tracker.failure is not None:
                 return tracker.failure
         if not self.can_compute:
-            return f"a verifier cannot replay its steps: {self.process_failures[-1]}"
-        return DIVERGED_REASON if self.has_diverged else self.shard_failure
+            return Reason.from_error(f"a verifier cannot replay its steps: {self.process_failures[-1]}")
+        return Reason(cause=Cause.DIVERGED) if self.has_diverged else self.shard_failure
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -490,7 +491,7 @@ class JobVerifier:
         # A dismissed worker that stays must not get new time in each round that another replica ends.
         is_repeated = tracker.dismissed_worker in self._reporter.accused
         self._reporter.publish(tracker.members[tracker.fault.stage], tracker.replica_plan, tracker.fault)
-        if tracker.fault.cause == "first step":
+        if tracker.fault.trigger is Trigger.QUALIFYING_STEP:
             log.warning("%s", self._context.process.describe_mismatch())
         if not is_repeated:  # The other stages may have waited for the guilty one.
             self._clocks.excuse(tracker.replica_plan.members)
@@ -499,9 +500,11 @@ class JobVerifier:
         """Gather the state of all replicas, and return the records that this verifier should sign now."""
         trackers = current.trackers
         faulty = self._newcomers.list_refused(snapshot)
-        dismissed: dict[LeaseId, str] = {}
+        dismissed: dict[LeaseId, Reason] = {}
         timed_out = {
-            wait.worker: wait.deadline.reason for wait in self._list_newcomer_waits(snapshot) if wait.is_overdue
+            wait.worker: Reason(cause=wait.deadline.cause)
+            for wait in self._list_newcomer_waits(snapshot)
+            if wait.is_overdue
         }
         compute_ms: dict[LeaseId, int] = {}
         expected = set(snapshot.job.holders)
@@ -512,11 +515,11 @@ class JobVerifier:
             if current.is_cut and tracker.is_open:  # The late worker comes last, so it cannot keep its neighbours.
                 compute_ms |= dict.fromkeys(members, 0)
             if (fault := tracker.fault) is not None:
-                (faulty if tracker.dismissed_worker is None else dismissed)[members[fault.stage]] = fault.reason
+                (faulty if tracker.dismissed_worker is None else dismissed)[members[fault.stage]] = fault.to_drop()
             if (wait := self._find_wait(tracker, snapshot)) is not None:
                 expected.update(members)
                 if reason := self._find_timeout(current, tracker, wait, snapshot):
-                    timed_out[wait.worker] = reason
+                    timed_out[wait.worker] = Reason(cause=reason)
             elif tracker.is_open:
                 expected.difference_update(members)
         state = RoundState(
@@ -534,16 +537,18 @@ class JobVerifier:
         )
         return decide_round_ends(self._spec, snapshot.plan, snapshot.job, state=state)
 
-    def _find_timeout(self, current: _Round, tracker: ReplicaTracker, wait: _Wait, snapshot: JobSnapshot) -> str | None:
+    def _find_timeout(
+        self, current: _Round, tracker: ReplicaTracker, wait: _Wait, snapshot: JobSnapshot
+    ) -> Cause | None:
         """Return the reason to drop the worker that holds up a replica, or None if it has more time."""
         if wait.is_overdue and wait.worker == tracker.dismissed_worker:
-            return STAYED
+            return Cause.STAYED
         if wait.is_overdue and (tracker.has_tried_awaited_step or not self._is_job_suspect(current, wait, snapshot)):
-            return wait.deadline.reason
+            return wait.deadline.cause
         is_late_twice = wait.is_liable and wait.worker in current.late & current.late_before
         # Another stage may have used up the round.
         if is_late_twice and self._clocks.is_slowest(wait.worker, tracker.replica_plan.members):
-            return LATE_TWICE
+            return Cause.LATE_TWICE
         return None
 
     def _payable_result(self, current: _Round, tracker: ReplicaTracker, snapshot: JobSnapshot) -> ReplicaResult:
@@ -613,7 +618,7 @@ class JobVerifier:
         """
         key = snapshot.leases[wait.worker].key
         states = [seen.status.state for seen in self._context.presence.statuses if seen.key == key]
-        return not current.accepted and (wait.deadline.reason != LOST_CONTACT or "skipping" in states)
+        return not current.accepted and (wait.deadline.cause is not Cause.LOST_CONTACT or "skipping" in states)
 
     def _is_watching(self, snapshot: JobSnapshot) -> bool:
         """Return whether this verifier is connected and can vote, and enough verifiers work to sign a record."""

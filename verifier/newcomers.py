@@ -11,8 +11,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from sentinel_market.node.snapshot import JobSnapshot
+from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import DIVERGED_REASON, MISQUALIFIED_REASON, ClaimDigests, QualificationMessage
+from sentinel_market.protocol.messages import ClaimDigests, QualificationMessage, Reason
 from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.verification.claims import digest_claim
@@ -46,7 +47,7 @@ class Newcomers:
     """
 
     def __init__(self, context: JobContext) -> None:
-        self.failure: str | None = None
+        self.failure: Reason | None = None
         self._context = context
         self._replays: dict[int, _Replay] = {}
         self._has_matched: dict[LeaseId, bool] = {}
@@ -63,10 +64,12 @@ class Newcomers:
             return set(holders)
         return {worker for worker in holders if self._has_matched.get(worker) or worker in context.qualifications}
 
-    def list_refused(self, snapshot: JobSnapshot) -> dict[LeaseId, str]:
+    def list_refused(self, snapshot: JobSnapshot) -> dict[LeaseId, Reason]:
         """Return the holders whose qualifying step differs from the replay, each with the reason for its drop."""
         return {
-            worker: MISQUALIFIED_REASON for worker in snapshot.job.holders if self._has_matched.get(worker) is False
+            worker: Reason(cause=Cause.QUALIFYING_STEP)
+            for worker in snapshot.job.holders
+            if self._has_matched.get(worker) is False
         }
 
     def list_awaited(self, snapshot: JobSnapshot) -> list[LeaseId]:
@@ -86,7 +89,7 @@ class Newcomers:
             try:  # This comes first, so that no worker is blamed for a step that cannot be computed.
                 replay = self._replay(worker.slot % len(context.stages))
             except NonFiniteError:
-                self.failure = DIVERGED_REASON
+                self.failure = Reason(cause=Cause.DIVERGED)
                 break
             signed = context.session.feed.find_worker_message(QualificationMessage, snapshot.leases[worker])
             if signed is None:

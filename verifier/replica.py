@@ -21,8 +21,9 @@ from sentinel_market.node.job_process import JobProcess, RemoteStage
 from sentinel_market.node.presence import Presence
 from sentinel_market.node.session import JobSession
 from sentinel_market.node.snapshot import JobSnapshot
+from sentinel_market.protocol.causes import Cause, Trigger
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import DIVERGED_REASON
+from sentinel_market.protocol.messages import Reason
 from sentinel_market.protocol.rounds import ReplicaPlan, ReplicaResult
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.batches import batch_index
@@ -95,7 +96,7 @@ class ReplicaTracker(ABC):
         self.unaudited: set[tuple[LeaseId, int]] = set()
         self.compute_ms: dict[LeaseId, int] = {}
         self.fault: StageFault | None = None
-        self.failure: str | None = None
+        self.failure: Reason | None = None
         self.lacks_data = False
         self._tried: tuple[int, int] | None = None
         self._context = context
@@ -137,7 +138,9 @@ class ReplicaTracker(ABC):
     @property
     def dismissed_worker(self) -> LeaseId | None:
         """The worker whose step is refused for a Python reward, or None. It loses its slot, but not its deposit."""
-        return self.replica_plan.members[self.fault.stage] if self.fault and self.fault.cause == "reward" else None
+        return (
+            self.replica_plan.members[self.fault.stage] if self.fault and self.fault.trigger is Trigger.REWARD else None
+        )
 
     @property
     def awaited_message(self) -> tuple[int, int]:
@@ -183,7 +186,7 @@ class ReplicaTracker(ABC):
             if fault := self._context.checker.check_step(signed_step, suspects=suspects):
                 return self._refuse(fault)
         except RewardError as error:
-            self.failure = str(error)
+            self.failure = Reason.from_error(error)
             return StepStatus.FAILED
 
         # Accept the step.
@@ -221,7 +224,9 @@ class ReplicaTracker(ABC):
         if not self._compute_step():
             return StepStatus.FAILED
         if model.compute_seconds - seconds_before > allowed:
-            self.failure = f"a step takes longer than the {allowed} s that the job allows, also at a verifier"
+            self.failure = Reason.from_error(
+                f"a step takes longer than the {allowed} s that the job allows, also at a verifier"
+            )
             return StepStatus.FAILED
         self._tried = self.awaited_message
         return self.audit_awaited_inputs()
@@ -280,7 +285,7 @@ class ReplicaTracker(ABC):
             return StepStatus.REFUSED
         if self._context.session.spec.has_code:  # Other scores can also make a step overflow.
             reason = "it said that the step fails, but it works at the verifier"
-            return self._refuse(StageFault(stage=stage, cursor=self.cursor, reason=reason, cause="reward"))
+            return self._refuse(StageFault(stage=stage, cursor=self.cursor, reason=reason, trigger=Trigger.REWARD))
         reason = "it said that training has diverged, but the step is finite"
         return self._refuse(StageFault(stage=stage, cursor=self.cursor, reason=reason))
 
@@ -289,9 +294,9 @@ class ReplicaTracker(ABC):
         try:
             self._run_step()
         except NonFiniteError:
-            self.failure = DIVERGED_REASON
+            self.failure = Reason(cause=Cause.DIVERGED)
         except RewardError as error:
-            self.failure = str(error)
+            self.failure = Reason.from_error(error)
         return self.failure is None
 
     def _make_collector(self, previous: Sequence[str]) -> StepCollector:

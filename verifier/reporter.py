@@ -56,7 +56,7 @@ class Reporter:
         details, reason = to_printable(fault.details), to_printable(fault.reason)
         number = number_steps(session.spec, replica.replica, fault.cursor).start
         where = f"Job {session.snapshot.job.number}, step {number}"
-        log.warning("%s: rejected %s: %s (%s). %s", where, short_address(lease.worker), reason, fault.cause, details)
+        log.warning("%s: rejected %s: %s (%s). %s", where, short_address(lease.worker), reason, fault.trigger, details)
 
         evidence = digest_blob(blobs[-1]) if blobs else None
         finding = FindingMessage(
@@ -65,7 +65,7 @@ class Reporter:
             run=replica.run,
             replica=replica.replica,
             cursor=fault.cursor,
-            cause=fault.cause,
+            trigger=fault.trigger,
             details=details,
             reason=reason,
             evidence=evidence,

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from sentinel_market.protocol.market import Job
+from sentinel_market.protocol.messages import Reason
 from sentinel_market.train.data.shards import MissingShardError, ShardError
 from sentinel_market.train.engine.inputs import list_shards
 from verifier.replica import JobContext
@@ -31,7 +32,7 @@ class ShardCheck:
         self._checked.clear()
         self._awaited = None
 
-    def find_failure(self, batches: range, job: Job) -> str | None:
+    def find_failure(self, batches: range, job: Job) -> Reason | None:
         """Read the shards of these batches. Return the reason to end the job, or None.
 
         Raises:
@@ -47,9 +48,9 @@ class ShardCheck:
                     self._awaited, self._deadline = digest, clock.now() + SHARD_WAIT_SECONDS
                 if clock.now() < self._deadline and not job.is_closed:
                     raise
-                return str(error)
+                return Reason.from_error(error)
             except ShardError as error:
-                return str(error)
+                return Reason.from_error(error)
         return None
 
     def find_lost(self, awaited: Iterable[range]) -> bool:

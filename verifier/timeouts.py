@@ -15,25 +15,21 @@ from dataclasses import dataclass
 from typing import Final
 
 from sentinel_market.node.clock import Clock
+from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import Job, Lease, LeaseId
 from sentinel_market.protocol.status import RENEWALS_PER_CONTACT_PERIOD, SeenStatus
 
-LOST_CONTACT: Final = "it has lost contact"
-TOO_SLOW: Final = "it was in contact, but far below the job's minimum speed"
-LEFT: Final = "it has left its slot without finishing the round"
-LATE_TWICE: Final = "two rounds in a row have ended without its update"
-STAYED: Final = "it has not left its slot after its step was refused"
 _PERIODS_TO_AGREE: Final = 2
 """The verifiers have this many contact periods to agree on blaming a worker that has left."""
 
 
 @dataclass(frozen=True)
 class Deadline:
-    """The seconds until the wait for a worker is over, which are negative afterwards, and the reason for a drop."""
+    """The seconds until the wait for a worker is over, which are negative afterwards, and the cause of a drop."""
 
     seconds_left: float
-    reason: str
+    cause: Cause
 
 
 def find_deadline(
@@ -57,10 +53,10 @@ def find_deadline(
     age = math.inf if status is None else status.age
     silent = contact_seconds - min(age, waited) if 2 * age > contact_seconds else math.inf
     if not has_left:
-        return Deadline(silent, LOST_CONTACT) if silent <= max(slow, 0) else Deadline(slow, TOO_SLOW)
+        return Deadline(silent, Cause.LOST_CONTACT) if silent <= max(slow, 0) else Deadline(slow, Cause.TOO_SLOW)
     has_given_up = status is not None and status.status.state == "skipping"
     allowed = contact_seconds / RENEWALS_PER_CONTACT_PERIOD if has_given_up else rounds.step_seconds + contact_seconds
-    return Deadline(min(slow, silent, allowed - waited), LEFT)
+    return Deadline(min(slow, silent, allowed - waited), Cause.LEFT)
 
 
 def find_liable(members: Sequence[Lease], job: Job, witnessed: Collection[LeaseId]) -> set[LeaseId]:

@@ -16,7 +16,7 @@ from sentinel_market.node.session import JobSession
 from sentinel_market.node.snapshot import JobSnapshot, poll_job
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import GAP, NO_CHECKPOINT, Domain, Job, RoundRecord
-from sentinel_market.protocol.messages import ScreenHistory, Signed, VoteMessage, sign_message, to_printable
+from sentinel_market.protocol.messages import Reason, ScreenHistory, Signed, VoteMessage, sign_message
 from sentinel_market.protocol.rounds import RoundPlan, build_record
 from sentinel_market.protocol.signing import collect_signatures
 from sentinel_market.utils.blobs import digest_blob
@@ -64,9 +64,6 @@ def publish_vote(
     audited = []
     for tracker in paid:
         audited += [(tracker.replica_plan.replica, cursor) for cursor in sorted(tracker.audited)]
-    reasons = [end.dropped[worker] for worker in record.dropped]
-    if end.failure is not None:
-        reasons.append(end.failure)
     screen = summarize_round(tracker.screen_log for tracker in paid)
     passed = [tracker.replica_plan.replica for tracker in paid if tracker.replica_plan.replica in flagged]
     vote = _sign_vote(
@@ -74,7 +71,8 @@ def publish_vote(
         record,
         audited=audited,
         flagged=passed if session.spec.is_swarm else (),
-        reasons=reasons,
+        drops=[end.dropped[worker] for worker in record.dropped],
+        failure=end.failure,
         screen=screen,
     )
     # The submitter needs the last checkpoint, and any other one can be rebuilt from the updates.
@@ -91,7 +89,8 @@ def _sign_vote(
     *,
     audited: Iterable[tuple[int, int]] = (),
     flagged: Iterable[int] = (),
-    reasons: Iterable[str] = (),
+    drops: Iterable[Reason] = (),
+    failure: Reason | None = None,
     screen: tuple[ScreenHistory, ...] = (),
 ) -> VoteMessage:
     return VoteMessage(
@@ -100,7 +99,8 @@ def _sign_vote(
         signature=participant.key.sign(bytes.fromhex(participant.chain.domain.record_digest(record))).hex(),
         audited=tuple(audited),
         flagged=tuple(flagged),
-        reasons=tuple(to_printable(reason) for reason in reasons),
+        drops=tuple(drops),
+        failure=failure,
         screen=screen,
     )
 

@@ -20,6 +20,7 @@ from sentinel_market.node.feed import Feed
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.presence import Presence
 from sentinel_market.node.snapshot import JobSnapshot
+from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.protocol.messages import VERDICTS_TOPIC, FindingMessage
@@ -226,7 +227,7 @@ class LeaseManager:
         signers = {
             signed.signer
             for signed in self._verdicts.messages(FindingMessage)
-            if (signed.message.accused, signed.message.cause) == (self.lease.id, "reward")
+            if signed.message.accused == self.lease.id and signed.message.trigger is Trigger.REWARD
         }
         if snapshot.count_verifiers(signers) >= self.job.terms.threshold:
             self.leave(JobUnavailableError(OTHER_REWARDS))

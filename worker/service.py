@@ -28,17 +28,17 @@ from sentinel_market.node.policy import JobPolicy
 from sentinel_market.node.presence import Presence, send_status
 from sentinel_market.node.session import FLUSH_SECONDS, JobSession, require_job_file
 from sentinel_market.node.snapshot import read_signing_keys
+from sentinel_market.protocol.causes import Cause, Trigger
 from sentinel_market.protocol.costs.storage import round_bytes
 from sentinel_market.protocol.job import JobSpec, require_current_version
 from sentinel_market.protocol.limits import STOP_SECONDS
 from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.protocol.messages import (
     EMPTY_TOPIC,
-    MISQUALIFIED_REASON,
     VERDICTS_TOPIC,
     FindingMessage,
     VoteMessage,
-    collect_drop_reasons,
+    collect_drops,
     stage_topic,
 )
 from sentinel_market.protocol.waits import verifier_silence
@@ -583,25 +583,25 @@ class Worker:
         slot, earned, finding = lease.id.slot, show_amount(lease.earned), None
         log.info("Job %d: released slot %d, %s earned so far.", job.number, slot, earned)
         if lease.burnt or lease.slashed:
-            reason, finding = _read_drop(self._participant, job, lease)
+            cause, reason, finding = _read_drop(self._participant, job, lease)
             loss = f"The deposit of {show_amount(job.terms.deposit)} is burnt" if lease.burnt else "It is slashed"
             log.warning("Job %d: this worker was dropped: %s. %s.", job.number, reason, loss)
-            is_misqualified = reason == MISQUALIFIED_REASON
-            if mismatch and (is_misqualified or (finding is not None and finding.cause == "first step")):
+            failed_to_qualify = cause is Cause.QUALIFYING_STEP
+            if mismatch and (failed_to_qualify or (finding is not None and finding.trigger is Trigger.QUALIFYING_STEP)):
                 log.warning("%s", mismatch)
-            if is_misqualified:
+            if failed_to_qualify:
                 raise ConfigError("this worker's qualifying step was refused")
             if finding is not None:
                 step = "update" if job.terms.is_swarm else f"step {finding.cursor + 1}"
                 raise ConfigError(f"this worker's {step} was refused: {finding.reason}")
         elif lease.dropped:
-            reason, finding = _read_drop(self._participant, job, lease)
+            _, reason, finding = _read_drop(self._participant, job, lease)
             log.warning("Job %d: this worker was dropped: %s. It keeps its deposit.", job.number, reason)
         # Each lease has a limit of unpaid steps of its own, so a job could otherwise get any number by ending leases.
         self._losses[job.id] += lease.burnt or lease.slashed or 2 * lease.earned < num_steps * lease.price
         if self._losses[job.id] >= MAX_LOSSES:
             raise ConfigError(f"it has burnt this worker's deposit, or left most steps unpaid, {MAX_LOSSES} times")
-        if finding is not None and finding.cause == "reward":  # Another machine should get the slot first.
+        if finding is not None and finding.trigger is Trigger.REWARD:  # Another machine should get the slot first.
             raise JobUnavailableError(OTHER_REWARDS)
 
     @contextmanager
@@ -653,15 +653,17 @@ def _is_expected(error: Exception) -> bool:
     return isinstance(error, SentinelError | JobNotWorthwhileError)
 
 
-def _read_drop(participant: Participant, job: Job, lease: Lease) -> tuple[str, FindingMessage | None]:
-    """Return the verifiers' reason for dropping a lease, and their finding if they have refused a step."""
+def _read_drop(participant: Participant, job: Job, lease: Lease) -> tuple[Cause | None, str, FindingMessage | None]:
+    """Return the cause of a lease's drop, a sentence for the log, and the finding if a step was refused."""
     feed = Feed(participant.coordinator, job.id, VERDICTS_TOPIC)
     try:
         feed.poll()
     except CoordinatorUnavailableError as error:
-        return f"the reason cannot be read, because {error}", None
+        return None, f"the reason cannot be read, because {error}", None
     keys = {key for keys in read_signing_keys(participant.chain, job.terms.verifiers) for key in keys}
     findings = [signed.message for signed in feed.messages(FindingMessage) if signed.signer in keys]
     finding = next((finding for finding in findings if finding.accused == lease.id), None)
-    reasons = collect_drop_reasons(signed.message for signed in feed.messages(VoteMessage) if signed.signer in keys)
-    return reasons.get(lease.id, "no verifier has published a reason" if finding is None else finding.reason), finding
+    drops = collect_drops(signed.message for signed in feed.messages(VoteMessage) if signed.signer in keys)
+    if lease.id in drops:
+        return drops[lease.id].cause, drops[lease.id].describe(), finding
+    return None, "no verifier has published a reason" if finding is None else finding.reason, finding

@@ -70,7 +70,7 @@ def describe_run(run: Run) -> list[object]:
     dropped = {worker for record in run.records for worker in record.dropped}
     num_rounds = sum(bool(record.work) for record in run.records)
     caught = [delays[worker] for worker in run.cheats if worker in run.slashed]
-    causes = Counter({finding.accused: finding.cause for finding in run.findings}.values())
+    causes = Counter({finding.accused: finding.trigger for finding in run.findings}.values())
     return [
         f"{len(caught)} of {len(run.cheats)}",
         len({*dropped, *run.slashed} - run.cheats.keys()),

@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from sentinel_market.protocol.causes import Trigger
 from sentinel_market.utils.files import write_atomically
 
 DemoRun = dict[str, Any]
@@ -28,7 +29,7 @@ def describe_runs(runs: Sequence[DemoRun]) -> str:
     cheats = [worker for worker in workers if worker["attack"]]
     honest = [worker for worker in workers if not worker["attack"]]
     num_banned = sum(cheat["banned"] for cheat in cheats)
-    num_screened = sum(bool(cheat["finding"]) and cheat["finding"]["cause"] == "screen" for cheat in cheats)
+    num_screened = sum(bool(cheat["finding"]) and cheat["finding"]["trigger"] == Trigger.SCREEN for cheat in cheats)
     num_harmed = sum(worker["dropped"] or worker["stake_before"] != worker["stake_after"] for worker in honest)
     exact = [run["summary"]["task"]["exact_after"] for run in runs]
     return (

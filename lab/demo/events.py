@@ -9,6 +9,7 @@ import math
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
+from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.market import LeaseId, Slash
 from sentinel_market.protocol.messages import FindingMessage, ScreenHistory
 from sentinel_market.submitter.history import JobHistory
@@ -82,13 +83,13 @@ def _describe_slash(slash: Slash, names: Mapping[str, str]) -> list[str]:
 
 
 def _describe_finding(finding: FindingMessage, name: str) -> list[str]:
-    if finding.cause == "screen" and finding.screen is not None:
+    if finding.trigger is Trigger.SCREEN and finding.screen is not None:
         point = read_screen_points(finding.screen)[-1]
         figures = f"{get_metric_title(finding.screen)} {point.value:.3g}, threshold {point.threshold:.3g}"
         cause = f"the EMA check flagged {name} ({figures})"
-    elif finding.cause == "random audit":
+    elif finding.trigger is Trigger.RANDOM_AUDIT:
         cause = f"{name} was drawn for a random audit"
     else:
-        cause = f"{name} was audited ({finding.cause})"
+        cause = f"{name} was audited ({finding.trigger})"
     step = finding.cursor + 1
     return [f"Step {step}: {cause}.", f"Step {step}: {name} failed: {finding.reason}."]

@@ -9,6 +9,7 @@ from html import escape
 from typing import Any, Final
 
 from lab.demo.events import ScreenPoint, find_slashes, first_findings, get_metric_title, read_screen_points
+from sentinel_market.protocol.causes import Trigger
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.utils.amounts import show_amount
 
@@ -52,7 +53,7 @@ class Figure:
 def read_figure(history: JobHistory, names: Mapping[str, str]) -> Figure | None:
     """Return the figure of a finished job, or None if the screen has flagged no cheat."""
     findings = {worker: finding for worker, finding in first_findings(history).items() if finding.screen is not None}
-    flagged = next((finding for finding in findings.values() if finding.cause == "screen"), None)
+    flagged = next((finding for finding in findings.values() if finding.trigger is Trigger.SCREEN), None)
     if flagged is None or flagged.screen is None:
         return None
     slashed = find_slashes(history)
@@ -60,7 +61,7 @@ def read_figure(history: JobHistory, names: Mapping[str, str]) -> Figure | None:
         Slash(
             step=finding.cursor + 1,
             name=names[history.leases[worker].worker],
-            cause="EMA check" if finding.cause == "screen" else finding.cause,
+            cause="EMA check" if finding.trigger is Trigger.SCREEN else finding.trigger,
             amount=show_amount(slashed[worker].amount),
         )
         for worker, finding in findings.items()

@@ -95,7 +95,7 @@ def _render_findings(history: JobHistory) -> str:
         (
             _describe_worker(history, finding.accused),
             describe_steps([(finding.replica, finding.cursor)], history.spec),
-            f"{finding.cause}: {finding.details}" if finding.details else finding.cause,
+            f"{finding.trigger}: {finding.details}" if finding.details else finding.trigger,
             finding.reason,
         )
         for finding in history.findings

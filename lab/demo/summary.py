@@ -11,7 +11,7 @@ from lab.demo.events import find_slashes
 from lab.demo.outage import KilledProcess
 from lab.demo.plan import DemoPlan, WorkerPlan
 from lab.harness.network import SUBMITTER, LabNetwork
-from sentinel_market.protocol.messages import Cause
+from sentinel_market.protocol.causes import Trigger
 from sentinel_market.submitter.history import JobHistory
 
 Amount = Annotated[int, PlainSerializer(str, when_used="json")]
@@ -22,7 +22,7 @@ class FindingSummary(BaseModel):
     """The first finding against a worker. `step` counts from 1, and `details` has the screen's figures."""
 
     step: int
-    cause: Cause
+    trigger: Trigger
     details: str
     reason: str
 
@@ -153,9 +153,11 @@ def find_failures(summary: Summary) -> list[str]:
             sum(worker.steps for worker in summary.workers if worker.stage == stage) == summary.steps
             for stage in {worker.stage for worker in summary.workers}
         ),
-        "the screen has found a cheat": any(cheat.finding and cheat.finding.cause == "screen" for cheat in cheats),
+        "the screen has found a cheat": any(
+            cheat.finding and cheat.finding.trigger is Trigger.SCREEN for cheat in cheats
+        ),
         "a random audit has found a cheat": any(
-            cheat.finding and cheat.finding.cause == "random audit" for cheat in cheats
+            cheat.finding and cheat.finding.trigger is Trigger.RANDOM_AUDIT for cheat in cheats
         ),
         "a worker and a verifier were killed": len(summary.killed) == 2,
     }
@@ -213,7 +215,7 @@ def _read_worker(balances: _BalanceReader, history: JobHistory, plan: WorkerPlan
     leases = {lease.id: lease for lease in history.leases.values() if lease.worker == address}
     paid_work = [work for record in history.records for work in record.work if work.worker in leases]
     findings = [
-        FindingSummary(step=finding.cursor + 1, cause=finding.cause, details=finding.details, reason=finding.reason)
+        FindingSummary(step=finding.cursor + 1, trigger=finding.trigger, details=finding.details, reason=finding.reason)
         for finding in history.findings
         if finding.accused in leases
     ]

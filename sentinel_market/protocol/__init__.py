@@ -2,6 +2,7 @@
 
 Start at `job`, the job file, and at `rounds`, which derives the plan of a round from the previous round record.
 `messages` defines the signed messages, `market` the contracts' structs, and `signing` keys and signatures.
+`causes` lists why a step is audited, a worker is dropped, or a job ends early.
 `listing`, `status`, `waits` and `history` are informational. `costs` and `limits` price and bound a job.
 """
 

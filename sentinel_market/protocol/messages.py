@@ -22,6 +22,7 @@ from typing import Annotated, Final, Generic, Literal, TypeVar
 from blake3 import blake3
 from pydantic import Field, TypeAdapter, ValidationError, with_config
 
+from sentinel_market.protocol.causes import SENTENCES, Cause, Trigger
 from sentinel_market.protocol.market import (
     MAX_SLOTS,
     NO_CHECKPOINT,
@@ -41,10 +42,6 @@ from sentinel_market.utils.text import escape_controls
 
 MAX_MESSAGE_BYTES: Final = 1 << 20
 """The size limit of a message. It leaves room for a `VoteMessage` of the largest possible job."""
-DIVERGED_REASON: Final = "training has diverged: the next step gives NaN or Inf"
-"""A vote gives this reason for ending a job whose training has diverged."""
-MISQUALIFIED_REASON: Final = "its qualifying step differs from the replay"
-"""A vote gives this reason for dropping a swarm's newcomer whose machine does not reproduce the compute class."""
 
 Signature = Annotated[str, Field(pattern=r"^[0-9a-f]{130}$")]
 _LOCAL_PATH: Final = re.compile(r"""(?<![\w:/)\]])~?/(?=[^ ])([^/'"(),;:]*[^/ '"(),;:]/)*[^ '"(),;:]*""")
@@ -56,16 +53,6 @@ _MAX_METRIC: Final = 2**53 - 1
 _Metric = Annotated[int, Field(ge=-_MAX_METRIC, le=_MAX_METRIC)]
 _MetricName = Annotated[str, Field(pattern=r"^[a-z0-9_/]{1,32}$")]
 _OMIT_NONE: Final = Field(exclude_if=lambda value: value is None)
-Cause = Literal["first step", "screen", "rule", "random audit", "suspect", "reward"]
-"""The cause of a finding. All but the last are the triggers of an audit.
-
-- first step: The first step of each lease is audited, and qualifies its machine.
-- screen: The statistical screen (SENTINEL) flagged the step as an outlier.
-- rule: The step broke a rule that every honest step follows.
-- random audit: The step was drawn at random.
-- suspect: A finding names the step or its worker, or a later stage could not use its output.
-- reward: In a job with code, the worker got other scores, or a failure that the verifier did not. It is no fault.
-"""
 MAX_SCREEN_POINTS: Final = 48
 _MAX_MILLIONTHS: Final = 10**10
 _Millionths = Annotated[int, Field(ge=-_MAX_MILLIONTHS, le=_MAX_MILLIONTHS)]
@@ -260,6 +247,22 @@ class PassMessage(_JobMessage):
     cursors: Annotated[tuple[Uint32, ...], Field(max_length=MAX_SLOTS, fail_fast=True)]
 
 
+class Reason(JsonModel):
+    """Why a verifier drops a worker or ends a job. `details` has the finding or the error, for display only."""
+
+    cause: Cause
+    details: PrintableText = ""
+
+    @staticmethod
+    def from_error(error: Exception | str) -> Reason:
+        """Return the reason to end a job after an error for which no worker is to blame."""
+        return Reason(cause=Cause.JOB_ERROR, details=to_printable(str(error)))
+
+    def describe(self) -> str:
+        """Return a sentence for display, in lower case and without a full stop."""
+        return self.details.rstrip(".") or SENTENCES[self.cause]
+
+
 class VoteMessage(_JobMessage):
     """A verifier votes for a round record (the result of a round), which it has computed itself.
 
@@ -267,7 +270,8 @@ class VoteMessage(_JobMessage):
         signature: The verifier's signature of the record's EIP-712 digest. The contract checks it.
         audited: The replica and the cursor of each step of the round that it has audited.
         flagged: In a swarm, the replicas that the screen has flagged, and that have passed their audits.
-        reasons: A sentence for each dropped worker, and then one more if the job ends because it cannot go on.
+        drops: The reason for each worker in `record.dropped`.
+        failure: The reason why the job cannot go on, if the record ends it early.
         screen: The EMA distances of the steps that the record pays. See `verification.screen_log.summarize_round`.
     """
 
@@ -276,7 +280,8 @@ class VoteMessage(_JobMessage):
     signature: Signature
     audited: tuple[tuple[Uint16, Uint32], ...]
     flagged: Annotated[tuple[Uint16, ...], Field(max_length=MAX_SLOTS, fail_fast=True, exclude_if=operator.not_)] = ()
-    reasons: tuple[PrintableText, ...]
+    drops: Annotated[tuple[Reason, ...], Field(max_length=MAX_SLOTS, fail_fast=True)] = ()
+    failure: Annotated[Reason | None, _OMIT_NONE] = None
     screen: Annotated[tuple[ScreenHistory, ...], Field(max_length=MAX_SCREEN_POINTS, fail_fast=True)] = ()
 
     @property
@@ -300,7 +305,7 @@ class FindingMessage(_JobMessage):
     run: Digest
     replica: Uint16
     cursor: Uint32
-    cause: Cause
+    trigger: Trigger
     details: PrintableText
     reason: PrintableText
     evidence: Digest | None
@@ -447,10 +452,12 @@ class Signed(Generic[M_co]):
     envelope: Envelope = field(repr=False)
 
 
-def collect_drop_reasons(votes: Iterable[VoteMessage]) -> dict[LeaseId, str]:
-    """Return the reason for each drop that these votes name, without a full stop. A later vote overrides an earlier."""
-    pairs = (pair for vote in votes for pair in zip(vote.record.dropped, vote.reasons, strict=False))
-    return {worker: reason.rstrip(".") for worker, reason in pairs}
+def collect_drops(votes: Iterable[VoteMessage]) -> dict[LeaseId, Reason]:
+    """Return the reason for each drop that these votes name. A later vote overrides an earlier vote."""
+    drops: dict[LeaseId, Reason] = {}
+    for vote in votes:
+        drops.update(zip(vote.record.dropped, vote.drops, strict=False))
+    return drops
 
 
 def sign_message(key: SigningKey, message: M) -> Signed[M]:

@@ -15,18 +15,20 @@ from typing import Final, NamedTuple
 
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.transport.client import CoordinatorClient, FeedPage
+from sentinel_market.protocol.causes import Cause, Trigger
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import NO_CHECKPOINT, Job, Lease, LeaseId, RoundRecord, Slash
 from sentinel_market.protocol.messages import (
-    DIVERGED_REASON,
     FindingMessage,
     HeldOutLossMessage,
     Message,
+    Reason,
     ReportMessage,
     RulingMessage,
     Signed,
     UpdateMessage,
     VoteMessage,
+    collect_drops,
     find_agreed_points,
 )
 from sentinel_market.protocol.rounds import ReplicaPlan, RoundPlan, max_unrecorded_steps, plan_round
@@ -56,13 +58,15 @@ class RecordedVote:
         verifier: The verifier's account.
         record: The number of the record, counted from 1.
         audited: The steps of that round that the verifier has replayed.
-        reasons: A sentence for each dropped worker, and then one more if the job cannot go on.
+        drops: The reason for each dropped worker.
+        failure: The reason why the job cannot go on, or None.
     """
 
     verifier: str
     record: int
     audited: frozenset[StepId]
-    reasons: tuple[str, ...]
+    drops: dict[LeaseId, Reason]
+    failure: Reason | None
 
 
 class _RecordedRun(NamedTuple):
@@ -214,16 +218,21 @@ class JobHistory:
     @property
     def diverged(self) -> bool:
         """Whether the verifiers ended the job because training gave NaN or Inf."""
-        return self.failure == DIVERGED_REASON
+        return self._failure is not None and self._failure.cause is Cause.DIVERGED
 
     @property
     def failure(self) -> str:
-        """The verifiers' reason for ending the job early, or "". In a vote, it follows those for dropping workers."""
+        """The verifiers' reason for ending the job early as a sentence, or ""."""
+        return self._failure.describe() if self._failure else ""
+
+    @property
+    def _failure(self) -> Reason | None:
         if not self.rounds:
-            return ""
+            return None
         record = self.rounds[-1].record
-        ended_early = record.last and sum(record.cursors) < self.job.terms.steps
-        return self._vote_reason(self.rounds[-1], len(record.dropped)) if ended_early else ""
+        if not record.last or sum(record.cursors) >= self.job.terms.steps:
+            return None
+        return next((vote.failure for vote in self._list_votes(self.rounds[-1]) if vote.failure), None)
 
     def metrics_until(self, record: int) -> dict[int, StepMetrics]:
         """Return the metrics of the steps in the first `record` records."""
@@ -233,7 +242,7 @@ class JobHistory:
 
     def unaudited_until(self, record: int) -> list[UnauditedSteps]:
         """Return the unaudited steps of workers that failed an audit, within the first `record` records."""
-        accused = {finding.accused for finding in self.findings if finding.cause != "reward"}
+        accused = {finding.accused for finding in self.findings if finding.trigger is not Trigger.REWARD}
         failed = {worker: lease.worker for worker, lease in self.leases.items() if worker in accused or lease.slashed}
         # A verifier can claim any audit, so one alone must not clear a step.
         audits = Counter(step for vote in self._votes.values() for step in vote.audited)
@@ -244,16 +253,14 @@ class JobHistory:
         """Return the reason for dropping a lease: "" if no vote says so, and None if it was not dropped."""
         for round_ in self.rounds:
             if worker in round_.record.dropped:
-                return self._vote_reason(round_, round_.record.dropped.index(worker))
+                drops = [vote.drops[worker] for vote in self._list_votes(round_) if worker in vote.drops]
+                return drops[0].describe() if drops else ""
         return None
 
-    def _vote_reason(self, round_: RecordedRound, index: int) -> str:
-        """Return the reason with this index from the first vote for a record that has one, or the empty string."""
-        for verifier in self.job.terms.verifiers:
-            vote = self._votes.get((round_.number, verifier))
-            if vote is not None and index < len(vote.reasons):
-                return vote.reasons[index].rstrip(".")
-        return ""
+    def _list_votes(self, round_: RecordedRound) -> list[RecordedVote]:
+        """Return the votes for a round's record, in the order of the job's verifiers."""
+        keys = [(round_.number, verifier) for verifier in self.job.terms.verifiers]
+        return [self._votes[key] for key in keys if key in self._votes]
 
     def _open_steps(self) -> Iterator[tuple[ReplicaPlan, range]]:
         """Yield the cursors that each replica has published in the open round, up to the first gap."""
@@ -415,11 +422,15 @@ class JobHistory:
             self._waiting_votes[verifier].append(vote)
         elif round_.record == vote.record:
             audited = frozenset(round_.steps().intersection(vote.audited))
-            # A vote has a reason for each dropped worker, and then one more if the job cannot go on.
-            reasons = vote.reasons[: len(vote.record.dropped) + 1]
             self._votes.setdefault(
                 (round_.number, verifier),
-                RecordedVote(verifier=verifier, record=round_.number, audited=audited, reasons=reasons),
+                RecordedVote(
+                    verifier=verifier,
+                    record=round_.number,
+                    audited=audited,
+                    drops=collect_drops([vote]),
+                    failure=vote.failure,
+                ),
             )
 
 

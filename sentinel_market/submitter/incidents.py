@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.market import LeaseId, RoundRecord
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.records import describe_steps
@@ -11,14 +12,14 @@ from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.text import short_address
 from sentinel_market.verification.cases import Case
 
-# These say why the verifier checked the step. The keys are those of `protocol.messages.Cause`.
+# These say why the verifier checked the step.
 _CAUSES: Final = {
-    "first step": "{worker} was audited in its first step",
-    "screen": "the EMA check flagged {worker}",
-    "rule": "{worker} broke a rule",
-    "random audit": "{worker} was drawn for a random audit",
-    "suspect": "{worker} was audited as a suspect",
-    "reward": "a reward function gave {worker} another result than a verifier",
+    Trigger.QUALIFYING_STEP: "{worker} was audited in its qualifying step",
+    Trigger.SCREEN: "the EMA check flagged {worker}",
+    Trigger.RULE: "{worker} broke a rule",
+    Trigger.RANDOM_AUDIT: "{worker} was drawn for a random audit",
+    Trigger.FOLLOW_UP: "{worker} was audited as a follow-up",
+    Trigger.REWARD: "a reward function gave {worker} another result than a verifier",
 }
 
 
@@ -29,7 +30,7 @@ def describe_incidents(history: JobHistory) -> list[str]:
         name = _name_worker(history, finding.accused)
         step = describe_steps([(finding.replica, finding.cursor)], history.spec).capitalize()
         details = f" ({finding.details})" if finding.details else ""
-        notes.append(f"{step}: {_CAUSES[finding.cause].format(worker=name)}{details}.")
+        notes.append(f"{step}: {_CAUSES[finding.trigger].format(worker=name)}{details}.")
         notes.append(f"{step}: a verifier refused the result of {name} ({finding.reason}).")
     for number, record in enumerate(history.records, start=1):
         for worker in record.dropped:

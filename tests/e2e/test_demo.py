@@ -22,6 +22,7 @@ from lab.demo.summary import Summary, find_failures
 from lab.harness.network import PASSWORD
 from sentinel_market.network.hosting.options import ShareOptions
 from sentinel_market.network.keys.keystore import Keystore
+from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.market import coordinator_fee
 from sentinel_market.utils.amounts import parse_amount
 from tests.support.command_line import CommandLine
@@ -83,10 +84,10 @@ def test_both_cheats_are_found_slashed_and_replaced_and_the_killed_come_back(dem
     late_cheat, early_cheat, first_stage, last_stage = summary.workers
     assert late_cheat.finding is not None
     assert early_cheat.finding is not None
-    assert late_cheat.finding.cause == "screen"
+    assert late_cheat.finding.trigger is Trigger.SCREEN
     assert late_cheat.finding.step == late_cheat.first_false_step
     assert "activation of stage 0" in late_cheat.finding.details
-    assert early_cheat.finding.cause == "random audit"
+    assert early_cheat.finding.trigger is Trigger.RANDOM_AUDIT
     assert 1 < early_cheat.finding.step <= ROUND_STEPS
     assert "gradient is 1 % off" in early_cheat.finding.reason
 

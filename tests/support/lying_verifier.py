@@ -10,14 +10,15 @@ from collections import Counter
 from dataclasses import replace
 from typing import Any, get_args
 
+from sentinel_market.protocol.causes import Cause, Trigger
 from sentinel_market.protocol.market import GAP, LeaseId, Report, RoundRecord
 from sentinel_market.protocol.messages import (
-    Cause,
     DivergedMessage,
     FindingMessage,
     HeldOutLossMessage,
     Message,
     PassMessage,
+    Reason,
     ReportMessage,
     RulingMessage,
     StepMessage,
@@ -126,7 +127,7 @@ class LyingVerifier:
             record=record,
             signature=self._mostly(self._sign_record(record), self._random.randbytes(65).hex()),
             audited=self._list(lambda: (0, self._number())),
-            reasons=self._list(lambda: "it has lost contact"),
+            drops=self._list(lambda: Reason(cause=Cause.LOST_CONTACT)),
         )
 
     def _finding(self) -> FindingMessage:
@@ -137,7 +138,7 @@ class LyingVerifier:
             run=self._mostly(replicas[0].run if replicas else JOB, self._digest()),
             replica=self._mostly(0, 7),
             cursor=self._number(),
-            cause=self._random.choice(get_args(Cause)),
+            trigger=self._random.choice(list(Trigger)),
             details="",
             reason="it is false",
             evidence=self._mostly(None, self._digest()),

@@ -27,6 +27,7 @@ from sentinel_market.node.participant import Participant
 from sentinel_market.node.presence import Presence, send_status
 from sentinel_market.node.session import JobSession
 from sentinel_market.node.snapshot import JobSnapshot, poll_job
+from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
 from sentinel_market.protocol.market import LeaseId, RoundRecord, Terms
 from sentinel_market.protocol.messages import (
@@ -468,7 +469,7 @@ class ScriptedJob:
         """Post a finding about a worker's step in the current run, and let the verifiers act on it."""
         plan = self.snapshot.plan.find_replica(worker)
         step = {"accused": worker, "run": plan.run, "replica": plan.replica, "cursor": cursor}
-        self.post(sender, FindingMessage(job=JOB, **step, cause="rule", details="", reason="", evidence=None))
+        self.post(sender, FindingMessage(job=JOB, **step, trigger=Trigger.RULE, details="", reason="", evidence=None))
         self.settle()
 
     def rebuild(self) -> list[Checkpoint]:
@@ -494,6 +495,12 @@ class ScriptedJob:
     @property
     def reported(self) -> list[LeaseId]:
         return [message.report.accused for message in self.messages(ReportMessage)]
+
+    @property
+    def failure(self) -> str:
+        """The sentence with which the newest vote ends the job early."""
+        assert self.last_vote.failure is not None
+        return self.last_vote.failure.describe()
 
     @property
     def last_vote(self) -> VoteMessage:

@@ -27,7 +27,7 @@ from sentinel_market.protocol.history import (
 )
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Domain, Job, LeaseId, Slash
-from sentinel_market.protocol.messages import collect_drop_reasons
+from sentinel_market.protocol.messages import collect_drops
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.verification.cases import Case, collect_cases
 
@@ -164,7 +164,9 @@ class History:
         list_votes = self._database.progress.list_newest_votes
         for row in self._fetch(query.order_by(INDEX_EVENTS.c.id.desc()).limit(MAX_DROPS)):
             votes = list_votes(row.job, recorded_steps=row.recorded_steps, limit=_VOTES_PER_DROP)
-            reason, amount = collect_drop_reasons(votes).get(LeaseId(row.slot, row.lease), ""), int(row.amount)
+            drop = collect_drops(votes).get(LeaseId(row.slot, row.lease))
+            reason = drop.describe() if drop else ""
+            amount = int(row.amount)
             drops.append(Drop(job=row.number, time=row.time, reason=reason, amount=amount, burnt=show_amount(amount)))
         return drops
 

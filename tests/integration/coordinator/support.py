@@ -14,6 +14,7 @@ import httpx
 
 from sentinel_market.network.transport.api import sign_access_token
 from sentinel_market.network.transport.client import CoordinatorClient, RequestRefusedError
+from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import GAP, Job, LeaseId, Report, RoundRecord, Work
 from sentinel_market.protocol.messages import (
@@ -151,7 +152,7 @@ class PostedJob:
         return {"job": self.id, "worker": worker, "run": DIGEST, "replica": 0, "cursor": cursor}
 
     def vote(self, record: RoundRecord) -> VoteMessage:
-        return VoteMessage(job=self.id, record=record, signature="0" * 130, audited=(), reasons=())
+        return VoteMessage(job=self.id, record=record, signature="0" * 130, audited=())
 
     def held_out(self, checkpoint: str = DIGEST, steps: int = 0, loss: int = 2_000_000) -> HeldOutLossMessage:
         return HeldOutLossMessage(job=self.id, checkpoint=checkpoint, steps=steps, loss=loss)
@@ -163,7 +164,7 @@ class PostedJob:
             run=DIGEST,
             replica=0,
             cursor=3,
-            cause="screen",
+            trigger=Trigger.SCREEN,
             details=details,
             reason="The gradient is 80 % off.",
             evidence=evidence,

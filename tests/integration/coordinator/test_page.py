@@ -19,8 +19,9 @@ from sentinel_market.coordinator.api import cache
 from sentinel_market.coordinator.page import reader
 from sentinel_market.coordinator.page.reader import ViewReader
 from sentinel_market.coordinator.wheel import build_wheel
+from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import ScreenHistory
+from sentinel_market.protocol.messages import Reason, ScreenHistory
 from sentinel_market.protocol.status import Awaited, Status
 from sentinel_market.utils.amounts import format_amount, show_amount
 from sentinel_market.utils.settings import load_settings
@@ -345,7 +346,10 @@ def test_each_drop_is_listed_with_its_job_its_time_its_reason_and_its_cost(
     for reason in ("it has lost contact", "it was too slow"):
         fields = {"checkpoint": manifest, "dropped": [job.claim(worker, 0)]}
         server.post(
-            parties.verifiers[0], job.vote(job.build_record(**fields)).model_copy(update={"reasons": (reason,)})
+            parties.verifiers[0],
+            job.vote(job.build_record(**fields)).model_copy(
+                update={"drops": (Reason(cause=Cause.FAULT, details=reason),)}
+            ),
         )
         job.close_round(**fields)
     state = job.read()

@@ -19,8 +19,9 @@ import pytest
 from sentinel_market.coordinator.database.blobs import BlobRepository
 from sentinel_market.network.chain.market import Market
 from sentinel_market.network.transport.client import RequestRefusedError
+from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.costs.storage import checkpoint_bytes, plan_storage
-from sentinel_market.protocol.messages import Envelope, VoteMessage, sign_message
+from sentinel_market.protocol.messages import Envelope, Reason, VoteMessage, sign_message
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ChainUnavailableError, ConfigError, CoordinatorUnavailableError, MalformedError
 from tests.integration.coordinator.support import Parties, Server, get_status, wait_until
@@ -223,7 +224,11 @@ def test_hostile_bodies_are_refused_and_leave_nothing(parties: Parties, start_se
     feed, blob = f"/jobs/{job.id}/feed", f"/jobs/{job.id}/blobs/{digest_blob(DATA)}"
     good = sign_message(verifier.key, job.held_out()).envelope
     long_vote = VoteMessage(
-        job=job.id, record=job.build_record(), signature="0" * 130, audited=(), reasons=("x" * 1000,) * 25
+        job=job.id,
+        record=job.build_record(),
+        signature="0" * 130,
+        audited=(),
+        drops=(Reason(cause=Cause.REWARD_MISMATCH, details="x" * 1000),) * 25,
     )
     table = [
         ("PUT", blob, b"other bytes", 422),

@@ -13,6 +13,7 @@ from click.testing import CliRunner
 from sentinel_market.cli.case import read_cases
 from sentinel_market.cli.main import cli
 from sentinel_market.network.keys import Keystore
+from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import (
@@ -121,7 +122,7 @@ def test_one_verifier_of_three_lies(
         run=job_id,
         replica=0,
         cursor=0,
-        cause="rule",
+        trigger=Trigger.RULE,
         details="",
         reason="",
         evidence=None,
@@ -173,4 +174,4 @@ def test_a_gradient_that_overflows_in_the_stage_before_does_not_frame_it(market:
     )
 
     findings = [signed.message for signed in market.messages(records[0].job, FindingMessage)]
-    assert {(finding.accused, finding.cause) for finding in findings} == {(LeaseId(2, 1), "suspect")}
+    assert {(finding.accused, finding.trigger) for finding in findings} == {(LeaseId(2, 1), Trigger.FOLLOW_UP)}

@@ -10,6 +10,7 @@ import pytest
 from lab.attacks.completions import SAMPLING_ATTACKS
 from lab.attacks.trainers import make_cheating_trainer
 from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus
+from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.protocol.messages import FindingMessage, HeldOutLossMessage
@@ -68,7 +69,7 @@ def test_a_python_reward_gives_the_bits_of_a_local_run_and_a_liar_is_dropped(
     assert market.checkpoint(records[-1], stages)[0].digest() == local.digest()
     (finding,) = market.messages(job_id, FindingMessage)
     assert finding.message.cursor == 1
-    assert finding.message.cause == "reward"
+    assert finding.message.trigger is Trigger.REWARD
     assert paid_steps(records) == 1
     account = market.chain.vault.get_account(cheat.account)
     assert account.stake + account.unbonding == 5 * STAKE
@@ -86,7 +87,7 @@ def test_a_cheat_in_sampling_is_slashed(market: Market, model: ModelSection, att
     assert_slashed(market, job_id, cheat)
     (finding,) = market.messages(job_id, FindingMessage)
     assert finding.message.cursor == 1
-    assert finding.message.cause == "random audit"
+    assert finding.message.trigger is Trigger.RANDOM_AUDIT
     held_out = market.wait_until(lambda: market.messages(job_id, HeldOutLossMessage))[0].message
     assert held_out.loss is None
     assert held_out.reward is not None
@@ -100,7 +101,7 @@ def test_steps_without_a_gradient_do_not_make_a_machine_slashable(market: Market
 
     (finding,) = market.messages(records[0].job, FindingMessage)
     assert finding.message.cursor == 1
-    assert finding.message.cause == "first step"
+    assert finding.message.trigger is Trigger.QUALIFYING_STEP
     assert finding.message.evidence is None
 
 

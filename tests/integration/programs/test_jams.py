@@ -17,6 +17,7 @@ from lab.harness.machines import MACHINES
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.node.policy import JobPolicy
+from sentinel_market.protocol.causes import SENTENCES, Cause
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.submitter import Client, Options
 from sentinel_market.train.config.spec import ModelSection
@@ -29,7 +30,6 @@ from tests.support.localnet import UNIT, LocalNet, Party
 from tests.support.market import STAKE, Market, Program, make_spec, run_market
 from tests.support.models import cpu_class
 from tests.unit.submitter.support import chat_rows
-from verifier.timeouts import LOST_CONTACT
 from worker.trainer import StageTrainer
 
 pytestmark = pytest.mark.chain
@@ -155,7 +155,7 @@ def test_a_worker_that_wakes_is_told_why_it_was_dropped_and_returns(
         return "\n".join(record.getMessage() for record in caplog.records if record.name.startswith("worker"))
 
     market.wait_until(lambda: "keeps its deposit" in worker_log())  # The dropping record has paid its first step.
-    assert LOST_CONTACT in worker_log()
+    assert SENTENCES[Cause.LOST_CONTACT] in worker_log()
     assert market.chain.vault.get_account(party.account).stake == STAKE
 
     assert_complete(market, spec, market.wait_for_end(job_id))

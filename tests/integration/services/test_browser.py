@@ -290,7 +290,7 @@ def test_a_swarm_shows_the_outcome_of_each_slot(market: Market, browser: Browser
         roster = build_roster(spec, admitted, cursors=advance_cursors(plan, results), compute_ms={})
         record = build_record(plan, results, checkpoint=blob, roster=roster, dropped=faulty, faulty=faulty, last=False)
         audits = {"audited": ((0, plan.cursors[0]),), "flagged": (1,) if number == 2 else ()}
-        post(verifier, VoteMessage(job=job_id, record=record, signature="0" * 130, reasons=(), **audits))
+        post(verifier, VoteMessage(job=job_id, record=record, signature="0" * 130, **audits))
         send_record(market.job(job_id), record, [verifier])
     slash(make_report(job_id, verifier, accused), verifier, [judge])
     with market.connect(verifier) as client:

@@ -10,13 +10,14 @@ import pytest
 
 from lab.demo.report import write_report
 from sentinel_market.network.chain.submitter import close_and_refund
+from sentinel_market.protocol.causes import Cause, Trigger
 from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.protocol.messages import (
-    DIVERGED_REASON,
     ClaimDigests,
     FindingMessage,
     HeldOutLossMessage,
     Message,
+    Reason,
     UpdateMessage,
     VoteMessage,
     sign_message,
@@ -102,18 +103,21 @@ class ScriptedJob:
         for party in self.verifiers[:2]:
             self.held_out(party, record, steps, loss)
 
-    def vote(self, party: Party, record: RoundRecord, *, audited: tuple[int, ...] = (), reason: str = "") -> None:
+    def vote(
+        self, party: Party, record: RoundRecord, *, audited: tuple[int, ...] = (), reason: Reason | None = None
+    ) -> None:
         message = VoteMessage(
             job=self.job_id,
             record=record,
             signature=party.key.sign(bytes.fromhex(self.market.chain.domain.record_digest(record))).hex(),
             audited=tuple((0, cursor) for cursor in audited),
-            reasons=(reason,) if reason else (),
+            drops=(reason,) if reason and record.dropped else (),
+            failure=None if record.dropped else reason,
         )
         self.publish(party, message)
 
     def accuse(self, party: Party, reason: str) -> None:
-        figures = {"cause": "screen", "details": "l2 is 9.1, and the threshold is 1.2", "reason": reason}
+        figures = {"trigger": Trigger.SCREEN, "details": "l2 is 9.1, and the threshold is 1.2", "reason": reason}
         self.publish(
             party,
             FindingMessage(
@@ -185,7 +189,9 @@ def test_audits_count_only_in_votes_for_the_record_on_the_chain(script: Scripted
         script.vote(party, record, audited=(2,))
     script.accuse(first, "<script>")
     script.vote(
-        first, script.record(0, work=(), dropped=(script.lease,), faulty=(script.lease,), last=True), reason="it lied"
+        first,
+        script.record(0, work=(), dropped=(script.lease,), faulty=(script.lease,), last=True),
+        reason=Reason(cause=Cause.FAULT, details="it lied"),
     )
 
     history.refresh()
@@ -237,7 +243,7 @@ def test_a_history_goes_on_when_the_coordinator_is_away_or_loses_its_storage(
         pull_result(history, tmp_path / "result", source=source)
     market.client.put_job_file(script.job_id, script.spec.to_bytes())
     script.update(2, 3)
-    script.vote(script.verifiers[0], script.record(1, last=True), reason=DIVERGED_REASON)
+    script.vote(script.verifiers[0], script.record(1, last=True), reason=Reason(cause=Cause.DIVERGED))
     history.refresh()
     assert history.losses == {0: 5.0, 1: 4.0, 2: 3.0}
     assert history.diverged
@@ -260,7 +266,9 @@ def test_an_unfit_record_is_named_and_the_job_can_be_closed(script: ScriptedJob)
 
 
 def test_a_job_that_fails_at_its_verifiers_has_not_diverged(script: ScriptedJob) -> None:
-    script.vote(script.verifiers[0], script.record(1, last=True), reason="its process keeps crashing")
+    script.vote(
+        script.verifiers[0], script.record(1, last=True), reason=Reason.from_error("its process keeps crashing")
+    )
     script.history.refresh()
     assert not script.history.diverged
     assert script.history.failure == "its process keeps crashing"

@@ -13,6 +13,7 @@ from sentinel_market.coordinator.storage.limits import (
     compute_storage_limits,
     max_message_bytes,
 )
+from sentinel_market.protocol.causes import Cause, Trigger
 from sentinel_market.protocol.costs.storage import (
     StoragePlan,
     Usage,
@@ -26,6 +27,7 @@ from sentinel_market.protocol.messages import (
     MAX_SCREEN_POINTS,
     FindingMessage,
     PassMessage,
+    Reason,
     ReportMessage,
     RulingMessage,
     ScreenHistory,
@@ -65,10 +67,12 @@ def test_the_largest_message_of_each_kind_fits() -> None:
             record=record,
             signature="0" * 130,
             audited=((7, 5000),) * 5000,
-            reasons=(SENTENCE,) * 17,
+            drops=(Reason(cause=Cause.REWARD_MISMATCH, details=SENTENCE),) * 17,
             screen=(screen.model_copy(update={"points": points[:1]}),) * MAX_SCREEN_POINTS,
         ),
-        FindingMessage(**step, cause="random audit", details=SENTENCE, reason=SENTENCE, evidence=DIGEST, screen=screen),
+        FindingMessage(
+            **step, trigger=Trigger.RANDOM_AUDIT, details=SENTENCE, reason=SENTENCE, evidence=DIGEST, screen=screen
+        ),
         ReportMessage(job=DIGEST, report=report, signature="0" * 130),
         RulingMessage(
             job=DIGEST,

@@ -15,8 +15,9 @@ from hypothesis import strategies as st
 from pydantic import ValidationError
 
 from sentinel_market.node.session import require_job_file
+from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.messages import Envelope, EvidenceIndex, VoteMessage, open_envelope, sign_message
+from sentinel_market.protocol.messages import Envelope, EvidenceIndex, Reason, VoteMessage, open_envelope, sign_message
 from sentinel_market.protocol.signing import SigningKey, collect_signatures
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.utils.errors import MalformedError, SpecError
@@ -25,7 +26,11 @@ from tests.unit.protocol.support import JOB, first_leases, make_record, make_spe
 
 KEY = SigningKey(b"\x01" * 32)
 VOTE = VoteMessage(
-    job=JOB, record=make_record(first_leases(0), (0,)), signature="0" * 130, audited=((0, 1),), reasons=("a",)
+    job=JOB,
+    record=make_record(first_leases(0), (0,)),
+    signature="0" * 130,
+    audited=((0, 1),),
+    drops=(Reason(cause=Cause.REWARD_MISMATCH, details="a"),),
 )
 VALUES = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(),
@@ -66,7 +71,7 @@ def test_a_mutated_message_is_read_or_refused(data: st.DataObject) -> None:
     with suppress(MalformedError):
         message = open_envelope(Envelope(text=text, signature=envelope.signature)).message
         assert isinstance(message, VoteMessage)
-        assert all(reason.isprintable() for reason in message.reasons)
+        assert all(drop.describe().isprintable() for drop in message.drops)
 
 
 @given(st.data())
@@ -87,7 +92,7 @@ def test_junk_is_refused(content: bytes) -> None:
 
 def test_a_sentence_cannot_end_with_a_line_break() -> None:
     with pytest.raises(ValidationError):
-        VoteMessage(**(dict(VOTE) | {"reasons": ("a\n",)}))
+        Reason(cause=Cause.FAULT, details="a\n")
 
 
 def test_a_job_of_another_version_says_who_must_update() -> None:

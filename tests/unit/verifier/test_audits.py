@@ -11,8 +11,9 @@ from unittest.mock import Mock
 import pytest
 import torch
 
+from sentinel_market.protocol.causes import Cause, Trigger
 from sentinel_market.protocol.market import GAP, LeaseId
-from sentinel_market.protocol.messages import DIVERGED_REASON, TensorMessage, UpdateMessage, VoteMessage
+from sentinel_market.protocol.messages import Reason, TensorMessage, UpdateMessage, VoteMessage
 from sentinel_market.train.engine.inputs import train_batch
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import DeviceError, ProcessFailedError
@@ -40,7 +41,7 @@ SECOND, THIRD = LeaseId(1, 1), LeaseId(2, 1)
 
 
 def causes(job: ScriptedJob) -> list[tuple[LeaseId, int, str]]:
-    return [(finding.accused, finding.cursor, finding.cause) for finding in job.findings]
+    return [(finding.accused, finding.cursor, finding.trigger) for finding in job.findings]
 
 
 def spoil(**changes: Any) -> Any:
@@ -104,7 +105,7 @@ def test_a_false_first_step_is_a_drop_and_no_violation(start_job: StartJob, capl
     job = start_job(stages=2)
     job.train(lies={0: ("activation", lambda tensor: torch.nextafter(tensor, 2 * tensor))})
 
-    assert causes(job) == [(FIRST, 0, "first step")]
+    assert causes(job) == [(FIRST, 0, Trigger.QUALIFYING_STEP)]
     assert job.dropped == {FIRST}
     assert job.reported == []
     assert job.findings[0].evidence is None
@@ -120,7 +121,7 @@ def test_each_new_lease_has_a_first_step(start_job: StartJob) -> None:
     job.settle()
     job.train(lies=SMALL_LIE)
 
-    assert causes(job)[1:] == [(lease, 4, "first step")]
+    assert causes(job)[1:] == [(lease, 4, Trigger.QUALIFYING_STEP)]
 
 
 def test_a_restart_of_the_verifier_gives_no_second_first_step(start_job: StartJob) -> None:
@@ -129,7 +130,7 @@ def test_a_restart_of_the_verifier_gives_no_second_first_step(start_job: StartJo
     job.restart_verifier()
     job.train(lies=SMALL_LIE)
 
-    assert causes(job) == [(FIRST, 4, "random audit")]
+    assert causes(job) == [(FIRST, 4, Trigger.RANDOM_AUDIT)]
     assert job.reported == [FIRST]
 
 
@@ -138,13 +139,13 @@ def test_a_broken_rule_is_audited_at_once_and_voids_the_round(start_job: StartJo
     job.train(6)
     job.train(lies={0: ("gradient", lambda gradient: gradient + 300)})
 
-    assert causes(job) == [(FIRST, 6, "rule")]
+    assert causes(job) == [(FIRST, 6, Trigger.RULE)]
     assert job.reported == [FIRST]
     assert job.dropped == {FIRST}
     assert "norm" in job.findings[0].details
     assert job.paid_steps() == 4
     assert job.records[-1].checkpoint == job.records[-2].checkpoint
-    assert job.last_vote.reasons == (job.findings[0].reason,)
+    assert job.last_vote.drops == (Reason(cause=Cause.FAULT, details=job.findings[0].reason),)
 
 
 @pytest.mark.parametrize(
@@ -158,7 +159,7 @@ def test_a_flag_leads_to_the_stage_that_has_lied(start_job: StartJob, stage: int
     (finding,) = job.findings
     assert finding.accused == LeaseId(stage, 1)
     assert finding.cursor == 6
-    assert finding.cause == "screen"
+    assert finding.trigger is Trigger.SCREEN
     assert f"{lie[0]} of stage {stage}" in finding.details
     assert finding.screen.stage == stage
     assert finding.screen.tensor == lie[0]
@@ -200,7 +201,7 @@ def test_with_all_every_step_is_audited_once(start_job: StartJob) -> None:
 
     job.train(lies=SMALL_LIE)
 
-    assert causes(job) == [(FIRST, 4, "random audit")]
+    assert causes(job) == [(FIRST, 4, Trigger.RANDOM_AUDIT)]
     assert job.reported == [FIRST]
 
 
@@ -286,7 +287,7 @@ def test_small_lies_are_found_before_the_record_without_any_draw(start_job: Star
 
     job.train(lies=SMALL_LIE)
 
-    assert [finding.cause for finding in job.findings] == ["random audit"]
+    assert [finding.trigger for finding in job.findings] == [Trigger.RANDOM_AUDIT]
     assert job.paid_steps() == 4
     assert job.dropped == {FIRST}
     assert job.reported == [FIRST]
@@ -304,7 +305,7 @@ def test_a_step_that_comes_after_a_vote_gets_an_audit_of_its_own(
 
     job.train(lies=SMALL_LIE)
 
-    assert causes(job) == [(FIRST, 3, "random audit")]
+    assert causes(job) == [(FIRST, 3, Trigger.RANDOM_AUDIT)]
 
 
 def test_after_any_fault_all_unrecorded_steps_of_the_worker_are_audited(start_job: StartJob) -> None:
@@ -314,7 +315,7 @@ def test_after_any_fault_all_unrecorded_steps_of_the_worker_are_audited(start_jo
     job.train()
     job.train(change=spoil(loss=1))
 
-    assert causes(job) == [(FIRST, 3, "rule"), (FIRST, 1, "suspect")]
+    assert causes(job) == [(FIRST, 3, Trigger.RULE), (FIRST, 1, Trigger.FOLLOW_UP)]
     assert [bool(finding.evidence) for finding in job.findings] == [False, True]
     assert job.paid_steps() == 0
 
@@ -353,7 +354,7 @@ def test_the_audit_of_one_stage_leads_to_the_first_false_tensor_of_another(
     job.train()
     job.train(lies={0: SMALL_LIE[0], 1: ("input_gradient", scale(1.01)), 2: ("input_gradient", scale(1.01))})
 
-    assert causes(job) == [(THIRD, 1, "suspect")]
+    assert causes(job) == [(THIRD, 1, Trigger.FOLLOW_UP)]
     assert job.dropped == {THIRD}
 
 
@@ -362,7 +363,7 @@ def test_a_malformed_update_is_a_drop_that_voids_nothing(start_job: StartJob, fi
     job = start_job()
     job.train(2)
     job.storage.blobs[digest_blob(b"junk")] = b"junk"
-    value = {"blob": digest_blob(b"junk"), "loss": 1, "metrics": (("reward", 1),)}.get(field, "ab" * 32)
+    value = {"blob": digest_blob(b"junk"), "loss": 1, "metrics": ((Trigger.REWARD, 1),)}.get(field, "ab" * 32)
 
     def change(message: UpdateMessage) -> UpdateMessage:
         is_digest = hasattr(message.claim, field)
@@ -370,7 +371,7 @@ def test_a_malformed_update_is_a_drop_that_voids_nothing(start_job: StartJob, fi
 
     job.train(change=change, lies=SMALL_LIE)
 
-    assert causes(job) == [(FIRST, 2, "rule")]
+    assert causes(job) == [(FIRST, 2, Trigger.RULE)]
     assert job.dropped == {FIRST}
     assert job.reported == []
     assert job.paid_steps() == 2
@@ -404,7 +405,7 @@ def test_a_second_copy_of_a_key_is_named_as_the_reason(start_job: StartJob) -> N
     job.train(change=sign_twice)
     job.train()
 
-    assert job.last_vote.reasons == (SECOND_COPY,)
+    assert job.last_vote.drops == (Reason(cause=Cause.FAULT, details=SECOND_COPY),)
     assert job.paid_steps() == 1
     assert job.reported == []
 
@@ -444,7 +445,7 @@ def test_a_job_that_diverges_ends_with_its_finite_steps_and_no_drop(start_job: S
     assert job.records[-1].last
     assert job.paid_steps() == 3
     assert job.dropped == set()
-    assert job.last_vote.reasons == (DIVERGED_REASON,)
+    assert job.last_vote.failure == Reason(cause=Cause.DIVERGED)
     assert job.records[-1].checkpoint == digest_checkpoint(states)
     assert len(job.last_vote.audited) == 3  # A false step could have led there.
 
@@ -459,7 +460,7 @@ def test_a_step_that_is_not_deterministic_ends_the_job_and_blames_nobody(start_j
     assert job.paid_steps() == 1
     assert job.dropped == set()
     assert job.findings == []
-    assert "cannot replay" in job.last_vote.reasons[-1]
+    assert "cannot replay" in job.failure
 
 
 @pytest.mark.parametrize("failures", [MAX_PROCESS_FAILURES - 1, MAX_PROCESS_FAILURES])
@@ -543,7 +544,7 @@ def test_a_step_that_cannot_qualify_is_followed_by_another_first_step(
     job.train()
     job.train(lies=SMALL_LIE)
 
-    assert causes(job) == [(FIRST, 1, "first step")]
+    assert causes(job) == [(FIRST, 1, Trigger.QUALIFYING_STEP)]
     assert job.reported == []
 
 
@@ -554,7 +555,7 @@ def test_a_worker_gets_one_finding_and_one_report_however_often_its_round_is_che
     job.train(lies=SMALL_LIE)
     job.train(lies={0: ("gradient", lambda gradient: gradient + 300)})
 
-    assert causes(job) == [(FIRST, 2, "rule")]
+    assert causes(job) == [(FIRST, 2, Trigger.RULE)]
     assert job.reported == [FIRST]
 
 

@@ -82,7 +82,7 @@ def test_a_hostile_function_only_ends_its_job(
     if not job.records[-1].last:
         Holder(job).train(job.settle)
 
-    (reason,) = job.last_vote.reasons
+    reason = job.failure
     assert "the reward function" in reason
     assert job.records[-1].last
     assert job.dropped == set()
@@ -96,7 +96,7 @@ def test_rows_that_would_fill_the_memory_are_not_parsed(start_job: StartJob, mon
     job = start(start_job, SOURCES["exit"], "", padding=MAX_ROW_BYTES - 200, batch_size=512, eval_sequences=0)
     Holder(job).train(job.settle)
 
-    assert "MiB" in job.last_vote.reasons[0]
+    assert "MiB" in job.failure
     assert job.records[-1].last
     assert job.dropped == set()
 

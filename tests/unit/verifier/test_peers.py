@@ -10,8 +10,9 @@ from typing import Any
 
 import pytest
 
+from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import DivergedMessage, PassMessage, StepMessage, VoteMessage
+from sentinel_market.protocol.messages import DivergedMessage, PassMessage, Reason, StepMessage, VoteMessage
 from tests.support.in_memory import CONTACT_SECONDS, JOB
 from tests.support.lying_verifier import LyingVerifier
 from tests.support.scripted_job import FIRST, ROUNDS, SMALL_LIE, ScriptedJob, StartJob, digest_checkpoint, scale
@@ -298,7 +299,10 @@ def test_a_flood_evicts_only_its_senders_messages(start_job: StartJob, monkeypat
     vote = job.messages(VoteMessage)[-1]
     for number in range(10):
         record = replace(vote.record, cursors=(50 + number,))
-        job.post(liar.party, vote.model_copy(update={"record": record, "reasons": ("x" * 1000,) * 10}))
+        job.post(
+            liar.party,
+            vote.model_copy(update={"record": record, "drops": (Reason(cause=Cause.FAULT, details="x" * 1000),) * 10}),
+        )
     job.verifiers[1].is_busy = False
     job.wait(SEND_SECONDS)
 

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from lab.harness.prompts import DIGITS_SAMPLING, SEVEN, digits_corpus
+from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import FindingMessage
 from sentinel_market.train.config.rewards import Reward
@@ -159,7 +160,7 @@ def test_an_unpaid_worker_that_does_not_leave_is_dropped(start: StartJob, replic
 def test_one_of_three_verifiers_cannot_send_a_worker_away(start: StartJob) -> None:
     holder = Holder(job := start(num_verifiers=3))
     step = {"accused": FIRST, "run": job.snapshot.plan.replicas[0].run, "replica": 0, "cursor": 0}
-    finding = FindingMessage(job=JOB, **step, cause="reward", details="", reason="", evidence=None)
+    finding = FindingMessage(job=JOB, **step, trigger=Trigger.REWARD, details="", reason="", evidence=None)
     for verifier in job.parties[:2]:
         assert holder.lease_manager.reason is None
         job.post(verifier, finding)
@@ -209,7 +210,7 @@ def test_a_function_that_fails_everywhere_ends_the_job_with_its_finished_steps(s
     row = RewardRow.from_bytes(*prompts.reward_rows.take([0])).columns["row"]
     Holder(job := start(row)).train(job.settle)
 
-    (reason,) = job.last_vote.reasons
+    reason = job.failure
     assert "rewards.py, line 3" in reason
     assert f"row {row}" in reason
     assert job.records[-1].last
@@ -232,7 +233,7 @@ def test_a_failure_on_a_held_out_row_ends_the_job(start: StartJob) -> None:
 
     assert job.records[-1].last
     assert job.dropped == set()
-    assert "row 103" in job.last_vote.reasons[0]
+    assert "row 103" in job.failure
 
 
 def test_a_busy_machine_may_fail_once_in_each_evaluation(start: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -77,7 +77,7 @@ def test_a_malformed_shard_ends_the_job_with_the_steps_before_it(post_shards: Po
     assert job.records[-1].last
     assert job.paid_steps() == 2
     assert job.dropped == set()
-    assert order[2][:16] in reasons[0] == job.last_vote.reasons[0]
+    assert order[2][:16] in reasons[0] == job.failure
 
 
 def test_a_late_shard_is_awaited(post_shards: PostShards) -> None:
@@ -104,7 +104,7 @@ def test_a_missing_shard_ends_a_swarm_and_the_other_replica_is_paid(post_shards:
     assert job.records[-1].last
     assert job.records[-1].cursors == (2, 0)
     assert job.dropped == set()
-    assert order[3][:16] in job.last_vote.reasons[0]
+    assert order[3][:16] in job.failure
 
 
 def test_a_closed_job_does_not_wait_for_a_shard_before_it_pays(post_shards: PostShards) -> None:

@@ -11,15 +11,9 @@ import pytest
 import torch
 
 from sentinel_market.node.catch_up import CachedState, CheckpointSource
+from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import (
-    DIVERGED_REASON,
-    MISQUALIFIED_REASON,
-    CutMessage,
-    HeldOutLossMessage,
-    UpdateMessage,
-    VoteMessage,
-)
+from sentinel_market.protocol.messages import CutMessage, HeldOutLossMessage, Reason, UpdateMessage, VoteMessage
 from sentinel_market.train.config.manifest import CheckpointManifest, with_manifest
 from sentinel_market.train.config.spec import StartSection
 from sentinel_market.train.engine.checkpoint import Checkpoint
@@ -31,7 +25,6 @@ from sentinel_market.utils.blobs import digest_blob
 from tests.support.in_memory import JOB, MemoryCoordinator
 from tests.support.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob, overflow, scale
 from verifier.cuts import make_cut
-from verifier.timeouts import LATE_TWICE, LOST_CONTACT, TOO_SLOW
 
 SECOND, THIRD = LeaseId(1, 1), LeaseId(2, 1)
 BRIEF = replace(ROUNDS, seconds=5)
@@ -174,7 +167,7 @@ def test_a_worker_that_is_awaited_at_two_cuts_in_a_row_loses_its_slot(start_job:
         job.wait(7 if skip else 0)
 
     assert job.dropped == {slow}
-    assert job.last_vote.reasons == (LATE_TWICE,)
+    assert job.last_vote.drops == (Reason(cause=Cause.LATE_TWICE),)
     assert not job.chain.get_lease(JOB, slow).burnt
 
 
@@ -255,7 +248,7 @@ def test_a_worker_that_has_lost_contact_holds_a_round_up_only_for_a_contact_peri
 
     assert job.wait_for_record() < 70
     assert job.paid_steps() == 1
-    assert job.last_vote.reasons == (LOST_CONTACT,)
+    assert job.last_vote.drops == (Reason(cause=Cause.LOST_CONTACT),)
     assert job.verifiers[0].num_runs == [1]
 
 
@@ -308,9 +301,9 @@ def test_the_first_round_waits_a_while_for_all_replicas(post_job: StartJob) -> N
     assert roster(job) == {FIRST}
 
 
-@pytest.mark.parametrize(("lie", "reason"), [(NUDGE, MISQUALIFIED_REASON), (None, TOO_SLOW)])
+@pytest.mark.parametrize(("lie", "cause"), [(NUDGE, Cause.QUALIFYING_STEP), (None, Cause.TOO_SLOW)])
 def test_a_newcomer_that_does_not_qualify_is_dropped_and_not_reported(
-    start_job: StartJob, lie: Any, reason: str
+    start_job: StartJob, lie: Any, cause: Cause
 ) -> None:
     job = start_job(replicas=2, rounds=replace(ROUNDS, step_seconds=30, timeout_seconds=1))
     job.leave(SECOND)
@@ -324,7 +317,7 @@ def test_a_newcomer_that_does_not_qualify_is_dropped_and_not_reported(
 
     assert job.dropped == {newcomer}
     assert job.reported == []
-    assert next(vote.reasons for vote in job.messages(VoteMessage) if vote.reasons) == (reason,)
+    assert next(vote.drops for vote in job.messages(VoteMessage) if vote.drops) == (Reason(cause=cause),)
 
 
 def test_a_record_drops_one_lease_of_a_slot_at_most_because_the_contract_takes_no_more(start_job: StartJob) -> None:
@@ -350,7 +343,7 @@ def test_a_job_whose_qualifying_step_overflows_ends_without_a_drop(post_job: Sta
     job.settle()
 
     assert job.records[-1].last
-    assert job.last_vote.reasons == (DIVERGED_REASON,)
+    assert job.last_vote.failure == Reason(cause=Cause.DIVERGED)
     assert job.dropped == set()
 
 
@@ -360,7 +353,7 @@ def test_a_merge_that_overflows_ends_the_job(start_job: StartJob, monkeypatch: p
     job.train_round()
 
     assert job.records[-1].last
-    assert job.last_vote.reasons == (DIVERGED_REASON,)
+    assert job.last_vote.failure == Reason(cause=Cause.DIVERGED)
     assert job.paid_steps() == 0
 
 

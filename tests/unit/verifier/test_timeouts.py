@@ -10,13 +10,14 @@ import pytest
 
 from sentinel_market.node.clock import Clock
 from sentinel_market.node.presence import send_status
+from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import GAP, LeaseId
-from sentinel_market.protocol.messages import DIVERGED_REASON, UpdateMessage, VoteMessage
+from sentinel_market.protocol.messages import Reason, UpdateMessage, VoteMessage
 from sentinel_market.protocol.status import Awaited
 from tests.support.in_memory import CONTACT_SECONDS, JOB, SLASHABLE_SECONDS
 from tests.support.scripted_job import FIRST, ROUNDS, SMALL_LIE, ScriptedJob, StartJob, overflow, scale
 from tests.unit.worker.support import accepted_job, worker_status
-from verifier.timeouts import LEFT, LOST_CONTACT, TOO_SLOW, Deadline, WorkerClocks, find_deadline, find_liable
+from verifier.timeouts import Deadline, WorkerClocks, find_deadline, find_liable
 
 SECOND = LeaseId(1, 1)
 SLOW_SECONDS = ROUNDS.step_seconds + ROUNDS.timeout_seconds
@@ -38,16 +39,16 @@ def has_voted_to_drop(job: ScriptedJob) -> bool:
 @pytest.mark.parametrize(
     ("state", "age", "waited", "has_left", "expected"),
     [
-        ("working", 5, 100, False, Deadline(120, TOO_SLOW)),
-        ("working", 30, 30, False, Deadline(190, TOO_SLOW)),
-        ("working", 31, 31, False, Deadline(29, LOST_CONTACT)),
-        ("working", 70, 70, False, Deadline(-10, LOST_CONTACT)),
-        ("working", 40, 210, False, Deadline(10, TOO_SLOW)),
-        ("working", 70, 300, False, Deadline(-10, LOST_CONTACT)),
-        ("working", 500, 10, False, Deadline(50, LOST_CONTACT)),  # The time before the wait does not count.
-        ("working", 5, 100, True, Deadline(60, LEFT)),
-        ("working", 50, 50, True, Deadline(10, LEFT)),
-        ("skipping", 5, 10, True, Deadline(0, LEFT)),
+        ("working", 5, 100, False, Deadline(120, Cause.TOO_SLOW)),
+        ("working", 30, 30, False, Deadline(190, Cause.TOO_SLOW)),
+        ("working", 31, 31, False, Deadline(29, Cause.LOST_CONTACT)),
+        ("working", 70, 70, False, Deadline(-10, Cause.LOST_CONTACT)),
+        ("working", 40, 210, False, Deadline(10, Cause.TOO_SLOW)),
+        ("working", 70, 300, False, Deadline(-10, Cause.LOST_CONTACT)),
+        ("working", 500, 10, False, Deadline(50, Cause.LOST_CONTACT)),  # The time before the wait does not count.
+        ("working", 5, 100, True, Deadline(60, Cause.LEFT)),
+        ("working", 50, 50, True, Deadline(10, Cause.LEFT)),
+        ("skipping", 5, 10, True, Deadline(0, Cause.LEFT)),
     ],
 )
 def test_silence_ends_a_wait_long_before_slowness(
@@ -73,9 +74,9 @@ def test_only_the_status_of_its_own_key_keeps_a_worker_in_contact_and_each_messa
     clocks.add_wait(FIRST, "first", 50)
 
     others = [worker_status("working", 1), as_verifier]
-    assert clocks.deadline(lease, "first", others, has_left=False) == Deadline(10, LOST_CONTACT)
-    assert clocks.deadline(lease, "second", others, has_left=False) == Deadline(60, LOST_CONTACT)
-    assert clocks.deadline(lease, "second", [own], has_left=False) == Deadline(SLOW_SECONDS - 50, TOO_SLOW)
+    assert clocks.deadline(lease, "first", others, has_left=False) == Deadline(10, Cause.LOST_CONTACT)
+    assert clocks.deadline(lease, "second", others, has_left=False) == Deadline(60, Cause.LOST_CONTACT)
+    assert clocks.deadline(lease, "second", [own], has_left=False) == Deadline(SLOW_SECONDS - 50, Cause.TOO_SLOW)
 
 
 def test_only_the_first_to_leave_a_replica_is_liable_and_nobody_in_a_closed_job() -> None:
@@ -98,7 +99,7 @@ def test_a_worker_out_of_contact_is_dropped_after_a_period_and_paid_for_its_step
     assert job.wait_for_record() == after(CONTACT_SECONDS)
     assert job.dropped == {FIRST}
     assert job.paid_steps() == 2
-    assert job.last_vote.reasons == (LOST_CONTACT,)
+    assert job.last_vote.drops == (Reason(cause=Cause.LOST_CONTACT),)
     assert job.verifiers[0].num_runs == [2]
     assert job.findings == []
 
@@ -109,7 +110,7 @@ def test_a_worker_in_contact_is_dropped_only_after_the_verifier_has_computed_its
 
     assert job.wait_for_record() == after(SLOW_SECONDS)
     assert job.dropped == {FIRST}
-    assert job.last_vote.reasons == (TOO_SLOW,)
+    assert job.last_vote.drops == (Reason(cause=Cause.TOO_SLOW),)
     assert job.verifiers[0].num_runs == [3]
 
 
@@ -161,7 +162,7 @@ def test_a_worker_that_has_given_up_is_not_blamed_for_a_step_that_overflows_ever
     job.wait_for_record()
 
     assert job.dropped == set()
-    assert job.last_vote.reasons == (DIVERGED_REASON,)
+    assert job.last_vote.failure == Reason(cause=Cause.DIVERGED)
 
 
 def test_in_a_pipeline_the_silent_stage_is_the_one_that_has_its_inputs(start_job: StartJob) -> None:
@@ -379,7 +380,7 @@ def test_a_worker_that_leaves_without_a_step_is_dropped_and_cannot_outwait_the_r
 
     assert job.wait_for_record() == after(seconds)
     assert job.dropped == {FIRST}
-    assert job.last_vote.reasons == (LEFT,)
+    assert job.last_vote.drops == (Reason(cause=Cause.LEFT),)
     assert job.paid_steps() == 0
 
 

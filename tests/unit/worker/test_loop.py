@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from sentinel_market.protocol.messages import DIVERGED_REASON, TensorMessage, UpdateMessage
+from sentinel_market.protocol.causes import Cause
+from sentinel_market.protocol.messages import Reason, TensorMessage, UpdateMessage
 from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.payloads import load_output
 from sentinel_market.train.engine.step import compute_update, with_output_gradients
@@ -101,7 +102,7 @@ def test_a_job_that_really_diverges_ends_with_its_finite_steps(start_job: StartJ
     job = start_job(steps=200, learning_rate=10.0, weight_decay=10.0, rounds=replace(ROUNDS, steps=20))
     Holder(job).train(job.settle)
 
-    assert job.last_vote.reasons == (DIVERGED_REASON,)
+    assert job.last_vote.failure == Reason(cause=Cause.DIVERGED)
     assert job.dropped == set()
     assert 0 < job.paid_steps() == len(job.messages(UpdateMessage)) < 200
     assert digest_checkpoint(job.rebuild()) == job.records[-1].checkpoint

@@ -14,6 +14,7 @@ from sentinel_market.node.estimates import worker_seconds
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.node.presence import send_status
+from sentinel_market.protocol.causes import SENTENCES, Cause, Trigger
 from sentinel_market.protocol.costs.rates import hourly_price, step_price
 from sentinel_market.protocol.market import GAP, LeaseId, Work
 from sentinel_market.protocol.messages import FindingMessage
@@ -22,7 +23,6 @@ from tests.support.in_memory import CONTACT_SECONDS, JOB, MIN_HOLD_SECONDS, Memo
 from tests.support.models import cpu_class
 from tests.support.scripted_job import FIRST, PRICE, SMALL_LIE, ScriptedJob, StartJob, SteppedSession
 from tests.unit.worker.holder import append_record, make_availability
-from verifier.timeouts import LOST_CONTACT
 from worker.job_selection import MAX_LOSSES
 from worker.loop import TrainingRun
 from worker.pay_tracker import StepId
@@ -170,7 +170,7 @@ def test_a_worker_returns_after_a_drop_until_it_has_lost_too_many_deposits(
     participant, lease = job.workers[FIRST], FIRST
     worker = make_worker(participant)
     worker.explain_end(job.snapshot.job, job.chain.get_lease(JOB, lease), "")  # It was not dropped.
-    fields = {"replica": 0, "cursor": 0, "cause": "rule", "details": "", "reason": "", "evidence": None}
+    fields = {"replica": 0, "cursor": 0, "trigger": Trigger.RULE, "details": "", "reason": "", "evidence": None}
     job.post(
         job.add_participant(), FindingMessage(job=JOB, accused=FIRST, run=JOB, **fields)
     )  # A stranger's counts for nothing.
@@ -186,7 +186,7 @@ def test_a_worker_returns_after_a_drop_until_it_has_lost_too_many_deposits(
 
     for _ in range(MAX_LOSSES):
         drop_and_explain(1)
-    assert LOST_CONTACT in caplog.text
+    assert SENTENCES[Cause.LOST_CONTACT] in caplog.text
     assert "keeps its deposit" in caplog.text
     assert "burnt" not in caplog.text
     for _ in range(MAX_LOSSES - 1):

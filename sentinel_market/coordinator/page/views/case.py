@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from sentinel_market.network.chain.deployment import Deployment
+from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, LeaseId, Slash
 from sentinel_market.protocol.messages import FindingMessage, ScreenHistory
@@ -24,12 +25,12 @@ ScreenPoint = tuple[int, float, float | None, float | None]
 _REWARD_DIVISOR: Final = 5
 """The signers of a report share the slashed amount divided by this, as in contracts/Court.sol."""
 _CAUSE_DESCRIPTIONS: Final = {
-    "first step": "A worker's first step is always audited, to confirm that its machine is in the job's compute class.",
-    "screen": "The EMA check flagged this step as an outlier among the recent ones, so it was audited.",
-    "reward": "A reward function gave this worker another result than the verifier, which proves no fault.",
-    "rule": "The step violated an invariant that holds for every honest step.",
-    "random audit": "The EMA check did not flag this step, but the verifier's secret draw selected it for an audit.",
-    "suspect": "The EMA check did not flag this step. It was audited because the worker was under suspicion.",
+    Trigger.QUALIFYING_STEP: "A qualifying step is always audited, to confirm the machine's compute class.",
+    Trigger.SCREEN: "The EMA check flagged this step as an outlier among the recent ones, so it was audited.",
+    Trigger.REWARD: "A reward function gave this worker another result than the verifier, which proves no fault.",
+    Trigger.RULE: "The step violated an invariant that holds for every honest step.",
+    Trigger.RANDOM_AUDIT: "The EMA check did not flag this step, but the verifier's secret draw selected it.",
+    Trigger.FOLLOW_UP: "The EMA check did not flag this step. It was audited to follow up on another check.",
 }
 
 
@@ -163,7 +164,7 @@ def build_case_view(
         stage=accusation.accused.slot % job.terms.stages,
         step=step,
         headline=_describe_outcome(accusation, job, step),
-        screening=no_finding if finding is None else _CAUSE_DESCRIPTIONS[finding.cause],
+        screening=no_finding if finding is None else _CAUSE_DESCRIPTIONS[finding.trigger],
         screen=build_screen_view(finding.screen, job.terms.replicas) if finding and finding.screen else None,
         details="" if finding is None else finding.details,
         audit=_describe_audit(finding),
@@ -217,7 +218,7 @@ def _describe_audit(finding: FindingMessage | None) -> str:
         return "The report names its evidence, from which other verifiers replay the step."
     if finding.evidence is not None:
         return "The verifier replayed the step in the same compute class, and compared the result bit for bit:"
-    if finding.cause == "rule" and not finding.details:
+    if finding.trigger is Trigger.RULE and not finding.details:
         return "The verifier rejected the step without an audit:"
     return "The verifier replayed the step and rejected it, which drops the worker without a slash:"
 

@@ -227,7 +227,7 @@ def build_job_view(job: Job, spec: JobSpec | None, progress: FeedProgress, *, fe
                 id=accusation.id,
                 worker=accusation.worker,
                 step=accusation.find_step(spec),
-                cause=None if accusation.finding is None else accusation.finding.cause,
+                cause=None if accusation.finding is None else accusation.finding.trigger,
                 status=accusation.status,
             )
             for accusation in progress.accusations

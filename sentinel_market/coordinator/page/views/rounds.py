@@ -15,7 +15,7 @@ from sentinel_market.coordinator.page.views.case import Accusation, ScreenPoint,
 from sentinel_market.protocol.history import Event, Round
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import MAX_SCREEN_POINTS, VoteMessage, collect_drop_reasons
+from sentinel_market.protocol.messages import MAX_SCREEN_POINTS, VoteMessage, collect_drops
 from sentinel_market.protocol.rounds import choose_replicas
 from sentinel_market.utils.amounts import show_amount
 
@@ -187,7 +187,7 @@ def measure_throughput(spec: JobSpec, rounds: Sequence[Round]) -> tuple[list[tup
 
 def describe_events(events: Sequence[Event], rounds: Sequence[VotedRound]) -> list[EventView]:
     """Return the event log, newest first like `events`. A drop has the verifier's reason while its vote is recent."""
-    reasons = collect_drop_reasons(voted.votes[0] for voted in rounds if voted.votes)
+    reasons = collect_drops(voted.votes[0] for voted in rounds if voted.votes)
     views = []
     for event in events:
         if event.kind == "round" and not event.amount:  # It has only changed the roster, which other events show.
@@ -197,7 +197,7 @@ def describe_events(events: Sequence[Event], rounds: Sequence[VotedRound]) -> li
         if event.kind == "dropped" and event.amount:
             text += f" Its deposit of {show_amount(event.amount)} is burnt."
         if event.kind == "dropped" and worker in reasons:
-            text += f" Reason: {reasons[worker]}."
+            text += f" Reason: {reasons[worker].describe()}."
         account = event.account if event.kind in _ACCOUNT_EVENT_TEXTS else None
         views.append(EventView(time=event.time, kind=event.kind, account=account, text=text, case_id=event.case))
     return views

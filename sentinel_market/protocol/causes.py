@@ -1,0 +1,63 @@
+"""Why a step was audited, a worker was dropped, or a job ended early.
+
+Programs compare these enums. The sentences are only for display.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum, auto
+from typing import Final
+
+
+class Trigger(StrEnum):
+    """The check that led a verifier to refuse a step.
+
+    Attributes:
+        QUALIFYING_STEP: A lease's first step is always audited, to show that its machine reproduces the compute class.
+        SCREEN: The EMA check flagged the step as an outlier.
+        RULE: The step broke a rule that every honest step follows.
+        RANDOM_AUDIT: The secret draw selected the step.
+        FOLLOW_UP: The worker was already accused, or a later stage could not use its output.
+        REWARD: A Python reward gave the worker another result than the verifier. This does not make the worker faulty.
+    """
+
+    QUALIFYING_STEP = "qualifying step"
+    SCREEN = "screen"
+    RULE = "rule"
+    RANDOM_AUDIT = "random audit"
+    FOLLOW_UP = "follow-up"
+    REWARD = "reward"
+
+
+class Cause(StrEnum):
+    """Why a round record drops a worker, or ends a job early."""
+
+    # The worker is overdue.
+    LOST_CONTACT = auto()
+    TOO_SLOW = auto()
+    LEFT = auto()
+    LATE_TWICE = auto()
+    STAYED = auto()
+
+    # A step of the worker is refused. The first two causes make the worker faulty.
+    FAULT = auto()
+    QUALIFYING_STEP = auto()
+    REWARD_MISMATCH = auto()
+
+    # The job cannot go on, and no worker is to blame.
+    DIVERGED = auto()
+    JOB_ERROR = auto()
+
+
+SENTENCES: Final = {
+    Cause.LOST_CONTACT: "it has lost contact",
+    Cause.TOO_SLOW: "it was in contact, but far below the job's minimum speed",
+    Cause.LEFT: "it has left its slot without finishing the round",
+    Cause.LATE_TWICE: "two rounds in a row have ended without its update",
+    Cause.STAYED: "it has not left its slot after its step was refused",
+    Cause.FAULT: "its step is false or malformed",
+    Cause.QUALIFYING_STEP: "its qualifying step differs from the replay",
+    Cause.REWARD_MISMATCH: "a reward function gave it another result than the verifiers",
+    Cause.DIVERGED: "training has diverged: the next step gives NaN or Inf",
+    Cause.JOB_ERROR: "the next step cannot be computed",
+}
