@@ -129,7 +129,8 @@ class LeaseManager:
         # By then the verifiers would have dropped any neighbour that holds this worker up.
         drop_seconds = spec.update_seconds + max(spec.rounds.timeout_seconds, self._contact_seconds)
         if job.is_closed:  # A swarm's last record pays the round that has begun.
-            return spec.is_swarm and not job.has_ended and self._finishes_round(replica, pay, drop_seconds)
+            is_round_open = spec.rules.finishes_round_after_close and not job.has_ended
+            return is_round_open and self._finishes_round(replica, pay, drop_seconds)
 
         statuses = self._presence.statuses if self._presence.is_current else None
         is_verified = statuses is not None and verifier_silence(job, statuses) <= self._contact_seconds
@@ -156,7 +157,9 @@ class LeaseManager:
 
         if is_held:  # The worker trains on until the chain shows that it has left.
             # Verifiers give a worker that has left no time to catch up, so it stays until its first step has arrived.
-            is_catching_up = replica is not None and standstill is None and not (has_delivered or spec.is_swarm)
+            is_catching_up = (
+                replica is not None and standstill is None and not (has_delivered or spec.rules.qualifies_newcomers)
+            )
             if not (isinstance(self.reason, StoppedError) and is_catching_up and pay.seconds_since_step < drop_seconds):
                 self.try_to_leave()
             return not self._is_excused

@@ -22,8 +22,6 @@ log = logging.getLogger(__name__)
 _LOG_SECONDS: Final = 60
 _MAX_SLOWDOWN: Final = 4
 _GRACE_SECONDS: Final = 600
-_PAID_STEPS_FOR_A_MISSED_ONE: Final = 20
-"""A swarm's cuts discard honest updates for as long as it runs, so its workers tolerate a share of unpaid steps."""
 
 
 class JobNotWorthwhileError(Exception):
@@ -167,7 +165,7 @@ class PayTracker:
                 limit, 1 + int(max_unrecorded_seconds(self._spec) * self._settled_steps / self._settled_seconds)
             )
         unpaid = self._settled_steps - self._paid_steps
-        missed = self._paid_steps // _PAID_STEPS_FOR_A_MISSED_ONE if self._spec.is_swarm else 0
+        missed = self._paid_steps * self._spec.rules.missed_percent // 100
         # Tolerate `limit` unpaid steps, and one more for every two paid steps, up to twice the limit.
         if unpaid - missed > limit + min(limit, self._paid_steps // 2):
             raise JobNotWorthwhileError(f"its records have left {unpaid} steps of this worker unpaid")

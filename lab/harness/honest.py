@@ -34,7 +34,7 @@ def train_on_records(
             for replica in plan.replicas
             for cursor in range(replica.cursor, record.cursors[replica.replica], replica.local_steps)
         ]
-        if not spec.is_swarm:
+        if not spec.rules.merges_updates:
             for position, batch in enumerate(batches, plan.recorded_steps):
                 states, _ = train_pipeline_step(stages, states, batch, config=config, position=position, grade=grade)
         elif batches:

@@ -120,7 +120,9 @@ class CheckpointSource:
         self, model: StageLayout, state: Checkpoint, route: Route, after_step: Callable[[], None]
     ) -> Checkpoint:
         config = training_config(self.spec)
-        decode, coding = (decode_merged, merged_config(config)) if self.spec.is_swarm else (decode_gradient, config)
+        decode, coding = decode_gradient, config
+        if self.spec.rules.merges_updates:
+            decode, coding = decode_merged, merged_config(config)
         for digest, steps in route.updates:
             update = decode(self._read(digest, max_update_bytes(model, coding)), model, config)
             try:
@@ -178,12 +180,15 @@ class CheckpointSource:
     def _list_updates(self, record: RoundRecord, stage: int) -> list[tuple[str, range]]:
         """Return a stage's `Route.updates` in one record."""
         steps = self._find_steps(record)
-        if self.spec.is_swarm and steps:
-            if not (merged := self.read_manifest(record.checkpoint).updates):
+        if not steps:
+            return []
+        if self.spec.rules.merges_updates:
+            merged = self.read_manifest(record.checkpoint).updates
+            if not merged:
                 raise MalformedError("a recorded checkpoint of the swarm names no merged update")
             return [(merged[stage], steps)]
         work = next((work for work in record.work if work.slot == stage), None)
-        if work is None or self.spec.is_swarm:
+        if work is None:
             return []
         blobs = []
         digest = work.newest_update

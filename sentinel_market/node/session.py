@@ -228,7 +228,10 @@ class JobSession:
     def _poll_feed(self, feed: Feed) -> None:
         feed.poll(MAX_WAIT_SECONDS)
         # A swarm stands still until its workers have seen the record.
-        if self.spec.is_swarm and self._hurried_at < (block := self.snapshot.job.block) < feed.changed_block:
+        if (
+            not self.spec.rules.runs_ahead
+            and self._hurried_at < (block := self.snapshot.job.block) < feed.changed_block
+        ):
             self._hurried_at = block
             self._is_read_due.set()
         self._has_changed.set()

@@ -1,6 +1,7 @@
 """The data that workers and verifiers exchange and sign. Nothing here does I/O, or uses a clock or torch.
 
 Start at `job`, the job file, and at `rounds`, which derives the plan of a round from the previous round record.
+`job.RoundRules` has the rules that differ between a single replica and a swarm.
 `messages` defines the signed messages, `market` the contracts' structs, and `signing` keys and signatures.
 `causes` lists why a step is audited, a worker is dropped, or a job ends early.
 `listing`, `status`, `waits` and `history` are informational. `costs` and `limits` price and bound a job.

@@ -1,22 +1,23 @@
 """The job file, which describes a training run on a network: its `TrainSpec`, its rounds and its audits.
 
 The submitter writes a `JobSpec` and puts its digest on the chain. Workers and verifiers read it with
-`JobSpec.from_bytes`, so all of them have the same bytes.
+`JobSpec.from_bytes`, so all of them have the same bytes. `JobSpec.rules` chooses `SoloRules` or `SwarmRules`.
 
 The file is public JSON. It holds no examples, no local paths and no money. Prices and verifiers are terms on the chain.
 """
 
 from __future__ import annotations
 
+import math
 import operator
+from abc import ABC, abstractmethod
 from collections.abc import Collection
 from dataclasses import dataclass, field, fields
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Any, ClassVar, Final, Literal
 
 from pydantic import Field, TypeAdapter, ValidationError, with_config
 
 from sentinel_market.protocol.limits import MAX_AUDIT_SECONDS, MAX_RECORD_SECONDS, MAX_ROUND_SECONDS
-from sentinel_market.protocol.listing import SandboxVersion
 from sentinel_market.train.config.spec import (
     STRICT,
     ComputeClass,
@@ -28,6 +29,7 @@ from sentinel_market.utils.errors import SpecError
 from sentinel_market.utils.version import PROTOCOL_VERSION
 
 MAX_JOB_FILE_BYTES: Final = 128 * 1024
+SandboxVersion = Annotated[str, Field(pattern=r"^[ -~]{0,40}$")]
 
 # The submitter's options share these ranges with the job file.
 AuditMode = Literal["all", "sample"]
@@ -146,6 +148,11 @@ class JobSpec(TrainSpec):
         return self.from_bytes(self.to_bytes())
 
     @property
+    def rules(self) -> RoundRules:
+        """The rules of this job's kind of round."""
+        return SwarmRules(self) if self.is_swarm else SoloRules(self)
+
+    @property
     def has_code(self) -> bool:
         """Whether a reward is a Python function."""
         return self.training.sampling is not None and self.training.sampling.has_code
@@ -159,6 +166,84 @@ class JobSpec(TrainSpec):
     def audits_every_step(self) -> bool:
         """Whether the verifiers replay every step."""
         return self.verification.audit == "all"
+
+
+@dataclass(frozen=True)
+class RoundRules(ABC):
+    """The rules that differ between the two kinds of round. `protocol.rounds` derives plans and limits from them."""
+
+    spec: JobSpec
+
+    runs_ahead: ClassVar[bool]
+    """Whether workers train on without waiting for a record. If not, each record starts a new run of one update."""
+    merges_updates: ClassVar[bool]
+    """Whether the optimizer applies one merged update per round. The workers' own updates are then obsolete."""
+    qualifies_newcomers: ClassVar[bool]
+    """Whether a new worker catches up and passes a qualifying step before a record puts it on the roster."""
+    finishes_round_after_close: ClassVar[bool]
+    """Whether workers finish the current round when the job is closed, because the last record pays for it."""
+    has_last_audit: ClassVar[bool]
+    """Whether a verifier audits one more random step of each worker at the end of a round."""
+    max_audit_rate: ClassVar[float]
+    """The highest probability that an update is drawn for an audit, unless the job audits every step."""
+    missed_percent: ClassVar[int]
+    """The steps that an honest worker may lose to cuts, as a percentage of its paid steps."""
+
+    @abstractmethod
+    def round_steps(self) -> int:
+        """Return the steps of one replica in a whole round."""
+
+    @abstractmethod
+    def max_training_seconds(self) -> int:
+        """Return the longest normal duration of a round, without its audits."""
+
+    @abstractmethod
+    def drawn_audits(self, rate: float) -> int:
+        """Return the usual number of random audits of one stage in a round, if updates are drawn at this rate."""
+
+
+class SoloRules(RoundRules):
+    """A single replica trains on while its steps are checked, and one record pays several steps."""
+
+    runs_ahead = True
+    merges_updates = False
+    qualifies_newcomers = False
+    finishes_round_after_close = False
+    has_last_audit = True
+    max_audit_rate = 0.25
+    missed_percent = 0
+
+    def round_steps(self) -> int:
+        return self.spec.rounds.steps
+
+    def max_training_seconds(self) -> int:
+        rounds = self.spec.rounds
+        return min(rounds.seconds, rounds.steps * rounds.step_seconds) + rounds.step_seconds
+
+    def drawn_audits(self, rate: float) -> int:
+        return int(rate * self.round_steps())
+
+
+class SwarmRules(RoundRules):
+    """Each replica computes one update from the same weights, and waits for the record of the merged update."""
+
+    runs_ahead = False
+    merges_updates = True
+    qualifies_newcomers = True
+    finishes_round_after_close = True
+    has_last_audit = False
+    max_audit_rate = 1.0
+    missed_percent = 5
+
+    def round_steps(self) -> int:
+        return self.spec.training.local_steps
+
+    def max_training_seconds(self) -> int:
+        rounds = self.spec.rounds
+        return rounds.seconds + self.spec.update_seconds + 2 * rounds.record_seconds
+
+    def drawn_audits(self, rate: float) -> int:
+        return math.ceil(rate * self.spec.parallelism.replicas)
 
 
 @dataclass(frozen=True)

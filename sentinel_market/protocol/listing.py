@@ -11,6 +11,7 @@ from typing import Annotated, Final, Literal
 
 from pydantic import AfterValidator, Field, ValidationInfo, field_validator
 
+from sentinel_market.protocol.job import SandboxVersion
 from sentinel_market.protocol.market import Address
 from sentinel_market.train.config.hardware import MIN_RATE, Bytes, Hardware, Rate
 from sentinel_market.train.config.spec import ComputeClass, Digest
@@ -42,7 +43,6 @@ def check_name(name: str) -> str:
 
 
 ListedRole = Literal["worker", "verifier"]
-SandboxVersion = Annotated[str, Field(pattern=r"^[ -~]{0,40}$")]
 _Submitter = Annotated[str, Field(pattern=r"^(\*|0x[0-9a-fA-F]{40})$")]
 _Revision = Annotated[str, Field(pattern=r"^[0-9a-f]{40}$")]
 _Amount = Annotated[int, Field(ge=0, lt=MAX_AMOUNT)]

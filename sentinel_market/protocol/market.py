@@ -13,6 +13,7 @@ from typing import Annotated, Any, Final
 
 from pydantic import Field, with_config
 
+from sentinel_market.protocol.job import RoundRules, SoloRules, SwarmRules
 from sentinel_market.protocol.signing import keccak256
 from sentinel_market.train.config.spec import STRICT, Digest
 
@@ -150,6 +151,11 @@ class Terms:
     def is_swarm(self) -> bool:
         """Whether several replicas share the model."""
         return self.replicas > 1
+
+    @property
+    def rules(self) -> type[RoundRules]:
+        """The class of `JobSpec.rules`. Its constants are known even when the job file is not."""
+        return SwarmRules if self.is_swarm else SoloRules
 
 
 def coordinator_fee(pay: int, fee_bps: int) -> int:

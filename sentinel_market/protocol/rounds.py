@@ -2,15 +2,12 @@
 
 Workers and verifiers each call `plan_round` on the latest record (the parent) and get the same plan, so no scheduler is
 needed. Verifiers end the round with `build_roster` and `build_record`. A roster is ordered by replica, then by stage.
-
-A single replica trains on while its steps are checked, and a round pays several. In a swarm, a round has one update of
-each replica, all from the same weights.
+`job.RoundRules` has the rules that differ between a single replica and a swarm.
 """
 
 from __future__ import annotations
 
 import json
-import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -20,8 +17,6 @@ from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
 from sentinel_market.protocol.market import GAP, NO_CHECKPOINT, LeaseId, RoundRecord, Work
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError
-
-MAX_AUDIT_RATE: Final = 0.25
 
 MAX_UNRECORDED_SECONDS: Final = 15 * 60
 """A worker stops when it has computed this long without a record that pays it, unless the job has long rounds."""
@@ -36,17 +31,13 @@ _UNKNOWN_COMPUTE_MS: Final = 2**32
 
 def max_unrecorded_steps(spec: JobSpec) -> int:
     """Return how many unpaid steps a worker does before it waits: a few rounds, and at most a fifth of the job."""
-    few_rounds = max(_MIN_UNRECORDED_STEPS, _UNRECORDED_ROUNDS * _round_steps(spec))
+    few_rounds = max(_MIN_UNRECORDED_STEPS, _UNRECORDED_ROUNDS * spec.rules.round_steps())
     return max(spec.training.local_steps, min(few_rounds, spec.training.steps // 5))
 
 
 def max_round_steps(spec: JobSpec) -> int:
     """Return the most steps that one record pays to a replica."""
-    return min(_round_steps(spec), max_unrecorded_steps(spec))
-
-
-def _round_steps(spec: JobSpec) -> int:
-    return spec.training.local_steps if spec.is_swarm else spec.rounds.steps
+    return min(spec.rules.round_steps(), max_unrecorded_steps(spec))
 
 
 def max_unrecorded_seconds(spec: JobSpec) -> int:
@@ -56,25 +47,22 @@ def max_unrecorded_seconds(spec: JobSpec) -> int:
 
 def max_stall_seconds(spec: JobSpec) -> int:
     """Return how long a worker stays in a job without a step or a payment, while the verifiers check a round."""
-    num_audits = _AWAITED_AUDITS + (count_round_audits(spec) if spec.is_swarm else 0)
+    num_audits = _AWAITED_AUDITS
+    if not spec.rules.runs_ahead:  # The workers are idle during all audits of the round.
+        num_audits += count_round_audits(spec)
     return STALL_TIMEOUT_SECONDS + spec.rounds.record_seconds + num_audits * spec.rounds.audit_seconds
 
 
 def count_round_audits(spec: JobSpec) -> int:
-    """Return the audits in a swarm's round that has the usual draws and one flag."""
-    return spec.parallelism.stages * math.ceil(1 + audit_rate(spec) * spec.parallelism.replicas)
+    """Return the audits in a usual round: for each stage, the random ones and one flagged or last audit."""
+    return spec.parallelism.stages * (1 + spec.rules.drawn_audits(audit_rate(spec)))
 
 
 def max_record_seconds(spec: JobSpec, contact_seconds: int) -> int:
     """Return the longest normal time between two records: a round, a step up to its worker's drop, and the audits."""
-    rounds, shape = spec.rounds, spec.parallelism
-    if spec.is_swarm:
-        training = rounds.seconds + spec.update_seconds + 2 * rounds.record_seconds
-        num_audits = _AWAITED_AUDITS + count_round_audits(spec)
-    else:
-        training = min(rounds.seconds, rounds.steps * rounds.step_seconds) + rounds.step_seconds
-        num_audits = _AWAITED_AUDITS + shape.stages * (1 + int(audit_rate(spec) * rounds.steps))
-    return training + max(rounds.timeout_seconds, contact_seconds) + num_audits * rounds.audit_seconds
+    drop_seconds = max(spec.rounds.timeout_seconds, contact_seconds)
+    num_audits = _AWAITED_AUDITS + count_round_audits(spec)
+    return spec.rules.max_training_seconds() + drop_seconds + num_audits * spec.rounds.audit_seconds
 
 
 def max_pass_wait_seconds(spec: JobSpec) -> int:
@@ -151,12 +139,12 @@ def plan_round(job_id: str, spec: JobSpec, record: RoundRecord | None, record_di
     replicas = []
     for replica in [] if record.last else choose_replicas(spec, record.roster, record.cursors):
         members = record.roster[replica * num_stages : (replica + 1) * num_stages]
-        continues_run = not spec.is_swarm and tuple(work.worker for work in record.work) == members
+        continues_run = spec.rules.runs_ahead and tuple(work.worker for work in record.work) == members
         if continues_run:
             previous = tuple(work.newest_update for work in record.work)
         else:
             previous = (record_digest,) * num_stages
-        run = _make_run_id(job_id, record_digest if spec.is_swarm else "", members)
+        run = _make_run_id(job_id, "" if spec.rules.runs_ahead else record_digest, members)
         replicas.append(
             ReplicaPlan(
                 replica=replica,
@@ -312,7 +300,7 @@ def audit_rate(spec: JobSpec) -> float:
         return 1.0
     round_steps = spec.parallelism.replicas * spec.training.local_steps
     rate = spec.verification.num_audits * round_steps / spec.training.steps
-    return min(rate, 1.0 if spec.is_swarm else MAX_AUDIT_RATE)
+    return min(rate, spec.rules.max_audit_rate)
 
 
 def audited_share(spec: JobSpec) -> float:
@@ -321,7 +309,7 @@ def audited_share(spec: JobSpec) -> float:
     First steps and flagged steps come on top, and so do the audits of rounds that end early. A swarm has no last audit.
     """
     rate = audit_rate(spec)
-    if spec.is_swarm:
+    if not spec.rules.has_last_audit:
         return rate
     round_steps = max_round_steps(spec)
     return rate + (1.0 - rate**round_steps) / round_steps

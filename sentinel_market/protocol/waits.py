@@ -57,14 +57,19 @@ def is_stalled(job: Job, spec: JobSpec | None, *, recorded_at: int, halt: int, c
         recorded_at: The result of `find_progress_time`.
         halt: The seconds for which the chain has stood still since `job.time`, or 0.
     """
-    has_begun = job.rounds > 1  # The first record is the acceptance, and the second has the first roster.
-    if job.is_closed or not (has_begun or min(workers_by_stage(job)) > 0):
+    if job.is_closed:
         return False
-    since = recorded_at if has_begun else max(holder.claimed_at for holder in job.holders.values())
-    limit = max_record_seconds(spec, contact_seconds) if has_begun and spec is not None else STALL_TIMEOUT_SECONDS
-    if not has_begun and spec is not None and spec.is_swarm:  # It also waits for all replicas to qualify.
+    now = job.time + halt
+    has_begun = job.rounds > 1  # The first record is the acceptance, and the second has the first roster.
+    if has_begun:
+        limit = STALL_TIMEOUT_SECONDS if spec is None else max_record_seconds(spec, contact_seconds)
+        return now - recorded_at > limit
+    if min(workers_by_stage(job)) == 0:
+        return False
+    limit = STALL_TIMEOUT_SECONDS
+    if spec is not None and spec.rules.qualifies_newcomers:  # The first roster waits for all replicas to qualify.
         limit += max(spec.rounds.seconds, spec.rounds.timeout_seconds)
-    return job.time + halt - since > limit
+    return now - max(holder.claimed_at for holder in job.holders.values()) > limit
 
 
 def explain_wait(
@@ -133,7 +138,7 @@ def describe_wait(
     if len(serving) - len(unready) < job.terms.threshold:
         return _describe_unready(unready)
     awaited = [entry for seen in serving.values() for entry in seen.status.awaited]
-    if job.terms.is_swarm:
+    if job.terms.rules.qualifies_newcomers:
         if job.rounds <= 1:
             return "Waiting for the workers to qualify. The first round starts when all have, or at the job's timeout."
         # A newcomer catches up beside the rounds. So a worker without pay is named only if no replica works without it.
@@ -277,11 +282,13 @@ def _describe_awaited(
         activity = f"says: {_reason(seen)}"
     elif seen is not None and seen.status.state == "preparing":
         activity = f"has been loading the model and the data {_for(awaited.seconds)}"
-    elif job.terms.is_swarm and not lease.earned:
+    elif job.terms.rules.qualifies_newcomers and not lease.earned:
         activity = f"has been catching up or computing its first update {_for(awaited.seconds)}"
     else:
         activity = f"has sent nothing {_for(awaited.seconds)}"
-    cut = " If another replica delivers, the round ends at its cut." if job.terms.is_swarm and lease.earned else ""
+    cut = ""
+    if job.terms.rules.merges_updates and lease.earned:
+        cut = " If another replica delivers, the round ends at its cut."
     return (
         f"Waiting for worker {short_address(lease.worker)} in slot {slot}, which {activity}. "
         f"Unless it answers, it is dropped {_within(awaited.seconds_left)}, and its slot is offered again.{cut}"

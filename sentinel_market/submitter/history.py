@@ -144,8 +144,9 @@ class JobHistory:
             self._read_chain()
             raise
         self.metrics = self.metrics_until(len(self.rounds))
-        for replica, cursors in () if self.job.terms.is_swarm else self._open_steps():
-            self.metrics |= read_metrics(replica, cursors, self._stated)
+        if self.job.terms.rules.runs_ahead:
+            for replica, cursors in self._open_steps():
+                self.metrics |= read_metrics(replica, cursors, self._stated)
 
     def read_messages(self) -> Iterator[Signed[Message]]:
         """Read the whole feed again, without checking who signed. Raises CoordinatorUnavailableError."""
@@ -395,7 +396,7 @@ class JobHistory:
         for replica in self._open_plan.replicas if self._open_plan else ():
             # A single replica runs up to `max_unrecorded_steps` ahead of its newest record. That record may be one that
             # this history has not read yet, so twice as many steps are allowed.
-            max_ahead = 1 if self.job.terms.is_swarm else 2 * max_unrecorded_steps(self.spec)
+            max_ahead = 2 * max_unrecorded_steps(self.spec) if self.job.terms.rules.runs_ahead else 1
             if replica.run == run and 0 <= cursor - replica.cursor < max_ahead:
                 return replica.members
         return ()

@@ -112,7 +112,8 @@ def _make_run_record(history: JobHistory, receipt: Receipt, source: RunSources) 
     metrics, steps = history.metrics_until(len(receipt.records)), sum(receipt.records[-1].cursors)
     first_steps = next((sum(record.cursors) for record in receipt.records if record.work), 0)
     # If the coordinator has lost messages, the known steps may begin late or end early.
-    first, last = metrics.get(first_steps - 1 if receipt.spec.is_swarm else 0, {}), metrics.get(steps - 1, {})
+    first = metrics.get(first_steps - 1 if receipt.spec.rules.merges_updates else 0, {})
+    last = metrics.get(steps - 1, {})
     return RunRecord(
         spec=receipt.spec.train_spec,
         source=source,
@@ -184,7 +185,7 @@ def download_checkpoint(history: JobHistory, record: int) -> Iterator[bytes]:
     source = CheckpointSource(history.coordinator, history.job.id, spec)
     checkpoint = history.records[record - 1].checkpoint if record else spec.start.checkpoint
     # A swarm's manifest also names its merged updates, and so may the one from which any job starts.
-    has_updates = not record or (spec.is_swarm and any(history.records[record - 1].cursors))
+    has_updates = not record or (spec.rules.merges_updates and any(history.records[record - 1].cursors))
     digests = []
     try:
         updates = source.read_manifest(checkpoint).updates if has_updates else ()

@@ -365,7 +365,7 @@ class ScriptedJob:
         worker = worker or self.add_participant()
         lease = self.chain.claim_slot(JOB, slot, worker.account)
         self.workers[lease], self.worker_states[lease] = worker, "working"
-        if self.spec.is_swarm and qualifies:
+        if self.spec.rules.qualifies_newcomers and qualifies:
             self.qualify(lease)
         return lease
 
@@ -555,7 +555,7 @@ class _ScriptedStep:
                 batch = batches[-1] if model.is_last else with_output_gradients(batches[model.stage], outputs)
                 state = states[model.stage]
                 update = compute_update(model, state.weights, batch, config=config)
-                if not spec.is_swarm:
+                if not spec.rules.merges_updates:
                     state = apply_gradient(model, state, update.gradient, config=config, position=position)
                 outputs = update.outputs
                 if not model.is_first:

@@ -109,7 +109,7 @@ class ViewReader:
         parties += [slot.newest.worker for slot in job.slots if slot.newest is not None]
         metric: Literal["loss", "reward"] = "loss" if spec is None else spec.training.main_metric
         cursors = {}
-        if job.terms.is_swarm:
+        if job.terms.rules.merges_updates:
             sampled = self._history.sample_rounds(
                 job.id, limit=min(_MAX_POINTS, MAX_CURVE_UPDATES // job.terms.replicas)
             )

@@ -120,7 +120,8 @@ def _list_paid_updates(coordinator: Coordinator, job: Job, record: RoundRecord) 
     In a swarm that is one update of each worker, however many steps it has. Its `previous` leads to nothing paid.
     """
     blobs, digests = [], [work.newest_update for work in record.work]
-    for _ in range(1 if job.terms.is_swarm else min((work.steps for work in record.work), default=0)):
+    num_updates = min((work.steps for work in record.work), default=0) if job.terms.rules.runs_ahead else 1
+    for _ in range(num_updates):
         if not (updates := coordinator.database.messages.list_updates(job.id, digests)):
             break
         blobs += [update.blob for update in updates]

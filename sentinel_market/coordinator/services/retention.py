@@ -109,12 +109,17 @@ async def _delete_expired(coordinator: Coordinator, job_id: str) -> str:
     record = None if job is None else await coordinator.chain.get_newest_record(job)
     if job is None or record is None:
         return job_id
-    state, is_swarm = coordinator.jobs.states.get(job_id), job.terms.is_swarm
+    state, rules = coordinator.jobs.states.get(job_id), job.terms.rules
+
+    def can_expire(header: bytes) -> bool:
+        return is_microbatch(header) or (rules.merges_updates and is_update(header))
 
     def delete() -> None:
-        topics = _list_ended_topics(coordinator, job, state.spec) if is_swarm and state and state.spec else []
+        topics = []
+        if state and state.spec and not rules.runs_ahead:
+            topics = _list_ended_topics(coordinator, job, state.spec)
         released = coordinator.database.messages.release_expired(job_id, record.cursors[: job.terms.replicas], topics)
-        blobs = _select_blobs(coordinator, job_id, released, lambda p: is_microbatch(p) or (is_swarm and is_update(p)))
+        blobs = _select_blobs(coordinator, job_id, released, can_expire)
         _discard(coordinator, job_id, blobs)
 
     await coordinator.blobs.run_in_thread(delete)
@@ -169,7 +174,7 @@ def _has_checkpoint(coordinator: Coordinator, job_id: str, checkpoint: str) -> b
 def _delete_before(coordinator: Coordinator, job: Job, record: RoundRecord) -> None:
     """Delete the updates and the checkpoints that precede a record, but for the best checkpoint and the job's start."""
     messages = coordinator.database.messages
-    if not job.terms.is_swarm:
+    if not job.terms.rules.merges_updates:  # Otherwise `_delete_expired` has deleted the workers' updates.
         updates = messages.release_updates(job.id, sum(record.cursors))
         _discard(coordinator, job.id, _select_blobs(coordinator, job.id, updates, is_update))
 

@@ -152,7 +152,7 @@ def test_only_a_local_run_needs_more_memory_for_more_replicas(home: JobPlan) -> 
 def test_round_steps_are_for_a_single_replica() -> None:
     with pytest.raises(ConfigError, match="--local-steps"):
         Options(replicas=2, round_steps=4)
-    assert continue_from(quote(steps=40, round_steps=4), replicas=2).spec.is_swarm
+    assert continue_from(quote(steps=40, round_steps=4), replicas=2).spec.parallelism.replicas == 2
 
 
 def test_the_summary_shows_the_swarm() -> None:
