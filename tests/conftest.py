@@ -90,9 +90,25 @@ def own_store_of_bases(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Non
         yield
 
 
+class _ModelFolders(dict[str, Path]):
+    """Writes a family's model when a test first looks it up."""
+
+    def __init__(self, root: Path) -> None:
+        super().__init__()
+        self._root = root
+
+    def __missing__(self, family: str) -> Path:
+        import torch
+
+        from tests.support.models import write_model
+
+        # A test must draw the same random numbers, whether or not it is the first to ask for the model.
+        with torch.random.fork_rng(devices=[]):
+            self[family] = write_model(self._root / family, family)
+        return self[family]
+
+
 @pytest.fixture(scope="session")
 def folders(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
-    """A tiny model of each family."""
-    from tests.support.models import CONFIGS, write_model
-
-    return {family: write_model(tmp_path_factory.mktemp("model"), family) for family in CONFIGS}
+    """The folder of a tiny model, by its name in `ALL_CONFIGS`. Tests share it, so copy it before you change it."""
+    return _ModelFolders(tmp_path_factory.mktemp("models"))

@@ -8,7 +8,6 @@ from safetensors.torch import save_file
 
 from sentinel_market.train.models.store import add_base_model
 from sentinel_market.utils.errors import ConfigError
-from tests.support.models import write_model
 from tests.unit.train.models.folder_edits import (
     ADAPTER,
     AS_ADAPTER,
@@ -169,7 +168,7 @@ ODD_FOLDERS = [
 
 @pytest.mark.parametrize(("family", "edits", "sentence"), ODD_FOLDERS)
 def test_an_odd_folder_is_read_as_transformers_reads_it_or_refused(folders, tmp_path, family, edits, sentence):
-    folder = copy_model(folders.get(family) or write_model(tmp_path / "base", family), tmp_path)
+    folder = copy_model(folders[family], tmp_path)
     for edit in edits:
         edit(folder)
     if sentence is None:
