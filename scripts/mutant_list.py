@@ -49,7 +49,7 @@ def load_mutants() -> list[Mutant]:
         for number, (group, entry) in enumerate(entries, 1):
             if name == "python.toml":
                 path, test_name = entry.pop("test").split("::")
-                test_file = f"tests/unit/{path}"
+                test_file = f"tests/{path}" if path.startswith("integration/") else f"tests/unit/{path}"
             else:
                 path, test_name = entry.pop("test").split(".")
                 test_file = f"contracts/test/{path}.t.sol"

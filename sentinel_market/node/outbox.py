@@ -14,6 +14,7 @@ import threading
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from functools import partial
+from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
@@ -188,15 +189,19 @@ class Outbox:
         candidates = unsent if is_urgent else unsent[:1]
         return next((upload for upload in candidates if upload.is_urgent == is_urgent and not upload.is_active), None)
 
-    def _send(self, upload: _Upload) -> None:
+    def _send(self, upload: _Upload, *, skip_stored: bool = True) -> None:
         try:
             for digest in upload.blobs:
-                self._upload_blob(digest, upload)
+                self._upload_blob(digest, upload, skip_stored=skip_stored)
             if upload.job_file is not None:
                 self._coordinator.put_job_file(self._job_id, upload.job_file)
             if upload.envelope is not None:
                 self._coordinator.post_message(self._job_id, upload.envelope)
         except RequestRefusedError as error:
+            if error.status == HTTPStatus.CONFLICT and skip_stored:
+                # Another key has uploaded the same bytes, and a worker may name only what it has uploaded itself.
+                self._send(upload, skip_stored=False)
+                return
             if error.lacks_room:
                 self.refusal = str(error)
             if error.status not in _PERMANENT_REFUSALS:
@@ -204,12 +209,13 @@ class Outbox:
             log.error("Upload abandoned: %s", error)
         self.refusal = None
 
-    def _upload_blob(self, digest: str, upload: _Upload) -> None:
+    def _upload_blob(self, digest: str, upload: _Upload, *, skip_stored: bool) -> None:
         try:
             is_large = (self._directory / digest).stat().st_size > _LARGE_BLOB_BYTES
         except FileNotFoundError:
             return  # It was released a moment ago.
-        if (upload.envelope is None or is_large) and self._coordinator.has_blob(self._job_id, digest):
+        is_worth_asking = upload.envelope is None or is_large
+        if skip_stored and is_worth_asking and self._coordinator.has_blob(self._job_id, digest):
             return
         if (data := read_blob(self._directory, digest)) is None:
             raise CoordinatorUnavailableError(

@@ -58,6 +58,7 @@ def _create_first_schema(op: Operations) -> None:
         sa.Column("replica", sa.BigInteger(), nullable=True),
         sa.Column("cursor", sa.BigInteger(), nullable=True),
         sa.Column("loss", sa.BigInteger(), nullable=True),
+        sa.Column("reward", sa.BigInteger(), nullable=True),
         sa.Column("blob", sa.String(), nullable=True),
         sa.Column("expires", sa.Boolean(), nullable=False),
         sa.Column("signature", sa.String(), nullable=False),
@@ -68,7 +69,7 @@ def _create_first_schema(op: Operations) -> None:
     op.create_index("messages_by_topic", "messages", ["job", "topic", "position"])
     op.create_index("messages_by_blob", "messages", ["job", "blob"])
     op.create_index("messages_by_digest", "messages", ["job", "digest", "signer"], unique=True)
-    op.create_index("messages_by_kind", "messages", ["job", "kind", "cursor", "replica", "position", "loss"])
+    op.create_index("messages_by_kind", "messages", ["job", "kind", "cursor", "replica", "position", "loss", "reward"])
     op.create_index("messages_that_expire", "messages", ["expires", "job"])
 
     op.create_table(
@@ -96,18 +97,11 @@ def _create_first_schema(op: Operations) -> None:
     )
     op.create_table(
         "uploads",
-        sa.Column("name", sa.String(), nullable=False),
-        sa.Column("upload_id", sa.String(), nullable=False),
         sa.Column("job", sa.String(), nullable=False),
         sa.Column("digest", sa.String(), nullable=False),
-        sa.Column("role", sa.String(), nullable=False),
         sa.Column("party", sa.String(), nullable=False),
-        sa.Column("size", sa.BigInteger(), nullable=False),
-        sa.Column("is_claimed", sa.Boolean(), nullable=False),
-        sa.Column("expires_at", sa.BigInteger(), nullable=False),
-        sa.PrimaryKeyConstraint("name"),
+        sa.PrimaryKeyConstraint("job", "digest", "party"),
     )
-    op.create_index("ix_uploads_expires_at", "uploads", ["expires_at"])
     op.create_table(
         "index_events",
         sa.Column("id", sa.BigInteger(), autoincrement=False, nullable=False),
@@ -136,7 +130,6 @@ def _create_first_schema(op: Operations) -> None:
         sa.Column("block", sa.BigInteger(), nullable=False),
         sa.Column("block_hash", sa.String(), nullable=False),
         sa.Column("time", sa.BigInteger(), nullable=False),
-        sa.Column("is_complete", sa.Boolean(), nullable=False),
         sa.PrimaryKeyConstraint("deployment"),
     )
     op.create_table(

@@ -28,7 +28,15 @@ from sentinel_market.protocol.market import (
     Slot,
     Terms,
 )
-from sentinel_market.protocol.messages import Envelope, Message, ReportMessage, Signed, find_topic, open_envelope
+from sentinel_market.protocol.messages import (
+    Envelope,
+    Message,
+    ReportMessage,
+    Signed,
+    WorkerMessage,
+    find_topic,
+    open_envelope,
+)
 from sentinel_market.protocol.signing import recover
 from sentinel_market.protocol.status import SeenStatus, Status
 from sentinel_market.utils.blobs import digest_blob
@@ -256,6 +264,7 @@ class Storage:
     """The coordinator's state of one job.
 
     Attributes:
+        uploads: The key and the digest of each upload.
         is_down: Whether no request is answered.
         max_blob_bytes: Larger blobs are refused.
     """
@@ -264,6 +273,7 @@ class Storage:
     clock: Clock
     feed_id: str = "first"
     blobs: dict[str, bytes] = field(default_factory=dict)
+    uploads: set[tuple[str, str]] = field(default_factory=set)
     feed: list[Signed[Message]] = field(default_factory=list)
     statuses: dict[str, tuple[Status, float]] = field(default_factory=dict)
     is_down: bool = False
@@ -271,6 +281,7 @@ class Storage:
 
     def lose(self) -> None:
         self.feed_id, self.blobs, self.feed = secrets.token_hex(8), {}, []
+        self.uploads.clear()
 
 
 class MemoryCoordinator:
@@ -295,6 +306,7 @@ class MemoryCoordinator:
         if (limit := self._storage.max_blob_bytes) is not None and len(data) > limit:
             raise RequestRefusedError(413, f"the limit is {limit:,}")
         self._storage.blobs[digest_blob(data)] = data
+        self._storage.uploads.add((self._key, digest_blob(data)))
         return digest_blob(data)
 
     def has_blob(self, job_id: str, digest: str) -> bool:
@@ -312,6 +324,9 @@ class MemoryCoordinator:
         signed = open_envelope(envelope)
         if not all(self.has_blob(job_id, digest) for digest in signed.message.blobs):
             raise RequestRefusedError(409, "the message names an absent blob")
+        own_uploads = {(signed.signer, digest) for digest in signed.message.blobs}
+        if isinstance(signed.message, WorkerMessage) and not own_uploads <= self._storage.uploads:
+            raise RequestRefusedError(409, "the message names a blob of another key")
         if all((other.digest, other.signer) != (signed.digest, signed.signer) for other in self._storage.feed):
             self._storage.feed.append(signed)
 

@@ -462,6 +462,8 @@ class ScriptedJob:
 
     def post(self, sender: Participant, message: M) -> Signed[M]:
         signed = sign_message(sender.key, message)
+        # Scripts write blobs straight into the storage, on behalf of the sender.
+        self.storage.uploads.update((signed.signer, digest) for digest in message.blobs)
         sender.coordinator.post_message(JOB, signed.envelope)
         return signed
 

@@ -1,6 +1,7 @@
 """SQL queries for the quota accounting of blobs, whose bytes are in the blob store.
 
-The party that first uploads a blob is *charged*: its size counts against that party's quota.
+The party that first uploads a blob is *charged*: its size counts against that party's quota. Later uploaders of
+the same bytes are recorded, but not charged.
 """
 
 from __future__ import annotations
@@ -12,17 +13,20 @@ from typing import Final
 from sqlalchemy import bindparam, delete, insert, select, update
 
 from sentinel_market.coordinator.database.engine import DatabaseEngine
-from sentinel_market.coordinator.database.tables import BLOBS
+from sentinel_market.coordinator.database.tables import BLOBS, UPLOADS
 from sentinel_market.coordinator.database.usage import charge_party, lock_submitter, require_space
 from sentinel_market.coordinator.storage.limits import Party, Role, StorageLimits
 from sentinel_market.protocol.costs.storage import Usage
 
 _DELETE_BATCH_SIZE: Final = 1000
 _SELECT_BLOB: Final = select(BLOBS).where(BLOBS.c.job == bindparam("job"), BLOBS.c.digest == bindparam("digest"))
+_SELECT_UPLOAD: Final = select(UPLOADS).filter_by(
+    job=bindparam("job"), digest=bindparam("digest"), party=bindparam("party")
+)
 
 
 class BlobRepository:
-    """Records which party is charged for each blob. Each method is one transaction."""
+    """Records who has uploaded each blob, and who is charged for it. Each method is one transaction."""
 
     def __init__(self, engine: DatabaseEngine) -> None:
         self._engine = engine
@@ -43,19 +47,21 @@ class BlobRepository:
             return None
 
     def add(self, job_id: str, digest: str, party: Party, *, size: int, stored_at: int, limits: StorageLimits) -> None:
-        """Charge a party for a blob, unless the job has it already.
+        """Record a verified upload, and charge its sender unless the job has the blob already.
 
         Raises:
             StorageLimitError: The party's quota is exhausted.
         """
-        key = {"job": job_id, "digest": digest}
+        upload = {"job": job_id, "digest": digest, "party": party.address}
         usage = Usage(size, messages=0)
         with self._engine.begin() as connection:
             submitter_bytes = lock_submitter(connection, job_id)
-            if connection.execute(_SELECT_BLOB, key).first() is not None:
+            if connection.execute(_SELECT_UPLOAD, upload).first() is None:
+                connection.execute(insert(UPLOADS), upload)
+            if connection.execute(_SELECT_BLOB, upload).first() is not None:
                 return
             require_space(connection, job_id, party, usage=usage, limits=limits, submitter_bytes=submitter_bytes)
-            row = {**key, "role": party.role.value, "party": party.address, "size": size, "stored_at": stored_at}
+            row = {**upload, "role": party.role.value, "size": size, "stored_at": stored_at}
             connection.execute(insert(BLOBS), row)
             charge_party(connection, job_id, party, usage=usage)
 
@@ -65,8 +71,10 @@ class BlobRepository:
             lock_submitter(connection, job_id)
             freed: Counter[Party] = Counter()
             for start in range(0, len(digests), _DELETE_BATCH_SIZE):
-                is_listed = BLOBS.c.digest.in_(digests[start : start + _DELETE_BATCH_SIZE])
-                for row in connection.execute(delete(BLOBS).where(BLOBS.c.job == job_id, is_listed).returning(BLOBS)):
+                batch = digests[start : start + _DELETE_BATCH_SIZE]
+                connection.execute(delete(UPLOADS).where(UPLOADS.c.job == job_id, UPLOADS.c.digest.in_(batch)))
+                statement = delete(BLOBS).where(BLOBS.c.job == job_id, BLOBS.c.digest.in_(batch))
+                for row in connection.execute(statement.returning(BLOBS)):
                     freed[Party(Role(row.role), row.party)] += row.size
             for uploader, size in freed.items():
                 charge_party(connection, job_id, uploader, usage=Usage(-size, messages=0))
@@ -81,15 +89,11 @@ class BlobRepository:
                     charge_party(connection, job_id, Party(Role(row.role), row.party), usage=Usage(-row.size, 0))
                     charge_party(connection, job_id, party, usage=Usage(row.size, 0))
                     statement = update(BLOBS).where(BLOBS.c.job == job_id, BLOBS.c.digest == digest)
-                    connection.execute(
-                        statement.values(role=party.role.value, party=party.address, is_transferred=True)
-                    )
+                    connection.execute(statement.values(role=party.role.value, party=party.address))
 
-    def get_uploader(self, job_id: str, digest: str) -> str | None:
-        """Return the address of the party that has uploaded a blob, or None if it is absent or was transferred."""
-        with self._engine.begin() as connection:
-            row = connection.execute(_SELECT_BLOB, {"job": job_id, "digest": digest}).first()
-        return None if row is None or row.is_transferred else str(row.party)
+    def has_uploaded(self, job_id: str, digest: str, party: Party) -> bool:
+        """Return whether this party has itself uploaded the bytes of a stored blob."""
+        return bool(self._engine.fetch(_SELECT_UPLOAD, {"job": job_id, "digest": digest, "party": party.address}))
 
     def list_digests(self, job_id: str, *, stored_before: int | None = None) -> list[str]:
         """Return the digests of a job's blobs, or of those that were uploaded before a time of the chain."""

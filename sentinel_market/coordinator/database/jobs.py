@@ -18,6 +18,7 @@ from sentinel_market.coordinator.database.tables import (
     PARTY_USAGE,
     STATUSES,
     SUBMITTER_USAGE,
+    UPLOADS,
 )
 from sentinel_market.coordinator.database.usage import charge_submitter, lock_submitter
 from sentinel_market.coordinator.storage.limits import Role, StorageLimitError
@@ -108,5 +109,5 @@ class JobRepository:
             lock_submitter(connection, job_id)
             size = sum(connection.scalars(select(PARTY_USAGE.c.size).where(PARTY_USAGE.c.job == job_id)))
             charge_submitter(connection, job_id, -size)
-            for table in (JOBS, MESSAGES, BLOBS, PARTY_USAGE, STATUSES):
+            for table in (JOBS, MESSAGES, BLOBS, UPLOADS, PARTY_USAGE, STATUSES):
                 connection.execute(delete(table).where(table.c.job == job_id))

@@ -54,11 +54,19 @@ BLOBS: Final = Table(
     Column("job", String, primary_key=True),
     Column("digest", String, primary_key=True),
     Column("role", String, nullable=False),
-    Column("party", String, nullable=False),  # It is charged for the blob. At first that is its uploader.
+    Column("party", String, nullable=False),  # The party that is charged for the blob.
     Column("size", BigInteger, nullable=False),
     Column("stored_at", BigInteger, nullable=False),  # Block time.
-    Column("is_transferred", Boolean),  # True if `party` need not be its uploader, and so has no right to read it.
 )
+
+UPLOADS: Final = Table(
+    "uploads",
+    METADATA,
+    Column("job", String, primary_key=True),
+    Column("digest", String, primary_key=True),
+    Column("party", String, primary_key=True),
+)
+"""Every party that has sent all bytes of a stored blob. Digests are public, so only this proves possession."""
 
 PARTY_USAGE: Final = Table(
     "party_usage",

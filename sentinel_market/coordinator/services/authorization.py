@@ -91,8 +91,7 @@ class Authorizer:
         """Check that the signer of a message may send it in this job, and return the signer as a party.
 
         Args:
-            sender: The party that uploads the message. It may differ from the author: after the coordinator has lost
-                its storage, each party uploads all messages that it holds, also those of workers that have left.
+            sender: The party that uploads the message. It may differ from the author.
 
         Raises:
             HTTPException: The message does not fit the job (422), or its signer may not send it (403).

@@ -1,17 +1,19 @@
 """Classify stored blobs by their headers, and follow the digests in manifests and indexes.
 
-A message can name any digest, so `retention.py` and `delivery.py` look at a blob before they delete or deliver it.
+A party can mislabel a blob, so `retention.py` and `delivery.py` look at a blob before they delete or deliver it.
 """
 
 from __future__ import annotations
 
 import contextlib
 import json
+import re
 from collections.abc import Iterable
 from typing import Final
 
 from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.coordinator.services.jobs import parse_stored_job_file
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import MAX_INDEX_BYTES, EvidenceIndex
 from sentinel_market.train.config.manifest import CheckpointManifest
@@ -22,6 +24,13 @@ _MICROBATCH_TENSORS: Final = frozenset({"losses", "activation", "input_gradient"
 _GRADIENT_TENSORS: Final = frozenset({"codes", "scales"})
 _CHECKPOINT_TENSORS: Final = frozenset({"weights", "first_moment", "second_moment", "step"})
 _MERGED_TENSORS: Final = frozenset({"merged.codes", "merged.scales"})
+_SAFETENSORS_START: Final = re.compile(rb'.{8}\{"[a-z_]', re.DOTALL)
+"""The size of the header, and the start of its JSON. In a shard, these bytes would be a token id above 6 million."""
+
+
+def may_be_shard(prefix: bytes) -> bool:
+    """Return whether a blob can be raw token ids. All results of training are safetensors files instead."""
+    return bool(prefix) and not _SAFETENSORS_START.match(prefix)
 
 
 def is_microbatch(prefix: bytes) -> bool:
@@ -61,11 +70,27 @@ def list_inputs(coordinator: Coordinator, job: Job) -> set[str]:
     spec = parse_stored_job_file(coordinator.database.jobs.get_file(job.id), job.terms)
     if spec is None:
         return set()
+    return list_initial_inputs(coordinator, job, spec) | list_shards(coordinator, job, spec)
+
+
+def list_initial_inputs(coordinator: Coordinator, job: Job, spec: JobSpec) -> set[str]:
+    """Return the digests of a job's data and starting checkpoint, which must be uploaded before it is accepted."""
     inputs = {spec.data.digest}
-    if spec.data.shards and job.is_accepted:  # Before that, a job has not paid for the memory of this list.
-        prefix = coordinator.blobs.store.read_prefix(job.id, spec.data.digest, DIGEST_BYTES * spec.data.shards)
-        inputs.update(split_digests(prefix))
-    return inputs | expand_indexes(coordinator, job.id, filter(None, [spec.start.checkpoint]))
+    if spec.start.checkpoint:
+        inputs.add(spec.start.checkpoint)
+        data = coordinator.blobs.store.read_prefix(job.id, spec.start.checkpoint, MAX_INDEX_BYTES)
+        with contextlib.suppress(MalformedError):
+            # The manifest's `updates` are left out: nobody needs them, and nobody checks that the submitter has them.
+            inputs.update(CheckpointManifest.from_bytes(data).stages)
+    return inputs
+
+
+def list_shards(coordinator: Coordinator, job: Job, spec: JobSpec) -> set[str]:
+    """Return the digests that a job's data lists as its shards. They are uploaded while the job runs."""
+    if not spec.data.shards or not job.is_accepted:  # An unaccepted job has not paid for the memory of this list.
+        return set()
+    prefix = coordinator.blobs.store.read_prefix(job.id, spec.data.digest, DIGEST_BYTES * spec.data.shards)
+    return set(split_digests(prefix))
 
 
 def expand_indexes(coordinator: Coordinator, job_id: str, indexes: Iterable[str]) -> set[str]:

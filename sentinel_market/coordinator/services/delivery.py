@@ -7,8 +7,8 @@ The job's verifiers read everything, and each party reads its own uploads. Besid
 - a worker reads the activations and gradients that its neighbours have sent to its pipeline stage;
 - admitted verifiers and the network's owner read the evidence of a report.
 
-All else is refused. The feed shows the digests of unpaid blobs, and a worker can name any digest in a message of its
-own. So a blob counts as paid only if a chain of digests leads to it from a record.
+All else is refused. The feed shows the digests of unpaid blobs, so knowing a digest must never be enough. A blob counts
+as paid only if a chain of digests leads to it from a record, and `feeds.py` lets a worker name only its own uploads.
 """
 
 from __future__ import annotations
@@ -21,15 +21,20 @@ from typing import Final
 
 from fastapi import HTTPException
 
-from sentinel_market.coordinator.services.blob_kinds import expand_indexes, is_microbatch, list_inputs
+from sentinel_market.coordinator.services.blob_kinds import (
+    expand_indexes,
+    list_initial_inputs,
+    list_shards,
+    may_be_shard,
+)
 from sentinel_market.coordinator.services.chain_cache import FRESH
 from sentinel_market.coordinator.services.coordinator import Coordinator
-from sentinel_market.coordinator.services.jobs import JobAccess, PaidBlobs
+from sentinel_market.coordinator.services.jobs import JobAccess, JobState, PaidBlobs
 from sentinel_market.coordinator.storage.limits import Role
 from sentinel_market.protocol.market import NO_CHECKPOINT, Job, RoundRecord
 from sentinel_market.protocol.messages import topic_stage
 
-_MICROBATCH_HEADER_BYTES: Final = 4096
+_PREFIX_BYTES: Final = 16
 _RECENT_RECORDS: Final = 4
 """After a loss of the storage, the updates of this many records are looked for again."""
 
@@ -53,20 +58,14 @@ async def require_readable(coordinator: Coordinator, access: JobAccess, digest: 
 
 
 async def _is_stage_input(coordinator: Coordinator, access: JobAccess, digest: str) -> bool:
+    """Return whether a neighbour has sent this blob to one of the worker's pipeline stages."""
     job = access.job
     if job.terms.stages == 1:
         return False
     leases = await coordinator.authorizer.list_workers(job)
     stages = {lease.id.slot % job.terms.stages for lease in leases if lease.key == access.party.address}
-
-    def check() -> bool:
-        topics = coordinator.database.messages.list_tensor_topics(job.id, digest)
-        if stages.isdisjoint(map(topic_stage, topics)):
-            return False
-        # Whoever holds two adjacent stages can send itself any digest, so the content must be a tensor too.
-        return is_microbatch(coordinator.blobs.store.read_prefix(job.id, digest, _MICROBATCH_HEADER_BYTES))
-
-    return await coordinator.blobs.run_in_thread(check)
+    topics = await asyncio.to_thread(coordinator.database.messages.list_tensor_topics, job.id, digest)
+    return any(topic_stage(topic) in stages for topic in topics)
 
 
 async def _is_released(coordinator: Coordinator, access: JobAccess, digest: str) -> bool:
@@ -74,12 +73,16 @@ async def _is_released(coordinator: Coordinator, access: JobAccess, digest: str)
     job, paid = access.job, access.state.paid
     if digest in paid.digests:
         return True
-    if await asyncio.to_thread(coordinator.database.blobs.get_uploader, job.id, digest) == access.party.address:
+    if await asyncio.to_thread(coordinator.database.blobs.has_uploaded, job.id, digest, access.party):
         return True
+    if await _is_shard(coordinator, access, digest):
+        return True
+
     job = await coordinator.chain.get_job(job.id, FRESH) or job
     read_at = time.monotonic()
-    # The workers of a running swarm need no more than this, and must not wait while a long history is read.
-    if (record := await coordinator.chain.get_newest_record(job)) and record.checkpoint not in paid.digests:
+    # Try the newest checkpoint first. A running swarm needs only that, and must not wait while a long history is read.
+    record = await coordinator.chain.get_newest_record(job)
+    if record is not None and record.checkpoint not in paid.digests:
         await coordinator.blobs.run_in_thread(_add_checkpoints, coordinator, job, paid, [record.checkpoint])
     if digest in paid.digests:
         return True
@@ -87,14 +90,27 @@ async def _is_released(coordinator: Coordinator, access: JobAccess, digest: str)
         if paid.listed_at < read_at:  # Requests that wait together share one refresh.
             began_at = time.monotonic()
             job = coordinator.chain.peek_job(job.id) or job
-            await coordinator.blobs.run_in_thread(_refresh, coordinator, job, paid)
+            await coordinator.blobs.run_in_thread(_refresh, coordinator, job, access.state)
             paid.listed_at = began_at
-    return digest in paid.digests
+    return digest in paid.digests or await _is_shard(coordinator, access, digest)
 
 
-def _refresh(coordinator: Coordinator, job: Job, paid: PaidBlobs) -> None:
-    """Add the blobs that the new records pay, and those of earlier records that have arrived late."""
-    paid.digests |= list_inputs(coordinator, job)
+async def _is_shard(coordinator: Coordinator, access: JobAccess, digest: str) -> bool:
+    if digest not in access.state.paid.shards:
+        return False
+    # Training is deterministic. A submitter who has seen the digests of an unpaid run could post the job again, and
+    # list them as shards. So the content must fit too.
+    blobs = coordinator.blobs
+    return may_be_shard(await blobs.run_in_thread(blobs.store.read_prefix, access.job.id, digest, _PREFIX_BYTES))
+
+
+def _refresh(coordinator: Coordinator, job: Job, state: JobState) -> None:
+    """Add the job's inputs, the blobs that new records pay for, and late blobs of earlier records."""
+    paid = state.paid
+    if state.spec is not None:
+        paid.digests |= list_initial_inputs(coordinator, job, state.spec)
+        paid.shards |= list_shards(coordinator, job, state.spec)
+
     recent: list[RoundRecord] = []
     for record in chain(coordinator.chain.client.market.iter_records(job, after=paid.newest_record), paid.recent):
         recent = [*recent, record][:_RECENT_RECORDS]
@@ -110,7 +126,8 @@ def _refresh(coordinator: Coordinator, job: Job, paid: PaidBlobs) -> None:
 
 def _add_checkpoints(coordinator: Coordinator, job: Job, paid: PaidBlobs, checkpoints: Iterable[str]) -> None:
     for checkpoint in checkpoints:
-        if len(digests := expand_indexes(coordinator, job.id, [checkpoint])) > 1:  # Otherwise it has not arrived.
+        digests = expand_indexes(coordinator, job.id, [checkpoint])
+        if len(digests) > 1:  # An absent manifest expands only to itself.
             paid.digests |= digests
 
 
@@ -122,7 +139,8 @@ def _list_paid_updates(coordinator: Coordinator, job: Job, record: RoundRecord) 
     blobs, digests = [], [work.newest_update for work in record.work]
     num_updates = min((work.steps for work in record.work), default=0) if job.terms.rules.runs_ahead else 1
     for _ in range(num_updates):
-        if not (updates := coordinator.database.messages.list_updates(job.id, digests)):
+        updates = coordinator.database.messages.list_updates(job.id, digests)
+        if not updates:
             break
         blobs += [update.blob for update in updates]
         digests = [update.previous for update in updates]

@@ -1,7 +1,7 @@
 """Append to and read the feed of each job, whose positions count from 1.
 
 The parties reach it through `api/jobs.py`. They follow the feed by long polling: a read waits until a new message
-comes. The blobs that a message names must be uploaded first.
+comes. The blobs that a message names must be uploaded first, and a worker must have uploaded them itself.
 
 A new message wakes only the readers of its topic, and they are answered from memory.
 """
@@ -23,7 +23,7 @@ from sentinel_market.coordinator.services.authorization import ALL_ROLES, Author
 from sentinel_market.coordinator.services.blobs import BlobService
 from sentinel_market.coordinator.services.jobs import JobAccess, JobService
 from sentinel_market.coordinator.services.watcher import ChainWatcher
-from sentinel_market.coordinator.storage.limits import max_message_bytes
+from sentinel_market.coordinator.storage.limits import Party, Role, max_message_bytes
 from sentinel_market.coordinator.storage.recent import RecentCache
 from sentinel_market.network.transport.api import MAX_REPORTED_JOBS, FeedResponse
 from sentinel_market.protocol.messages import (
@@ -91,16 +91,26 @@ class FeedService:
         if len(signed.envelope.text) > max_bytes:
             raise HTTPException(413, f"a {message.kind} message of this job may have at most {max_bytes:,} bytes")
         author = await self._authorizer.require_author(job, signed, sender=access.party)
-        missing_blobs = [digest for digest in message.blobs if await self._blobs.get_size(job.id, digest) is None]
-        # A message that is already in the feed may be posted again, even if its blobs have been deleted since.
-        if missing_blobs and not await asyncio.to_thread(self._database.messages.exists, signed):
-            raise HTTPException(409, f"the message names the blob {missing_blobs[0]}; upload that first")
+        for digest in message.blobs:
+            if await self._may_name_blob(job.id, digest, author):
+                continue
+            # A message that is already in the feed may be posted again, even if its blobs have been deleted since.
+            if not await asyncio.to_thread(self._database.messages.exists, signed):
+                raise HTTPException(409, f"the message names the blob {digest}; its author must upload that first")
         limits = self._jobs.get_limits(access, author)
         topic = find_topic(message, job.terms.stages)
         keeps_updates = not job.terms.rules.merges_updates or (spec is not None and spec.rounds.keep_history)
         expires = isinstance(message, TensorMessage) or (isinstance(message, UpdateMessage) and not keeps_updates)
         append = self._database.messages.append
         self.note_message(await asyncio.to_thread(append, signed, author, limits, topic=topic, expires=expires))
+
+    async def _may_name_blob(self, job_id: str, digest: str, author: Party) -> bool:
+        if await self._blobs.get_size(job_id, digest) is None:
+            return False
+        if author.role is Role.VERIFIER:  # It may download every blob anyway.
+            return True
+        # Otherwise a worker could sign its predecessor's unpaid updates again, be paid, and so have them released.
+        return await asyncio.to_thread(self._database.blobs.has_uploaded, job_id, digest, author)
 
     def note_message(self, message: NewMessage) -> None:
         """Cache a committed message, and wake its readers. Duplicates and reordering are harmless."""

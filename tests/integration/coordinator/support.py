@@ -201,6 +201,11 @@ class Server:
         stage = self.client(party).put_blob(job.id, tensor_file("weights", "first_moment", "second_moment", "step"))
         return self.client(party).put_blob(job.id, CheckpointManifest(stages=(stage,)).to_bytes()), stage
 
+    def copy_blob(self, party: Party, job: PostedJob, digest: str) -> str:
+        """Let a party upload the bytes of a stored blob too, so that it may name the blob."""
+        data = self.client(job.parties.verifiers[0]).get_blob(job.id, digest, max_bytes=10**7)
+        return self.client(party).put_blob(job.id, data)
+
     def list_stored(self) -> list[str]:
         """Return the names of all that is in the blob store, finished or not."""
         folder = self.running.settings.directory / "blobs"

@@ -40,7 +40,7 @@ def test_each_kind_of_message_is_taken_only_from_its_role(parties: Parties, serv
     job.claim(other_worker, 1)
     verifier, judge = parties.verifiers[0], parties.judge
     sender = server.client(parties.submitter)
-    blob = sender.put_blob(job.id, b"blob")
+    blob = server.client(worker).put_blob(job.id, b"blob")
     record = job.build_record(checkpoint=blob)
     report = job.report(lease, evidence=blob)
     authors = [

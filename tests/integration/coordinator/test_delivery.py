@@ -10,8 +10,10 @@ import pytest
 
 from sentinel_market.coordinator.app import get_openapi_schema
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import EvidenceIndex, StepEvidence, open_envelope
-from tests.integration.coordinator.support import Parties, PostedJob, Server, tensor_file, wait_until
+from sentinel_market.protocol.messages import EvidenceIndex, StepEvidence, open_envelope, sign_message
+from sentinel_market.train.config.manifest import with_manifest
+from sentinel_market.utils.blobs import digest_blob
+from tests.integration.coordinator.support import Parties, PostedJob, Server, get_status, tensor_file, wait_until
 from tests.support.jobs_on_chain import send_record
 from tests.support.localnet import Party
 from tests.unit.coordinator.support import DATA, DIGEST, make_spec
@@ -105,14 +107,72 @@ def test_a_stage_reads_only_its_own_inputs(pipeline: Pipeline) -> None:
     assert pipeline.list_readers(gradient) == {"stage 1", "stage 0", "verifier"}
 
 
-def test_naming_an_unpaid_update_in_ones_own_messages_does_not_deliver_it(pipeline: Pipeline) -> None:
-    _, victims_blob = pipeline.post_update(2, 1)
-    pipeline.server.post(pipeline.workers[0], pipeline.job.tensor(pipeline.leases[0], victims_blob))
-    paid, _ = pipeline.post_update(0, 0)
-    pipeline.post_update(0, 0, blob=victims_blob)
-    pipeline.pay([paid, DIGEST, DIGEST], steps=1)
+def test_a_successor_cannot_buy_unpaid_training_by_signing_its_messages_again(pipeline: Pipeline) -> None:
+    job, server = pipeline.job, pipeline.server
+    victim, thief, _ = pipeline.workers
+    _, victims_blob = pipeline.post_update(0, 0)
+    job.leave(victim, pipeline.leases[0])
+    pipeline.leases[0] = job.claim(thief, 0)
+    job.close_round(roster=pipeline.leases)
+    copy = job.update(pipeline.leases[0], victims_blob)
 
+    status = get_status(server.post, thief, copy)
+    pipeline.pay([sign_message(thief.key, copy).digest, DIGEST, DIGEST], steps=1)
+
+    assert pipeline.list_readers(victims_blob) == {"verifier"}
+    assert status == 409
+
+
+def test_a_successor_that_computes_the_same_bytes_may_name_and_read_them(pipeline: Pipeline) -> None:
+    data = tensor_file("codes", "scales")
+    pipeline.upload(pipeline.workers[0], data)
+    _, blob = pipeline.post_update(1, 0, blob=pipeline.upload(pipeline.workers[1], data))
+
+    assert pipeline.list_readers(blob) == {"stage 0", "stage 1", "verifier"}
+
+
+def test_an_upload_of_other_bytes_under_a_known_digest_proves_nothing(pipeline: Pipeline) -> None:
+    job, server, thief = pipeline.job, pipeline.server, pipeline.workers[0]
+    _, victims_blob = pipeline.post_update(2, 0)
+    url = f"{server.url}/jobs/{job.id}/blobs/{victims_blob}"
+
+    assert httpx.put(url, content=b"?", headers=server.headers(thief), trust_env=False, timeout=60).status_code == 422
+    assert get_status(server.post, thief, job.update(pipeline.leases[0], victims_blob)) == 409
+
+
+@pytest.mark.parametrize("tensor_name", ["codes", "activation"])
+def test_naming_an_unpaid_blob_as_a_neighbours_input_does_not_deliver_it(pipeline: Pipeline, tensor_name: str) -> None:
+    victims_blob = pipeline.upload(pipeline.workers[2], tensor_file(tensor_name))
+    message = pipeline.job.tensor(pipeline.leases[0], victims_blob)
+
+    assert get_status(pipeline.server.post, pipeline.workers[0], message) == 409
     assert pipeline.list_readers(victims_blob) == {"stage 2", "verifier"}
+
+
+@pytest.mark.parametrize("named_as", ["shard", "merged update"])
+def test_a_submitter_cannot_declare_future_work_an_input(parties: Parties, server: Server, named_as: str) -> None:
+    """Training is deterministic, so an unpaid first try reveals the digests that a second job will produce."""
+    shard, state, update = bytes(64), tensor_file("weights"), tensor_file("codes", "scales")
+    shards = [shard, update] if named_as == "shard" else [shard]
+    data = bytes.fromhex("".join(map(digest_blob, shards)))
+    start = with_manifest([state], [digest_blob(update)] if named_as == "merged update" else [])
+    spec = make_spec()
+    spec = replace(
+        spec,
+        data=replace(spec.data, digest=digest_blob(data), size=len(data), shards=len(shards)),
+        start=replace(spec.start, checkpoint=digest_blob(start[-1])),
+    )
+    job = parties.post_job(terms={"job_file": spec.digest()})
+    job.claim(parties.workers[0], 0)
+    submitter, worker = server.client(parties.submitter), server.client(parties.workers[0])
+    submitter.put_job_file(job.id, spec.to_bytes())
+    inputs = {submitter.put_blob(job.id, blob): blob for blob in (data, shard, *start)}
+    for digest, blob in inputs.items():
+        assert worker.get_blob(job.id, digest, max_bytes=999) == blob
+
+    unpaid = worker.put_blob(job.id, update)
+
+    assert get_status(lambda: submitter.get_blob(job.id, unpaid, max_bytes=999)) == 403
 
 
 def test_a_report_opens_only_its_evidence_and_only_to_verifiers_and_the_owner(pipeline: Pipeline) -> None:

@@ -23,6 +23,7 @@ def test_a_topic_has_the_inputs_and_the_updates_of_one_stage_in_one_run(parties:
     job, (left, right, _) = parties.post_job(stages=2), parties.workers
     first, second = job.claim(left, 0), job.claim(right, 1)
     blob = server.client(left).put_blob(job.id, b"a tensor")
+    server.copy_blob(right, job, blob)
 
     def read(topic: str, wait: float = 0) -> list[object]:
         return [signed.envelope for signed in server.client(right).read_feed(job.id, topic=topic, wait=wait).messages]

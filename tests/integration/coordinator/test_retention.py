@@ -24,6 +24,7 @@ def test_a_record_deletes_only_the_tensors_that_it_has_passed(parties: Parties, 
     client = server.client(worker)
     passed, current, repeated, also_an_update = (client.put_blob(job.id, tensor_file("activation")) for _ in range(4))
     others = [server.client(parties.submitter).put_blob(job.id, DATA), *server.put_checkpoint(worker, job)]
+    client.put_blob(job.id, DATA)
     for blob in (passed, repeated, also_an_update, *others):
         server.post(worker, job.tensor(roster[0], blob, cursor=1))
     for blob in (current, repeated):
@@ -59,15 +60,12 @@ def test_a_worker_that_keeps_its_neighbours_blob_alive_is_charged_for_it(
     roster = [job.claim(honest, 0), job.claim(hog, 1)]
     client = server.client(honest)
     recorded = client.put_blob(job.id, tensor_file("activation") + bytes(900_000))
-    unpaid = client.put_blob(job.id, tensor_file("codes"))
     server.post(honest, job.tensor(roster[0], recorded))
-    for blob, cursor in ((recorded, 20), (unpaid, 0), (unpaid, 20)):
-        server.post(hog, job.tensor(roster[1], blob, cursor))
+    server.post(hog, job.tensor(roster[1], server.copy_blob(hog, job, recorded), cursor=20))
     job.close_round(cursor=1, roster=roster)
 
     wait_until(lambda: get_status(client.put_blob, job.id, bytes(900_000)) == 200)
     assert get_status(server.client(hog).put_blob, job.id, bytes(900_001)) == 413
-    assert get_status(lambda: server.client(hog).get_blob(job.id, unpaid, max_bytes=10**6)) == 403
 
 
 @pytest.mark.parametrize("is_verifier", [False, True])
@@ -86,12 +84,12 @@ def test_whoever_keeps_the_old_blobs_of_others_from_being_deleted_is_charged_for
     old, unnamed, new = (server.put_checkpoint(verifier, job) for _ in range(3))
     for manifest, _ in (old, unnamed):
         server.post(verifier, job.vote(job.build_record(checkpoint=manifest, cursor=2)))
-    for blob in (activation, update, unpaid, old[0]):
+    for blob in (activation, update, old[0]):
         if is_verifier:
             server.post(liar, job.finding(roster[0], evidence=blob))
         else:
-            server.post(neighbour, job.update(roster[1], blob, cursor=20))
-    server.post(neighbour, job.update(roster[1], unpaid))
+            server.post(neighbour, job.update(roster[1], server.copy_blob(neighbour, job, blob), cursor=20))
+    assert get_status(server.post, neighbour, job.update(roster[1], unpaid)) == 409
 
     job.close_round(checkpoint=new[0], cursor=6, roster=roster)
 
@@ -124,7 +122,7 @@ def test_a_later_checkpoint_replaces_the_history_once_it_has_arrived(
     # A hostile worker and a hostile verifier name what they would like to have deleted.
     hostile = client.put_blob(job.id, CheckpointManifest(stages=(data, evidence, new_update, newest[1])).to_bytes())
     for cursor, blob in ((5, old_update), (6, new_update), (0, data), (0, evidence), (0, best[1])):
-        server.post(worker, job.update(lease, blob, cursor))
+        server.post(worker, job.update(lease, server.copy_blob(worker, job, blob), cursor))
     for checkpoint, cursor in ((best[0], 2), (old[0], 4), (hostile, 4), (late, 6), (newest[0], 8)):
         server.post(verifier, job.vote(job.build_record(checkpoint=checkpoint, cursor=cursor)))
     server.post(verifier, job.held_out(old[0], 4, 0))  # No other verifier agrees.
@@ -136,7 +134,7 @@ def test_a_later_checkpoint_replaces_the_history_once_it_has_arrived(
         job.close_round(checkpoint=checkpoint, cursor=cursor, roster=[lease])
         for _ in range(2):
             activation = client.put_blob(job.id, tensor_file("activation"))
-            server.post(worker, job.tensor(lease, activation))
+            server.post(worker, job.tensor(lease, server.copy_blob(worker, job, activation)))
             job.close_round(checkpoint=checkpoint, cursor=cursor, roster=[lease])
             wait_until(lambda blob=activation: not client.has_blob(job.id, blob))  # type: ignore[misc]
 

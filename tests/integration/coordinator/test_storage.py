@@ -94,6 +94,7 @@ def test_neither_a_stranger_nor_a_worker_pushes_out_data(parties: Parties, start
 
     assert get_status(server.client(parties.outsider).put_blob, job.id, bytes(3_000_000)) == 403
     count_taken(lambda _: server.client(parties.outsider).put_blob(own_job.id, secrets.token_bytes(200_000)))
+    server.copy_blob(hog, job, data)
     assert count_taken(lambda index: server.post(hog, job.update(lease, data, loss=index))) == 20
     assert count_taken(lambda _: server.client(hog).put_blob(job.id, secrets.token_bytes(200_000))) == 4
     job.leave(hog, lease)
@@ -306,14 +307,12 @@ def test_a_restart_keeps_the_feed_the_blobs_and_the_counts(parties: Parties, sta
     assert get_status(client.put_blob, job.id, bytes(900_001)) == 413
 
 
-def test_after_a_loss_of_storage_any_party_uploads_everything_again(parties: Parties, server: Server) -> None:
+def test_after_a_loss_of_storage_the_parties_upload_everything_again(parties: Parties, server: Server) -> None:
     job, verifier = parties.post_job(), parties.verifiers[0]
-    departed, worker, _ = parties.workers
-    lease = job.claim(departed, 0)
-    update = server.post(departed, job.update(lease, server.client(departed).put_blob(job.id, b"update")))
+    worker = parties.workers[0]
+    lease = job.claim(worker, 0)
+    update = server.post(worker, job.update(lease, server.client(worker).put_blob(job.id, b"update")))
     held_out = server.post(verifier, job.held_out())
-    job.leave(departed, lease)
-    job.claim(worker, 0)
     client = server.client(worker)
     before = client.read_feed(job.id)
 

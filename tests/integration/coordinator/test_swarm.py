@@ -41,7 +41,10 @@ class Swarm:
     def send(self, slot: int, *, blob: str = "", loss: int = 1, **changes: Any) -> str:
         """Post a worker's update of this round, and return the digest of its blob."""
         worker, replica = self.workers[slot], self.plan.find_replica(self.leases[slot])
-        blob = blob or self.server.client(worker).put_blob(self.job.id, tensor_file("codes", "losses.steps"))
+        if blob:
+            self.server.copy_blob(worker, self.job, blob)
+        else:
+            blob = self.server.client(worker).put_blob(self.job.id, tensor_file("codes", "losses.steps"))
         update = self.job.update(self.leases[slot], blob, replica.cursor, loss=loss * 10**6)
         update = update.model_copy(update={"run": replica.run, "replica": replica.replica} | changes)
         self.sent[slot] = open_envelope(self.server.post(worker, update)).digest
@@ -112,7 +115,7 @@ def test_workers_updates_go_with_their_round_and_merged_ones_with_a_later_checkp
 
     wait_until(lambda: swarm.has(late, paid) == [False, False])
     assert all(swarm.has(again, pinned, *first))
-    assert not swarm.may_read(parties.workers[0], pinned)
+    assert not swarm.may_read(parties.submitter, pinned)
 
     swarm.close_round(second[0], 1)
     swarm.send(0)

@@ -79,6 +79,8 @@ class ScriptedJob:
             client.post_message(self.job_id, sign_message(party.key, message).envelope)
 
     def update(self, cursor: int, loss: int, *, signer: Party | None = None, run: str = "") -> None:
+        with self.market.connect(self.worker) as client:
+            blob = client.put_blob(self.job_id, b"update")
         message = UpdateMessage(
             job=self.job_id,
             worker=self.lease,
@@ -87,7 +89,7 @@ class ScriptedJob:
             cursor=cursor,
             previous=self.job_id,
             claim=CLAIM,
-            blob=self.market.client.put_blob(self.job_id, b"update"),
+            blob=blob,
             loss=to_micronats(loss),
             compute_ms=1,
         )

@@ -101,9 +101,10 @@ def test_a_read_only_database_is_noticed_at_the_start(location: Path | str) -> N
             upgrade_schema(connection)
 
 
-def test_a_database_of_a_newer_program_is_refused(location: Path | str) -> None:
+@pytest.mark.parametrize("revision", ["0007", "9999"])
+def test_a_database_with_an_unknown_schema_is_refused(location: Path | str, revision: str) -> None:
     Database(location).close()
     with connect(location) as connection:
-        connection.exec_driver_sql("UPDATE alembic_version SET version_num = '9999'")
-    with pytest.raises(ConfigError, match="9999"):
+        connection.exec_driver_sql(f"UPDATE alembic_version SET version_num = '{revision}'")
+    with pytest.raises(ConfigError, match=revision):
         Database(location)

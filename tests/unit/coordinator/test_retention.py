@@ -5,7 +5,12 @@ from __future__ import annotations
 import safetensors.torch
 import torch
 
-from sentinel_market.coordinator.services.blob_kinds import is_microbatch, is_part_of_checkpoint, is_update
+from sentinel_market.coordinator.services.blob_kinds import (
+    is_microbatch,
+    is_part_of_checkpoint,
+    is_update,
+    may_be_shard,
+)
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.codecs.gradients import BLOCK_SIZE, quantize_gradient
 from sentinel_market.train.engine.gradient import MicrobatchOutput
@@ -38,3 +43,16 @@ def test_updates_and_checkpoints_are_told_apart() -> None:
         merged = encode_merged(quantize_gradient(ones, bits))
         assert is_part_of_checkpoint(merged)
         assert not is_update(merged)
+
+
+def test_no_result_of_training_passes_for_a_shard() -> None:
+    ones = torch.ones(BLOCK_SIZE)
+    assert not may_be_shard(Checkpoint(weights=ones, first_moment=ones, second_moment=ones, step=0).to_bytes())
+    assert not may_be_shard(encode_update(Update((MicrobatchOutput(losses=ones),), quantize_gradient(ones, 2))))
+    assert not may_be_shard(encode_merged(quantize_gradient(ones, 2)))
+    assert not may_be_shard(save_output(MicrobatchOutput(activation=ones)))
+
+
+def test_a_shard_may_begin_with_the_token_whose_bytes_open_a_json_object() -> None:
+    tokens = torch.tensor([80, 0, int.from_bytes(b'{"', "little"), 7], dtype=torch.int32)
+    assert may_be_shard(tokens.numpy().tobytes())

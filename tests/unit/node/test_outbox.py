@@ -6,8 +6,15 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
+from sentinel_market.node.clock import Clock
 from sentinel_market.node.outbox import Outbox, read_blob
+from sentinel_market.protocol.messages import sign_message
+from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.utils.blobs import digest_blob
+from tests.support.in_memory import MemoryCoordinator, Storage
+from tests.unit.coordinator.support import make_spec, make_update
 
 
 class HeldCoordinator:
@@ -82,3 +89,19 @@ def test_a_damaged_blob_makes_way_for_a_good_copy(tmp_path: Path) -> None:
     path.write_bytes(b"damaged")
     assert read_blob(tmp_path, path.name) is None
     assert not path.exists()
+
+
+def test_a_large_update_is_uploaded_although_a_predecessor_has_stored_the_same_bytes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sentinel_market.node.outbox._LARGE_BLOB_BYTES", 0)
+    storage = Storage(make_spec(), Clock())
+    digest = MemoryCoordinator(storage, "predecessor").put_blob("job", b"update")
+    key = SigningKey(b"1" * 32)
+    signed = sign_message(key, make_update(0, 1).model_copy(update={"blob": digest}))
+    outbox = Outbox(MemoryCoordinator(storage, key.address), "job", tmp_path)
+    outbox.add("step", blobs=[b"update"], envelope=signed.envelope)
+
+    outbox.upload_next("feed")
+
+    assert storage.feed == [signed]

@@ -36,15 +36,15 @@ def upgrade_schema(connection: Connection) -> None:
     """Create or migrate the tables. The caller's transaction must exclude other coordinators.
 
     Raises:
-        ConfigError: A newer program has migrated the database.
+        ConfigError: The schema is newer than this program, or older than its first revision.
     """
     scripts = ScriptDirectory(_DIRECTORY)
     context = MigrationContext.configure(connection)
     revision, head = context.get_current_revision(), scripts.get_current_head()
     if revision is not None and revision not in {script.revision for script in scripts.walk_revisions()}:
         raise ConfigError(
-            f"the coordinator's database has schema {revision}, and this program knows only those up to {head}; "
-            "install the newer version again, or restore a backup from before the upgrade"
+            f"the coordinator's database has schema {revision}, which this program cannot migrate to {head}; "
+            "run the version that wrote it, or let its jobs end and start with an empty database"
         )
     if revision is None:
         METADATA.create_all(connection)

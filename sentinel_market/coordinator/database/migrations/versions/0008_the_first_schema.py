@@ -1,6 +1,6 @@
-"""The first schema. The revisions before this one belonged to networks with other contracts."""
+"""The first schema. Databases with a lower revision number cannot be migrated."""
 
-revision = "0004"
+revision = "0008"
 down_revision = None
 
 
