@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final
-from unittest import mock
 
 import torch
 from torch import Tensor
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from sentinel_market.train.compute import kernels, products
+from sentinel_market.train.compute import kernels
 
 _PRODUCTS: Final = (torch.ops.aten.mm.default, torch.ops.aten.bmm.default, torch.ops.aten.addmm.default)
 
@@ -41,11 +39,4 @@ def rounded_products(dtype: torch.dtype) -> Iterator[None]:
     With bf16, that is a lower bound of the error of autocast. Ties in `topk` are broken as in the portable class.
     """
     with sdpa_kernel(SDPBackend.MATH), _ReferenceMode(dtype):
-        yield
-
-
-@contextmanager
-def coarse_rounding(width: int) -> Iterator[None]:
-    """Make the eager portable class round the vectors of a model of this width as coarsely as those of width 4,096."""
-    with mock.patch.object(products, "_MAX_NORM", products._MAX_NORM * math.sqrt(width / 4096)):
         yield

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import tempfile
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -26,8 +25,6 @@ from sentinel_market.train.models.base_model import identify_weights, require_ba
 
 REAL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 _COMMANDS = Path(__file__).parents[2] / "examples" / "commands"
-_MAX_EXAMPLE_CHARACTERS = 330
-_HELD_OUT_EXAMPLES = 24
 
 
 @dataclass(frozen=True)
@@ -100,24 +97,3 @@ def commands_workload(steps: int, *, seed: int = 0) -> Workload:
     corpus = prepare(train, AutoTokenizer.from_pretrained(folder), max_seq_len=256, held_out=held_out).corpus
     config = make_training_config(learning_rate=1e-3, steps=steps, batch_size=4, microbatch_size=4, seed=seed)
     return Workload(store_weights(replace(section, seq_len=corpus.seq_len)), corpus, config)
-
-
-def gsm8k_workload(path: Path, steps: int) -> tuple[Workload, Path]:
-    """Return LoRA of rank 16 on SmolLM2 with the short examples of GSM8K's `train.jsonl`, and the model's folder."""
-    from transformers import AutoTokenizer
-
-    section, folder = resolve_model(ModelSection(name=REAL_MODEL))
-    examples = [json.loads(line) for line in path.read_text(encoding="utf-8").splitlines()]
-    lines = [
-        json.dumps({"prompt": example["question"], "completion": example["answer"]})
-        for example in examples
-        if len(example["question"]) + len(example["answer"]) < _MAX_EXAMPLE_CHARACTERS
-    ]
-    with tempfile.TemporaryDirectory() as directory:
-        train, held_out = Path(directory, "train.jsonl"), Path(directory, "held_out.jsonl")
-        train.write_text("\n".join(lines[_HELD_OUT_EXAMPLES:]), encoding="utf-8")
-        held_out.write_text("\n".join(lines[:_HELD_OUT_EXAMPLES]), encoding="utf-8")
-        tokenizer = AutoTokenizer.from_pretrained(folder)
-        corpus = prepare(str(train), tokenizer, max_seq_len=256, held_out=str(held_out)).corpus
-    config = make_training_config(learning_rate=5e-4, steps=steps, batch_size=2, microbatch_size=1)
-    return Workload(store_weights(replace(section, seq_len=corpus.seq_len)), corpus, config), folder
