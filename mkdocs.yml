@@ -32,6 +32,7 @@ nav:
       - Architecture: architecture.md
       - Verification: verification.md
       - Security and limits: security.md
+      - Benchmarks: benchmarks.md
       - Comparison with other projects: comparison.md
   - Troubleshooting: troubleshooting.md
   - Reference:
