@@ -79,7 +79,8 @@ async def get_health(*, coordinator: CoordinatorDep, gateway: GatewayDep, contex
     await asyncio.to_thread(coordinator.database.check_health)
     await coordinator.blobs.get_size(_ABSENT_DIGEST, _ABSENT_DIGEST)
     coordinator.blobs.require_room(0)
-    if seconds := await asyncio.to_thread(coordinator.stalls.measure_halt):
+    seconds = await asyncio.to_thread(coordinator.stalls.measure_halt)
+    if seconds:
         raise HTTPException(503, f"the chain has had no new block for {seconds} s")
     return Health(ok=True)
 

@@ -59,7 +59,8 @@ def build_schema(router: APIRouter) -> dict[str, Any]:
     models = schema["components"]["schemas"]
     for operations in schema["paths"].values():
         for operation in operations.values():
-            if body := operation.get("requestBody", {}).get("content", {}).get("application/json"):
+            body = operation.get("requestBody", {}).get("content", {}).get("application/json")
+            if body:
                 model = body["schema"]
                 models.update(model.pop("$defs", {}) | {model["title"]: model})
                 body["schema"] = {"$ref": f"#/components/schemas/{model['title']}"}

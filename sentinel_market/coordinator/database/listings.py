@@ -39,7 +39,7 @@ class ListingRepository:
         self._upsert = insert.on_conflict_do_update(index_elements=["account", "role"], set_=changes)
 
     def put(self, listing: Listing, *, expires_at: int) -> None:
-        """Insert or renew a listing. One that had expired loses its seniority."""
+        """Insert or renew a listing. A listing that had expired moves to the end of the list."""
         row = {"account": listing.account, "role": listing.role, "text": listing.to_bytes().decode()}
         with self._engine.begin() as connection:
             connection.execute(self._upsert, {**row, "listed_at": expires_at, "expires_at": expires_at})

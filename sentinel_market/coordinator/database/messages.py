@@ -133,7 +133,7 @@ class MessageRepository:
         return set(self._engine.fetch_column(query))
 
     def list_updates(self, job_id: str, digests: Collection[str]) -> list[UpdateMessage]:
-        """Return the updates among the messages with these digests, but for those whose blobs are released."""
+        """Return the updates among the messages with these digests, unless their blobs have been released."""
         query = select(MESSAGES.c.kind, MESSAGES.c.blob, MESSAGES.c.text).where(
             MESSAGES.c.job == job_id, MESSAGES.c.digest.in_(digests)
         )
@@ -145,7 +145,7 @@ class MessageRepository:
         return self._engine.fetch_column(_SELECT_TENSOR_TOPICS, {"job": job_id, "blob": digest})
 
     def find_holders(self, job_id: str, digests: Iterable[str]) -> dict[str, Party]:
-        """Return the author of the first message to which each of these blobs is still attached, if there is one."""
+        """For each of these blobs that a message still names, return the author of the first such message."""
         query = select(MESSAGES.c.kind, MESSAGES.c.party).where(_NAMES_BLOB)
         first = query.order_by(MESSAGES.c.position + 0).limit(1)  # `+ 0` keeps SQLite from scanning the whole feed.
         with self._engine.begin() as connection:

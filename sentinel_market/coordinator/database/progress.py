@@ -46,8 +46,7 @@ class ProgressRepository:
     ) -> list[tuple[int, float]]:
         """Return a single replica's training loss or reward, downsampled to evenly spaced points.
 
-        A point is a number of steps, and the last one's value in millionths. If a step was done twice, the later value
-        counts.
+        A point is a step's number and its value in millionths. If a step was done twice, the later value counts.
         """
         has_value = (MESSAGES.c.job == job_id, MESSAGES.c.kind == "update", MESSAGES.c[metric].is_not(None))
         with self._engine.begin() as connection:
@@ -70,14 +69,15 @@ class ProgressRepository:
             MESSAGES.c.job == job_id, MESSAGES.c.digest.in_(digests)
         )
         stated = {digest: value for digest, value in self._engine.fetch(query) if value is not None}
-        return [
-            (entry.steps, statistics.fmean(values))
-            for entry in rounds
-            if (values := [stated[digest] for digest in entry.updates if digest in stated])
-        ]
+        points = []
+        for entry in rounds:
+            values = [stated[digest] for digest in entry.updates if digest in stated]
+            if values:
+                points.append((entry.steps, statistics.fmean(values)))
+        return points
 
     def list_held_out_points(self, job: Job, limit: int) -> list[HeldOutPoint]:
-        """Return the evaluations on which a threshold of verifiers agree, from at most `limit` messages of each."""
+        """Return the evaluations on which enough verifiers agree. At most `limit` messages per verifier are read."""
         reports = [
             (verifier, HeldOutLossMessage.model_validate_json(text))
             for account in job.terms.verifiers

@@ -34,7 +34,7 @@ class StatusRepository:
             return True
 
     def add(self, job_id: str, stored: StoredStatus, *, worker_keys: Collection[str]) -> None:
-        """Store the first status of a key, and delete those that it supersedes. `worker_keys` always keep theirs."""
+        """Store a key's first status, and delete superseded statuses, except for the keys in `worker_keys`."""
         columns = _to_columns(stored)
         statement = (
             self._engine.build_insert(STATUSES)
@@ -75,7 +75,8 @@ def _list_superseded(newest_first: list[StoredStatus], worker_keys: Collection[s
         role, account = stored.status.role, stored.status.account
         if role == "worker" and stored.key in worker_keys:
             continue
-        if account in accounts[role] or (role == "worker" and len(accounts[role]) >= MAX_SKIPPING_WORKERS):
+        has_too_many_workers = role == "worker" and len(accounts[role]) >= MAX_SKIPPING_WORKERS
+        if account in accounts[role] or has_too_many_workers:
             superseded.append(stored.key)
         else:
             accounts[role].add(account)

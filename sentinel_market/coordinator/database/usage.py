@@ -138,7 +138,7 @@ def charge_submitter(connection: Connection, job_id: str, size: int) -> None:
 
 
 def charge_party(connection: Connection, job_id: str, party: Party, *, usage: Usage) -> None:
-    """Add to the usage of a party, and to that of the job's submitter. A negative size frees space."""
+    """Add to a party's usage, and to the total of the job's submitter. A negative size frees space."""
     charge_submitter(connection, job_id, usage.size)
     parameters = {
         "job_id": job_id,

@@ -69,7 +69,9 @@ class GuardedHttpProtocol(H11Protocol):
 
     def is_overdue(self, now: float) -> bool:
         """Return whether the client has timed out, in sending its next request or in reading a response."""
-        return now > self._write_deadline or (now > self.idle_deadline and not self._is_serving())
+        if now > self._write_deadline:
+            return True
+        return now > self.idle_deadline and not self._is_serving()
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         """Wrap the transport, so that `close` is delayed while the client is still sending a body.
@@ -215,7 +217,8 @@ class Listener:
                 except OSError:  # The process has no file descriptor left.
                     await asyncio.sleep(0.1)
                     continue
-                if connection := self._admit(accepted, classify_peer(peer[0], self._settings)):
+                connection = self._admit(accepted, classify_peer(peer[0], self._settings))
+                if connection:
                     task = loop.create_task(self._serve(connection, create_http))
                     self._tasks.add(task)
                     task.add_done_callback(self._tasks.discard)
@@ -223,7 +226,8 @@ class Listener:
             sweeper.cancel()
 
     def _admit(self, accepted: socket.socket, client: ClientAddress) -> _Connection | None:
-        if reason := self._check_limits(client):
+        reason = self._check_limits(client)
+        if reason:
             self._metrics.refusals.labels(reason).inc()
             accepted.close()
             return None

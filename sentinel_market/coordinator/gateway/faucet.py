@@ -106,7 +106,7 @@ class Faucet:
         self._paid_at.setdefault(account, now)
 
     def _read_refill(self) -> FaucetKey:
-        """Return the last refill that `network up` has noted in the key's file. It warns if that cannot be read."""
+        """Return the last refill from the key's file. If the file is unreadable, keep the previous value."""
         with suppress(ConfigError, OSError):
             self._refill = FaucetKey.load(self._key_file)
         return self._refill

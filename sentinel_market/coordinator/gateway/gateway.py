@@ -30,7 +30,7 @@ _SPEED_TEST_BYTES_PER_HOUR: Final = 32 * MAX_SPEED_TEST_BYTES
 
 @dataclass
 class RequestContext:
-    """The per-request state for rate limits and metrics. The byte counts are those of the bodies."""
+    """The per-request state for rate limits and metrics. The byte counts exclude the headers."""
 
     client: ClientAddress
     is_party: bool = False

@@ -66,7 +66,8 @@ class GatewayMiddleware:
                 context.sent_bytes += len(message.get("body", b""))
             await _send_in_chunks(send, message)
 
-        if exceeded_limit := self._check_limits(client):
+        exceeded_limit = self._check_limits(client)
+        if exceeded_limit:
             self._gateway.metrics.refusals.labels(exceeded_limit).inc()
             await asyncio.sleep(_REFUSAL_DELAY_SECONDS)
             text = "too many requests come from your address; try again in some seconds"

@@ -40,7 +40,7 @@ ALL_ROLES: Final = frozenset(Role)
 _MAX_FORMER_WORKERS: Final = 64
 """Besides the newest lease of each slot, this many earlier ones are searched for a key."""
 _ACCOUNT_MAX_AGE_SECONDS: Final = 220
-"""An idle worker costs a read of the chain with every fourth renewal of its listing."""
+"""With this age, only every fourth renewal of an idle worker's listing reads its account from the chain."""
 
 
 class Authorizer:
@@ -130,8 +130,12 @@ class Authorizer:
         holders = job.holders
         leases = list(holders.values())
         record = None if job.has_ended else await self._chain.get_newest_record(job)
-        for member in () if record is None else record.roster:
-            lease = None if member in holders else await self._get_lease(job, member)
+        if record is None:
+            return leases
+        for member in record.roster:
+            if member in holders:
+                continue
+            lease = await self._get_lease(job, member)
             if lease is not None and not lease.dropped and not lease.slashed:
                 leases.append(lease)
         return leases
@@ -143,10 +147,13 @@ class Authorizer:
     async def _require(
         self, job: Job, check: Callable[[Job, float | None], Awaitable[T | None]], refusal: str
     ) -> tuple[Job, T]:
-        if result := await check(job, None):
+        """Run a check on cached chain state, and again on fresh state before refusing."""
+        result = await check(job, None)
+        if result:
             return job, result
         job = await self._chain.get_job(job.id, FRESH) or job
-        if result := await check(job, FRESH):
+        result = await check(job, FRESH)
+        if result:
             return job, result
         raise HTTPException(403, refusal)
 
@@ -165,10 +172,12 @@ class Authorizer:
             return Party(Role.WORKER, key)
         if Role.JUDGE in roles and await self._is_verifier(token, max_age) and await self._is_reported(job):
             return Party(Role.JUDGE, account)
-        if Role.READER in roles:
-            is_former_worker = await self._find_lease(job, key) is not None
-            if is_former_worker or (await self._is_owner(token, max_age) and await self._is_reported(job)):
-                return Party(Role.READER, key)
+        if Role.READER not in roles:
+            return None
+        if await self._find_lease(job, key) is not None:  # A former worker may read why it was dropped.
+            return Party(Role.READER, key)
+        if await self._is_owner(token, max_age) and await self._is_reported(job):
+            return Party(Role.READER, key)
         return None
 
     async def _find_author(

@@ -82,8 +82,8 @@ class Coordinator:
                     async for notification in notifications:
                         if isinstance(notification, NewMessage):
                             self.feeds.note_message(notification)
-                        elif (state := self.jobs.states.get(notification.job)) is not None:
-                            note_status(state, notification)
+                        elif notification.job in self.jobs.states:
+                            note_status(self.jobs.states[notification.job], notification)
             except Exception as error:  # noqa: BLE001
                 # No failure of the database may end this task.
                 if is_connected:

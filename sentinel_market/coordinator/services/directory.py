@@ -49,7 +49,8 @@ class DirectoryService:
         self._open_jobs_lock = asyncio.Lock()
         self._watching_lock = asyncio.Lock()
         self._closed_jobs: set[str] = set()
-        self._instances: dict[tuple[str, str], tuple[str, str]] = {}  # The last two of each account and role.
+        # For each account and role, the ids of the last two processes that have sent its listing.
+        self._instances: dict[tuple[str, str], tuple[str, str]] = {}
         self._is_stopping = False
 
     def end_long_polls(self) -> None:
@@ -149,7 +150,8 @@ def select_listed(job_ids: list[str], *, turn: int) -> list[str]:
         return job_ids
     half = MAX_OPEN_JOBS // 2
     older = job_ids[:-half]
-    start = turn % math.ceil(len(older) / half) * half
+    num_pages = math.ceil(len(older) / half)
+    start = (turn % num_pages) * half
     return older[start : start + half] + job_ids[-half:]
 
 

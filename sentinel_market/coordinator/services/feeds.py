@@ -56,7 +56,8 @@ class _FeedHead:
     def wake(self, *topics: str | None) -> None:
         """Wake the long polls of these topics, or all."""
         for topic in topics or list(self.events):
-            if (event := self.events.pop(topic, None)) is not None:
+            event = self.events.pop(topic, None)
+            if event is not None:
                 event.set()
 
 
@@ -161,7 +162,8 @@ class FeedService:
             return None
         messages = []
         for position in range(after + 1, head.end + 1):
-            if (message := self._recent.get((job_id, position))) is None:
+            message = self._recent.get((job_id, position))
+            if message is None:
                 return None
             if topic in (None, message.topic):
                 if message.content is None:

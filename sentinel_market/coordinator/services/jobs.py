@@ -200,9 +200,10 @@ class JobService:
         if spec is not None:
             self._require_storage_fee(job, spec)
             if not job.is_accepted:
-                if excess := find_storage_excess(spec, len(job.terms.verifiers), self._settings.caps):
+                excess = find_storage_excess(spec, len(job.terms.verifiers), self._settings.caps)
+                if excess:
                     raise StorageLimitError("; ".join(excess))
-                # The first blobs come before the file. They must not stay after the acceptance if the fee ignores them.
+                # Some blobs arrive before the file. Refuse it if they exceed the plan that its fee pays for.
                 max_bytes = plan_storage(spec).submitter.size
         await asyncio.to_thread(self._database.jobs.put_file, job.id, data, max_submitter_bytes=max_bytes)
         access.state.set_file(data, job.terms)

@@ -11,7 +11,7 @@
 - The last and the best checkpoint, the feed and the statuses are deleted after 30 days. If the last checkpoint has
   never arrived, the updates that lead to it stay as long.
 
-Times are those of the chain. Coordinators that share storage all run this task. A deletion may safely happen twice, so
+All times are block times. Coordinators that share storage all run this task. A deletion may safely happen twice, so
 they need no leader. Only `evict_former_worker` deletes to make space.
 """
 
@@ -127,7 +127,10 @@ async def _delete_expired(coordinator: Coordinator, job_id: str) -> str:
 
 
 def _list_ended_topics(coordinator: Coordinator, job: Job, spec: JobSpec) -> list[str]:
-    """Return the topics of a swarm's runs in its last rounds. No cursor has passed those that were not merged."""
+    """Return the topics of a swarm's last rounds.
+
+    An update that was not merged does not advance its replica's cursor, so only its topic shows that it has expired.
+    """
     runs = []
     with contextlib.suppress(MalformedError):
         for record, parent in islice(pairwise(coordinator.chain.client.market.iter_records(job)), _ENDED_ROUNDS):
@@ -172,7 +175,7 @@ def _has_checkpoint(coordinator: Coordinator, job_id: str, checkpoint: str) -> b
 
 
 def _delete_before(coordinator: Coordinator, job: Job, record: RoundRecord) -> None:
-    """Delete the updates and the checkpoints that precede a record, but for the best checkpoint and the job's start."""
+    """Delete the updates and the checkpoints that precede a record. Keep the best checkpoint and the job's start."""
     messages = coordinator.database.messages
     if not job.terms.rules.merges_updates:  # Otherwise `_delete_expired` has deleted the workers' updates.
         updates = messages.release_updates(job.id, sum(record.cursors))
@@ -186,9 +189,10 @@ def _delete_before(coordinator: Coordinator, job: Job, record: RoundRecord) -> N
 
 
 def _discard(coordinator: Coordinator, job_id: str, digests: Sequence[str], *, indexes: Collection[str] = ()) -> None:
-    """Delete released blobs. If a message still names one, also through `indexes`, charge it to that one's author.
+    """Delete released blobs, except those that a message still names, directly or through one of `indexes`.
 
-    Otherwise anybody could use up the quota of another party, by naming its blobs in messages that stay.
+    A blob that stays is charged to the author of that message. Otherwise a party could use up another party's quota,
+    by naming its blobs in messages that never expire.
     """
     holders = coordinator.database.messages.find_holders(job_id, [*digests, *indexes])
     for index in holders.keys() & indexes:
@@ -202,7 +206,7 @@ def _select_blobs(
 ) -> list[str]:
     """Filter blobs by their headers, keeping those of one kind.
 
-    A hostile party can name any blob in its message, to have that blob deleted with the others. This check protects the
+    A hostile party can name any blob that it can read, to have it deleted with the others. This check protects the
     training data, checkpoint files and evidence tensors, which no message names directly.
     """
     store = coordinator.blobs.store
@@ -254,7 +258,7 @@ def _keep_only_results(coordinator: Coordinator, job: Job, last_checkpoint: str)
 
 
 def _list_best_checkpoints(coordinator: Coordinator, job: Job) -> set[str]:
-    """Return the checkpoint with the best held-out result. If that is the untrained one, add the best trained one."""
+    """Return the checkpoint with the best held-out result. If it is untrained, add the best trained checkpoint."""
     points = coordinator.database.progress.list_held_out_points(job, _MAX_HELD_OUT_LOSSES)
     trained = [point for point in points if point.steps > 0]
     return {best.checkpoint for best in (find_best(points), find_best(trained)) if best is not None}

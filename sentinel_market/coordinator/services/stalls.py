@@ -36,7 +36,7 @@ class StallService:
         return self._blocks.measure_halt(0 if head is None else head.time)
 
     def explain(self, job: Job, spec: JobSpec | None) -> Wait:
-        """Return the wait of a job."""
+        """Return what a job is waiting for."""
         statuses = [stored.seen(time.time()) for stored in self._database.statuses.list_statuses(job.id)]
         recorded_at, halt = self._find_progress_time(job), self.measure_halt()
         return explain_wait(
@@ -46,7 +46,8 @@ class StallService:
     def count(self) -> int:
         """Return the number of stalled jobs."""
         with self._count_lock:
-            if (start := time.monotonic()) >= self._count_expires_at:
+            start = time.monotonic()
+            if start >= self._count_expires_at:
                 check = partial(is_stalled, halt=self.measure_halt(), contact_seconds=self._contact_seconds)
                 running = self._history.list_running()
                 self._count = sum(check(job, spec, recorded_at=self._find_progress_time(job)) for job, spec in running)
@@ -54,7 +55,7 @@ class StallService:
             return self._count
 
     def _find_progress_time(self, job: Job) -> int:
-        """Apply `find_progress_time` to the indexed records. One that the index lacks counts as new."""
+        """Apply `find_progress_time` to the indexed records. If the index lags, the job has just progressed."""
         rounds = self._history.list_rounds(job.id, limit=MAX_RECORD_TIMES)
         if not rounds or rounds[0].number + 1 < job.rounds:
             return job.time

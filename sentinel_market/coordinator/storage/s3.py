@@ -95,7 +95,8 @@ class S3BlobStore(BlobStore):
 
     def get_size(self, job_id: str, digest: str) -> int | None:
         """Return the size of a blob, or None if it is absent."""
-        if (data := self._recent.get((job_id, digest))) is not None:
+        data = self._recent.get((job_id, digest))
+        if data is not None:
             return len(data)
         with contextlib.suppress(FileNotFoundError), _as_os_error():
             return int(self._client.head_object(**self._locate_blob(job_id, digest))["ContentLength"])
@@ -103,7 +104,8 @@ class S3BlobStore(BlobStore):
 
     def open(self, job_id: str, digest: str) -> BinaryIO | None:
         """Open a blob for reading, or return None if it is absent."""
-        if (data := self._recent.get((job_id, digest))) is not None:
+        data = self._recent.get((job_id, digest))
+        if data is not None:
             return io.BytesIO(data)
         with contextlib.suppress(FileNotFoundError), _as_os_error():
             return cast("BinaryIO", _ObjectReader(self._client.get_object(**self._locate_blob(job_id, digest))["Body"]))
