@@ -11,13 +11,12 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 from sentinel_market.node import rank
-from sentinel_market.node.deterrence import CourtState, find_weak_deterrence, relies_on_slash
-from sentinel_market.node.estimates import find_verifier_delay, verifier_seconds, workload_on
+from sentinel_market.node.estimates.deterrence import CourtState, find_weak_deterrence, relies_on_slash
+from sentinel_market.node.estimates.machines import find_verifier_delay, verifier_seconds, workload_on
 from sentinel_market.node.job_process import choose_rank_devices
 from sentinel_market.node.policy import JobPolicy, ModelPolicy, may_be_public, require_public_model
 from sentinel_market.protocol.costs import fees, rates
 from sentinel_market.protocol.costs.storage import verifier_disk_bytes
-from sentinel_market.protocol.costs.workload import checking_seconds, start_seconds
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
 from sentinel_market.protocol.listing import Machine
@@ -27,9 +26,8 @@ from sentinel_market.train.compute.device import Devices
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.engine.checks import require_trainable_spec
 from sentinel_market.train.engine.inputs import read_corpus, require_valid_reference
-from sentinel_market.train.engine.memory import PROGRAM_BYTES
-from sentinel_market.train.engine.placement import choose_memory_plan
 from sentinel_market.train.engine.self_test import require_implementation
+from sentinel_market.train.estimates.memory import PROGRAM_BYTES, choose_memory_plan
 from sentinel_market.train.models.architecture import require_valid_architecture
 from sentinel_market.train.models.base_model import missing_disk_bytes
 from sentinel_market.train.models.store import usable_disk_bytes
@@ -178,7 +176,7 @@ def _inspect(
     if data is not None and (delay := find_verifier_delay(spec, machine)):
         raise ConfigError(f"this machine is {delay.reason}")
     workload = workload_on(spec, machine)
-    compute_seconds = checking_seconds(workload, spec) / spec.training.steps
+    compute_seconds = workload.checking_seconds(spec) / spec.training.steps
     demand = Resources(
         host_bytes=plan.host_bytes,
         gpu_bytes=num_ranks * plan.device_bytes,
@@ -191,7 +189,7 @@ def _inspect(
         paid_seconds=paid_seconds,
         compute_seconds=compute_seconds,
         audit_seconds=spec.training.local_steps * workload.audit_seconds(spec.training.batch_size),
-        start_seconds=start_seconds(workload, spec),
+        start_seconds=workload.start_seconds(spec),
     )
 
 

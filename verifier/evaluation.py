@@ -15,9 +15,9 @@ from typing import Final
 import torch
 from torch import Tensor
 
+from sentinel_market.node.estimates.workload import evaluation_part_size
 from sentinel_market.node.job_process import require_working_devices
 from sentinel_market.node.snapshot import JobSnapshot
-from sentinel_market.protocol.costs.workload import evaluation_part_size
 from sentinel_market.protocol.messages import HeldOutLossMessage, Reason, encode_metric, to_micronats
 from sentinel_market.train.config.metrics import find_best
 from sentinel_market.train.config.spec import PPM

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from fractions import Fraction
 from typing import Final
 
-from sentinel_market.node.estimates import find_missed_round, is_fast_enough, worker_seconds, workload_on
+from sentinel_market.node.estimates.machines import find_missed_round, is_fast_enough, worker_seconds, workload_on
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.costs.rates import hourly_price, step_price
 from sentinel_market.protocol.job import JobSpec

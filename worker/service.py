@@ -19,7 +19,7 @@ from typing import Final
 from sentinel_market.network.retry import SkippedJobs, WarningLog
 from sentinel_market.node.availability import Availability
 from sentinel_market.node.discovery import ListingHeartbeat, OpenJobsPoller
-from sentinel_market.node.estimates import worker_seconds
+from sentinel_market.node.estimates.machines import worker_seconds
 from sentinel_market.node.feed import Feed
 from sentinel_market.node.job_process import JobProcess, require_working_devices
 from sentinel_market.node.maintenance import collect_money, remove_old_files

@@ -19,8 +19,7 @@ from lab.bench.link import Link
 from lab.bench.paced_pipeline import FORWARD_SECONDS, SCALE, TOKENS, TRAINED, WIDTH
 from lab.bench.programs import VERIFIER, make_model, make_spec, run_job
 from lab.bench.swarm_price import make_swarm_request
-from sentinel_market.protocol.costs.hardware import downlink
-from sentinel_market.protocol.costs.workload import count_audits
+from sentinel_market.node.estimates.workload import downlink
 from sentinel_market.protocol.job import RoundsSection, VerificationSection
 from sentinel_market.protocol.listing import Machine
 from sentinel_market.submitter.quoting.planner import plan_job
@@ -210,7 +209,7 @@ def measure_swarm(case: SwarmCase) -> str:
         seconds = scale * (ended_at - starts[0]) + case.rounds * host_seconds
         lines.append(
             f"The run took {seconds:.0f} s with {len(audits)} audits, and the quote has {plan.seconds:.0f} s with "
-            f"{count_audits(plan.spec) / case.local_steps:.1f}: quote / run is {plan.seconds / seconds:.2f}."
+            f"{workload.count_audits(plan.spec) / case.local_steps:.1f}: quote / run is {plan.seconds / seconds:.2f}."
         )
     return "\n".join(lines)
 

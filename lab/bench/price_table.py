@@ -15,8 +15,8 @@ from lab.harness.machines import MACHINES, TEST_RULES
 from lab.harness.step_count import StepCount, count_steps
 from lab.harness.tables import print_table
 from sentinel_market.network.hosting.options import ShareOptions
-from sentinel_market.protocol.costs.hardware import usual_hourly_price
-from sentinel_market.protocol.costs.workload import JobWorkload
+from sentinel_market.node.estimates.workload import JobWorkload
+from sentinel_market.protocol.costs.rates import usual_hourly_price
 from sentinel_market.protocol.listing import MAX_AMOUNT, Listing, Machine
 from sentinel_market.protocol.signing import to_checksum_address
 from sentinel_market.submitter.options import Options
@@ -32,10 +32,10 @@ from sentinel_market.train.config.spec import (
     Quantization,
     WeightFile,
 )
-from sentinel_market.train.engine import memory
+from sentinel_market.train.estimates import memory
+from sentinel_market.train.estimates.workload import stored_base_bytes
 from sentinel_market.train.models.architecture import with_architecture
 from sentinel_market.train.planning.plan import DataShape
-from sentinel_market.train.planning.workload import stored_base_bytes
 from sentinel_market.utils.amounts import TEST_CURRENCY
 
 NUM_TOKENS: Final = 10_000_000

@@ -19,15 +19,15 @@ from lab.harness.shapes import llama_config, llama_spec
 from lab.harness.step_count import count_steps
 from lab.harness.tables import print_table
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.train.compute import attention, products
+from sentinel_market.train.compute import attention, chunks, products
 from sentinel_market.train.compute.classes import apply_settings, portable_class
 from sentinel_market.train.compute.fusion import Implementation, use_implementation
-from sentinel_market.train.engine import memory
 from sentinel_market.train.engine.base_weights import layers
 from sentinel_market.train.engine.batches import Microbatch
 from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.train.engine.objectives import losses
 from sentinel_market.train.engine.vectors import StepCase, temporary_store
+from sentinel_market.train.estimates import memory
 
 _SHRINKAGE: Final = 64
 _REPEATS: Final = 3
@@ -43,13 +43,13 @@ def time_python(spec: JobSpec) -> float:
     with temporary_store():
         (stage,) = case.build_stages(portable=spec.compute_class.kind == "portable", precision=precision)
     tokens = torch.ones(spec.training.microbatch_size, spec.model.seq_len // _SHRINKAGE, dtype=torch.int64)
-    decoded_elements = layers.max_decoded_elements("cuda") // _SHRINKAGE**2
+    decoded_elements = chunks.max_decoded_elements("cuda") // _SHRINKAGE**2
     seconds = []
     with (
         patch.object(attention, "MAX_TERMS", products.MAX_TERMS // _SHRINKAGE),
         patch.object(attention, "MAX_TOKENS", products.MAX_TOKENS // _SHRINKAGE),
         patch.object(products, "MAX_TERMS", products.MAX_TERMS // _SHRINKAGE),
-        patch.object(losses, "MAX_LOGITS", losses.MAX_LOGITS // _SHRINKAGE**2),
+        patch.object(losses, "MAX_LOGITS", chunks.MAX_LOGITS // _SHRINKAGE**2),
         patch.object(layers, "max_decoded_elements", lambda _: decoded_elements),
         patch("sentinel_market.train.engine.model.release_free_memory"),  # A GPU's layers skip it.
     ):

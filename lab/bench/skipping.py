@@ -16,7 +16,7 @@ from statistics import fmean
 from lab.bench.swarm_price import make_swarm_request
 from lab.harness.tables import print_table
 from lab.harness.workloads import sampling_spec
-from sentinel_market.node.deterrence import count_deterring_audits
+from sentinel_market.node.estimates.deterrence import count_deterring_audits
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Terms
 from sentinel_market.protocol.rounds import audit_rate, max_round_steps

@@ -12,12 +12,11 @@ from typing import Any, Final
 from lab.bench.price_table import NUM_TOKENS, make_job_request, market_of
 from lab.harness.machines import MACHINES
 from lab.harness.tables import print_table
-from sentinel_market.protocol.costs.workload import count_audits
 from sentinel_market.protocol.listing import Machine
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms, total_cost
 from sentinel_market.submitter.quoting.request import JobRequest
-from sentinel_market.train.planning.workload import count_evaluations
+from sentinel_market.train.estimates.workload import count_evaluations
 from sentinel_market.utils.amounts import show_amount
 
 MODEL: Final = "Llama-3.1-8B"
@@ -36,7 +35,7 @@ def _describe_quote(request: JobRequest) -> tuple[str, ...]:
         f"{training.steps} of {training.batch_size}, in rounds of {plan.spec.rounds.steps}",
         f"{plan.workload.step_seconds(training.batch_size, training.bits):.0f}",
         f"{plan.workload.audit_seconds(training.batch_size):.0f}",
-        f"{count_audits(plan.spec):.0f}",
+        f"{plan.workload.count_audits(plan.spec):.0f}",
         f"{count_evaluations(plan.spec.training)} of {training.eval_sequences}",
         f"{plan.seconds / 3600:.1f}",
         show_amount(total_cost(terms, terms.opening_price, request.rules.fee_bps), unit=False),

@@ -14,9 +14,8 @@ from lab.bench.price_table import llama_config, market_of
 from lab.harness.machines import MACHINES
 from lab.harness.tables import print_table
 from sentinel_market.network.hosting.options import ShareOptions
-from sentinel_market.node.estimates import memory_plans
+from sentinel_market.node.estimates.machines import memory_plans
 from sentinel_market.protocol.costs.storage import verifier_disk_bytes
-from sentinel_market.protocol.costs.workload import computing_share
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms, total_cost
@@ -89,7 +88,7 @@ def _describe(request: JobRequest) -> list[str]:
         f"{spec.rounds.record_seconds:,}",
         str(spec.verification.num_audits),
         f"{memory.host_bytes / 1e9:.0f}, {memory.device_bytes / 1e9:.0f}, {verifier_disk_bytes(spec) / 1e9:.0f}",
-        f"{computing_share(workload, spec):.1%}",
+        f"{workload.computing_share(spec):.1%}",
         f"{plan.seconds / 86_400:.1f}",
         f"{total_cost(terms, terms.opening_price, request.rules.fee_bps) // 10**TEST_CURRENCY.decimals:,}",
     ]

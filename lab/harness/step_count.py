@@ -20,10 +20,10 @@ import torch
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.compute import fusion
 from sentinel_market.train.compute.fusion import Implementation, use_implementation
-from sentinel_market.train.engine import memory
 from sentinel_market.train.engine.batches import Microbatch
 from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.train.engine.placement import make_stage
+from sentinel_market.train.estimates import memory
 from sentinel_market.train.models.architecture import with_architecture
 from tests.support.simulated_cuda import Gpu, Launch, call_on_gpu, trace_kernels
 from tests.support.simulated_cuda.inductor import generate_triton, require_triton

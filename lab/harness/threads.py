@@ -23,9 +23,8 @@ from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.node.job_process import JobProcess
 from sentinel_market.node.participant import Participant
 from sentinel_market.protocol.market import Domain
-from sentinel_market.train.engine.memory import RESIDENT
 from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.engine.placement import MemoryPlan
+from sentinel_market.train.estimates.memory import RESIDENT, MemoryPlan
 from sentinel_market.train.models.layout import ParameterSpec
 from sentinel_market.utils.errors import FatalError
 

@@ -31,10 +31,10 @@ from sentinel_market.train.engine.batches import Microbatch
 from sentinel_market.train.engine.completions import Completions, Grade, Prompts, grade_completions
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput
-from sentinel_market.train.engine.memory import RESIDENT
 from sentinel_market.train.engine.self_test import COMPILE_SECONDS, require_implementation, run_self_test
 from sentinel_market.train.engine.stage import Stage
 from sentinel_market.train.engine.tensors import NonFiniteError
+from sentinel_market.train.estimates.memory import RESIDENT
 from sentinel_market.train.models.layout import ParameterSpec
 from sentinel_market.utils.errors import ConfigError, DeviceError, JobUnavailableError, ProcessFailedError
 from sentinel_market.utils.files import require_working_disks

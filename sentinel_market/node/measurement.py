@@ -20,7 +20,7 @@ from sentinel_market.node.policy import DEFAULT_MAX_DISK_BYTES
 from sentinel_market.protocol.listing import MAX_ROUND_TRIP_MS, Machine
 from sentinel_market.train.compute.classes import apply_settings, portable_class
 from sentinel_market.train.compute.device import Devices, find_backend, free_device_memory, is_cpu
-from sentinel_market.train.engine.memory import GPU_RUNTIME_BYTES, PROGRAM_BYTES
+from sentinel_market.train.estimates.memory import GPU_RUNTIME_BYTES, PROGRAM_BYTES
 from sentinel_market.train.models.store import usable_disk_bytes
 from sentinel_market.train.planning.speed import (
     measure_disk_speed,

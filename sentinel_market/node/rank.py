@@ -15,6 +15,7 @@ from typing import Literal
 import torch.distributed as dist
 from torch import Tensor
 
+from sentinel_market.node.estimates.memory import list_memory_plans
 from sentinel_market.node.policy import ModelPolicy, require_public_model
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.compute.classes import (
@@ -27,15 +28,16 @@ from sentinel_market.train.compute.classes import (
 from sentinel_market.train.compute.device import find_backend, free_device_memory, is_cpu, require_device
 from sentinel_market.train.compute.fusion import Implementation
 from sentinel_market.train.config.spec import ComputeClass
-from sentinel_market.train.engine import memory
 from sentinel_market.train.engine.batches import Microbatch
 from sentinel_market.train.engine.checks import require_trainable_spec
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.engine.placement import MemoryPlan, list_memory_plans, make_stage, require_free_memory
+from sentinel_market.train.engine.placement import make_stage, require_free_memory
 from sentinel_market.train.engine.self_test import enter_implementation
 from sentinel_market.train.engine.tensors import NonFiniteError
+from sentinel_market.train.estimates import memory
+from sentinel_market.train.estimates.memory import MemoryPlan
 from sentinel_market.train.models.architecture import require_valid_architecture
 from sentinel_market.train.models.base_model import require_base_model
 from sentinel_market.train.models.layout import ParameterSpec
@@ -127,7 +129,7 @@ def list_rank_plans(spec: JobSpec, device: str, *, role: Role, num_ranks: int = 
         ConfigError: The ranks cannot share the job's model.
     """
     on_cpu = is_cpu(device)
-    plans = list_memory_plans(spec, on_gpu=not on_cpu, all_stages=role == "verifier")
+    plans = list_memory_plans(spec, on_gpu=not on_cpu, is_verifier=role == "verifier")
     if num_ranks == 1:
         return plans
     from sentinel_market.train.engine.sharding import rank_device_bytes, require_shardable

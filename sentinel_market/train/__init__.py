@@ -9,6 +9,7 @@ those above it:
 - `compute` has devices, compute classes, and the arithmetic that gives the same bits everywhere.
 - `models` finds, checks and stores base models.
 - `data` turns a dataset into token sequences.
+- `estimates` has the formulas for the time and the memory of a step.
 - `engine` computes one training step (`engine.step`), or one round of a swarm (`engine.swarm`).
 - `output` writes and reads result folders.
 - `evaluation` generates answers, and has the metrics, the progress and the trackers.

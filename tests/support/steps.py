@@ -16,13 +16,13 @@ from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.data.corpus import Corpus
-from sentinel_market.train.engine import memory
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.checks import require_trainable_spec
 from sentinel_market.train.engine.gradient import present_tensors
 from sentinel_market.train.engine.inputs import held_out_batch, train_batch, training_config
 from sentinel_market.train.engine.placement import make_stage
 from sentinel_market.train.engine.step import evaluate, train_pipeline_step
+from sentinel_market.train.estimates import memory
 from sentinel_market.train.models.families import get_family
 from sentinel_market.train.models.initialization import seeded_normals
 from tests.support.models import chats, make_job_spec, pairs, with_corpus

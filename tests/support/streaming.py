@@ -7,7 +7,7 @@ import pytest
 from sentinel_market.node import rank
 from sentinel_market.node.policy import ModelPolicy
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.train.engine.placement import MemoryPlan
+from sentinel_market.train.estimates.memory import MemoryPlan
 
 
 def stream_as_verifier(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from sentinel_market.cli.membership.roles import RoleOptions
 from sentinel_market.network.chain.client import ChainClient
-from sentinel_market.protocol.costs.hardware import usual_hourly_price
+from sentinel_market.protocol.costs.rates import usual_hourly_price
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.files import write_atomically

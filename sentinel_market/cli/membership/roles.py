@@ -122,7 +122,7 @@ def measure_job_policy(participant: Participant, options: RoleOptions) -> JobPol
     """Benchmark the machine and its bandwidth, and return its policy for accepting jobs."""
     from sentinel_market.node.measurement import measure_machine
     from sentinel_market.node.policy import JobPolicy
-    from sentinel_market.protocol.costs.hardware import usual_hourly_price
+    from sentinel_market.protocol.costs.rates import usual_hourly_price
 
     max_disk_bytes = options.max_disk_gb * 10**9
     # A verifier reuses its earlier speeds, because its price for a job must not rise after the quote.

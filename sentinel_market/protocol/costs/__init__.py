@@ -1,5 +1,4 @@
-"""The cost model of a job: time, storage and pay. The quote, the workers and the verifiers share it.
+"""The minimum prices of a job and its storage quotas, which all parties and the coordinator compute alike.
 
-Start with `workload`, which times a step on the machines of `hardware`. `rates` and `fees` turn times into prices,
-and `storage` plans the quota at the coordinator.
+`rates` and `fees` turn the times of `node.estimates` into prices, and `storage` plans the quotas at the coordinator.
 """

@@ -18,9 +18,8 @@ from sentinel_market.protocol.costs.storage import (
     plan_storage,
     sharded_bytes,
 )
-from sentinel_market.protocol.costs.workload import download_bytes
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.train.planning.workload import stored_base_bytes
+from sentinel_market.train.estimates.workload import download_bytes, stored_base_bytes
 
 # The gas of `Market.closeRound`, rounded up: once, for each slot that is paid or is not, and for each verifier.
 _RECORD_GAS: Final = 130_000
@@ -39,7 +38,7 @@ def record_cost(spec: JobSpec, num_verifiers: int, gas_price: int, *, num_staffe
     """Return the gas cost of a round record that pays `num_staffed` replicas, for the verifier that sends it."""
     stage_gas = _SLOT_GAS * num_staffed + _UNPAID_SLOT_GAS * (spec.parallelism.replicas - num_staffed)
     gas = _RECORD_GAS + stage_gas * spec.parallelism.stages + _VERIFIER_GAS * num_verifiers
-    return _divide_up(gas * gas_price, 1_000_000)
+    return divide_up(gas * gas_price, 1_000_000)
 
 
 def setup_seconds(spec: JobSpec) -> float:
@@ -49,7 +48,7 @@ def setup_seconds(spec: JobSpec) -> float:
 
 
 def min_start_fee(spec: JobSpec, num_verifiers: int, gas_price: int, *, hourly_price: int, start_seconds: float) -> int:
-    """Return a verifier's lowest start fee: the gas of unpaid records, its set-up, and `workload.start_seconds`."""
+    """Return a verifier's lowest start fee: the gas of unpaid records, its set-up, and `start_seconds` of work."""
     seconds = setup_seconds(spec) + start_seconds
     record = record_cost(spec, num_verifiers, gas_price, num_staffed=spec.parallelism.replicas)
     return _UNPAID_RECORDS * record + step_price(hourly_price, seconds)
@@ -61,13 +60,11 @@ def min_verifier_price(
     """Return the lowest price of a step for a verifier: its time, and the step's share of the gas of all records.
 
     Args:
-        busy_seconds: The verifier's compute time per step. See `node.estimates.verifier_seconds`.
+        busy_seconds: The verifier's compute time per step. See `node.estimates.machines.verifier_seconds`.
     """
     # Each record is priced as if only one replica worked, because a submitter can leave the others vacant.
     num_records = count_records(spec, step_seconds=planned_step_seconds(spec))
-    gas_share = _divide_up(
-        record_cost(spec, num_verifiers, num_records * gas_price, num_staffed=1), spec.training.steps
-    )
+    gas_share = divide_up(record_cost(spec, num_verifiers, num_records * gas_price, num_staffed=1), spec.training.steps)
     return step_price(hourly_price, busy_seconds) + gas_share
 
 
@@ -87,8 +84,9 @@ def storage_fee(spec: JobSpec, num_verifiers: int, seconds: int, storage_price: 
         + (spec.data.size + sharded_bytes(spec)) * KEEP_DATA_SECONDS
         + _KEPT_CHECKPOINTS * checkpoint_bytes(spec) * KEEP_RESULT_SECONDS
     )
-    return _divide_up(byte_seconds * storage_price, _GIGABYTE_DAY)
+    return divide_up(byte_seconds * storage_price, _GIGABYTE_DAY)
 
 
-def _divide_up(dividend: int, divisor: int) -> int:
+def divide_up(dividend: int, divisor: int) -> int:
+    """Divide integers exactly, and round up."""
     return -(-dividend // divisor)

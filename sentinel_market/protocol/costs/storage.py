@@ -11,16 +11,17 @@ import math
 from dataclasses import dataclass
 from typing import Final
 
-from sentinel_market.protocol.costs.workload import CHECKPOINT_BYTES_PER_PARAMETER
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import StorageCaps
 from sentinel_market.protocol.messages import MAX_MESSAGE_BYTES
 from sentinel_market.protocol.rounds import max_round_steps, max_unrecorded_steps
 from sentinel_market.train.config.boundaries import boundary_bytes
 from sentinel_market.train.config.objectives import OBJECTIVES
-from sentinel_market.train.config.spec import layers_per_stage, max_text_bytes, shard_bytes
+from sentinel_market.train.config.spec import ParallelismSection, layers_per_stage, max_text_bytes, shard_bytes
 from sentinel_market.utils.errors import Obstacle
 
+CHECKPOINT_BYTES_PER_PARAMETER: Final = 12
+"""A checkpoint holds each trained weight and its two moments in fp32."""
 MIN_BLOB_BYTES: Final = 4096
 """A smaller blob counts as this much, which bounds the number of files."""
 MESSAGE_BYTES: Final = 2048
@@ -183,6 +184,11 @@ def evidence_bytes(spec: JobSpec) -> int:
 def max_vote_bytes(num_slots: int, steps: int) -> int:
     """Return an upper bound on a vote: entries for each slot and audited step, and 8 kB of the EMA check's metrics."""
     return 16_384 + 2400 * num_slots + 16 * steps
+
+
+def count_neighbours(parallelism: ParallelismSection) -> int:
+    """Return the most stages to which one stage sends tensors: activations forward, and gradients backward."""
+    return min(2, parallelism.stages - 1)
 
 
 def count_worker_shares(num_slots: int) -> int:

@@ -11,17 +11,16 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
-from sentinel_market.node import estimates
+from sentinel_market.node.estimates import machines
 from sentinel_market.protocol.costs import fees, rates
 from sentinel_market.protocol.costs.storage import verifier_disk_bytes
-from sentinel_market.protocol.costs.workload import start_seconds
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import ListedRole, Listing, Machine
 from sentinel_market.submitter.options import Options
 from sentinel_market.train.config.spec import ComputeClass
-from sentinel_market.train.engine.placement import choose_memory_plan
+from sentinel_market.train.estimates.memory import choose_memory_plan
+from sentinel_market.train.estimates.workload import stored_base_bytes
 from sentinel_market.train.planning.fitting import find_memory_shortage
-from sentinel_market.train.planning.workload import stored_base_bytes
 from sentinel_market.utils.errors import Obstacle
 from sentinel_market.utils.text import format_gigabytes
 
@@ -143,7 +142,7 @@ def candidate_verifiers(compute_class: ComputeClass, listings: Sequence[Listing]
         if compute_class not in listing.machine.classes:
             continue
         ratios = (listing.machine.class_flops(compute_class) / other.class_flops(compute_class) for other in candidates)
-        if all(max(ratio, 1 / ratio) > estimates.VERIFIER_TOLERANCE for ratio in ratios):
+        if all(max(ratio, 1 / ratio) > machines.VERIFIER_TOLERANCE for ratio in ratios):
             candidates.append(listing.machine)
     return candidates
 
@@ -174,12 +173,12 @@ def collect_bids(
 
 def worker_price(spec: JobSpec, listing: Listing) -> int:
     """Return the lowest price of a step at which a worker claims a slot."""
-    return rates.step_price(listing.hourly_price, estimates.worker_seconds(spec, listing.machine))
+    return rates.step_price(listing.hourly_price, machines.worker_seconds(spec, listing.machine))
 
 
 def verifier_price(spec: JobSpec, listing: Listing, num_verifiers: int, *, gas_price: int) -> int:
     """Return the lowest price of a step at which a verifier serves a job."""
-    seconds = estimates.verifier_seconds(spec, listing.machine)
+    seconds = machines.verifier_seconds(spec, listing.machine)
     return fees.min_verifier_price(
         spec, num_verifiers, gas_price, hourly_price=listing.hourly_price, busy_seconds=seconds
     )
@@ -187,7 +186,7 @@ def verifier_price(spec: JobSpec, listing: Listing, num_verifiers: int, *, gas_p
 
 def start_fee(spec: JobSpec, listing: Listing, num_verifiers: int, *, gas_price: int) -> int:
     """Return the lowest start fee for which a verifier accepts a job."""
-    seconds = start_seconds(estimates.workload_on(spec, listing.machine), spec)
+    seconds = machines.workload_on(spec, listing.machine).start_seconds(spec)
     return fees.min_start_fee(spec, num_verifiers, gas_price, hourly_price=listing.hourly_price, start_seconds=seconds)
 
 
@@ -216,7 +215,7 @@ def _find_misfit(spec: JobSpec, listing: Listing, grace_period: int) -> Obstacle
         reason = f"not running Python rewards in the sandbox {spec.sandbox}"
         return Obstacle(reason, "use built-in rewards, or train on this machine with --local")
     machine, is_worker = listing.machine, listing.role == "worker"
-    need = choose_memory_plan(estimates.memory_plans(spec, machine, listing.role))
+    need = choose_memory_plan(machines.memory_plans(spec, machine, listing.role))
     if shortage := find_memory_shortage(spec, need, machine):
         return shortage
     model = spec.model
@@ -224,11 +223,11 @@ def _find_misfit(spec: JobSpec, listing: Listing, grace_period: int) -> Obstacle
     if model.is_on_hub and disk_bytes > machine.disk_bytes:  # A folder is there already, or not at all.
         nf4 = "--quantization nf4, or " if model.method == "lora" and model.quantization == "none" else ""
         return Obstacle(f"less than {format_gigabytes(disk_bytes)} of disk", f"use {nf4}a smaller model")
-    if is_worker and not estimates.is_fast_enough(spec, machine):
+    if is_worker and not machines.is_fast_enough(spec, machine):
         return Obstacle("too slow", "use a longer --step-seconds")
     if is_worker:
-        return estimates.find_missed_round(estimates.workload_on(spec, machine), spec, grace_period=grace_period)
+        return machines.find_missed_round(machines.workload_on(spec, machine), spec, grace_period=grace_period)
     if (needed := verifier_disk_bytes(spec) + model.is_on_hub * disk_bytes) > machine.disk_bytes:
         way_out = "use fewer --replicas or --bits, or ask a verifier's owner for a higher --max-disk-gb"
         return Obstacle(f"less than {format_gigabytes(needed)} of disk", way_out)
-    return estimates.find_verifier_delay(spec, machine)
+    return machines.find_verifier_delay(spec, machine)

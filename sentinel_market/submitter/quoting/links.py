@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from sentinel_market.protocol.costs.workload import JobWorkload
+from sentinel_market.node.estimates.workload import JobWorkload
 from sentinel_market.submitter.options import Options
 from sentinel_market.train.config.boundaries import ActivationBits
 from sentinel_market.train.config.spec import GradientBits, TrainingSection

@@ -10,11 +10,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from sentinel_market.node.deterrence import USUAL_AUDITS, count_deterring_audits, find_weak_deterrence
-from sentinel_market.node.estimates import job_workload
-from sentinel_market.protocol.costs.hardware import slowest_machine
+from sentinel_market.node.estimates.deterrence import USUAL_AUDITS, count_deterring_audits, find_weak_deterrence
+from sentinel_market.node.estimates.machines import job_workload
+from sentinel_market.node.estimates.swarm import SwarmWorkload
+from sentinel_market.node.estimates.workload import JobWorkload, slowest_machine
 from sentinel_market.protocol.costs.storage import find_storage_excess
-from sentinel_market.protocol.costs.workload import JobWorkload
 from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
 from sentinel_market.protocol.listing import Listing, Machine
 from sentinel_market.submitter.quoting import bids, pricing
@@ -274,7 +274,8 @@ def _draft_jobs(
 ) -> Iterator[JobSpec]:
     """Yield job files for these machines with ever smaller microbatches."""
     options = request.options
-    workload = JobWorkload(
+    workload_type = SwarmWorkload if options.replicas > 1 else JobWorkload
+    workload = workload_type(
         model=request.model,
         parallelism=ParallelismSection(stages=given_or(options.stages, 1), replicas=options.replicas),
         mean_length=request.shape.mean_length,

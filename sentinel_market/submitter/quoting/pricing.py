@@ -13,9 +13,9 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from sentinel_market.network.chain.abis import ZERO_ADDRESS
-from sentinel_market.node import estimates
+from sentinel_market.node.estimates import machines
 from sentinel_market.protocol.costs import fees, rates
-from sentinel_market.protocol.costs.hardware import usual_hourly_price
+from sentinel_market.protocol.costs.rates import usual_hourly_price
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Terms, coordinator_fee
 from sentinel_market.protocol.signing import parse_address
@@ -122,7 +122,7 @@ def _asked_prices(plan: JobPlan, options: Options, rules: NetworkRules) -> _Aske
 def plausible_prices(spec: JobSpec, verifiers: Bids) -> range:
     """Return the prices of a step near the usual one for a verifier's machine. No worker's listing changes them."""
     machine = verifiers.bids[0].listing.machine
-    usual = rates.step_price(usual_hourly_price(machine.gpu_bytes), estimates.worker_seconds(spec, machine))
+    usual = rates.step_price(usual_hourly_price(machine.gpu_bytes), machines.worker_seconds(spec, machine))
     return range(usual // _PLAUSIBLE_FACTOR, usual * _PLAUSIBLE_FACTOR)
 
 

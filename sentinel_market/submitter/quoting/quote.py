@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-from sentinel_market.protocol.costs.workload import JobWorkload, round_checking_seconds
+from sentinel_market.node.estimates.workload import JobWorkload
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Terms
 from sentinel_market.submitter.options import Options
@@ -179,7 +179,7 @@ def _check_periods(plan: JobPlan, terms: Terms, rules: NetworkRules) -> list[str
             f"The job is closed after {format_duration(terms.deadline)}, which is before its expected end; "
             "use a later --deadline-hours, or use fewer --steps."
         )
-    if (seconds := round_checking_seconds(plan.workload, plan.spec)) > rules.grace_period:
+    if (seconds := plan.workload.round_checking_seconds(plan.spec)) > rules.grace_period:
         warnings.append(
             f"Checking a round can take {format_duration(seconds)}, and this network's grace period is "
             f"{format_duration(rules.grace_period)}. So closing the job early can lose its newest rounds."

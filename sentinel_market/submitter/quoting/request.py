@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 
 from sentinel_market.network.chain.deployment import Bounds, Deployment
 from sentinel_market.network.manifest import Network
-from sentinel_market.node.deterrence import CourtState
-from sentinel_market.protocol.costs.workload import JobWorkload, training_seconds
+from sentinel_market.node.estimates.deterrence import CourtState
+from sentinel_market.node.estimates.workload import JobWorkload
 from sentinel_market.protocol.job import JobSpec, is_slashable
 from sentinel_market.protocol.limits import DEFAULT_CAPS, StorageCaps
 from sentinel_market.submitter.options import Options
@@ -130,4 +130,4 @@ class JobPlan:
     @property
     def seconds(self) -> float:
         """The estimated training time, in seconds."""
-        return training_seconds(self.workload, self.spec)
+        return self.workload.training_seconds(self.spec)

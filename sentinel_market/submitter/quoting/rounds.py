@@ -6,16 +6,12 @@ import math
 from dataclasses import replace
 from typing import Final
 
-from sentinel_market.node.estimates import CUT_MARGIN
-from sentinel_market.protocol.costs.hardware import downlink
-from sentinel_market.protocol.costs.rates import STEP_TIMEOUT_FACTOR
-from sentinel_market.protocol.costs.workload import (
+from sentinel_market.node.estimates.machines import CUT_MARGIN
+from sentinel_market.node.estimates.workload import (
     JobWorkload,
-    can_evaluate_in_time,
-    checking_seconds,
-    round_checking_seconds,
-    stepping_seconds,
+    downlink,
 )
+from sentinel_market.protocol.costs.rates import STEP_TIMEOUT_FACTOR
 from sentinel_market.protocol.job import JobSpec, RoundsSection
 from sentinel_market.protocol.limits import (
     MAX_AUDIT_SECONDS,
@@ -59,7 +55,7 @@ def fit_to_verifier(workload: JobWorkload, spec: JobSpec, options: Options) -> J
         return replace(current, rounds=rounds)
 
     may_shrink = options.eval_sequences is None
-    while may_shrink and spec.training.eval_sequences > 1 and not can_evaluate_in_time(workload, spec):
+    while may_shrink and spec.training.eval_sequences > 1 and not workload.can_evaluate_in_time(spec):
         spec = replace(spec, training=replace(spec.training, eval_sequences=spec.training.eval_sequences // 2))
     spec = with_round_steps(spec, options.round_steps)
     if spec.is_swarm:
@@ -73,8 +69,8 @@ def fit_to_verifier(workload: JobWorkload, spec: JobSpec, options: Options) -> J
         spec = with_round_steps(spec, min(longest, math.ceil(1.25 * spec.rounds.steps)))
 
     # Workers leave if a record takes too long. The audits that a round's length adds may double before that happens.
-    limit = (round_checking_seconds(workload, with_round_steps(spec, 1)) + max_stall_seconds(spec)) / 2
-    while spec.rounds.steps > 1 and round_checking_seconds(workload, spec) > limit:
+    limit = (workload.round_checking_seconds(with_round_steps(spec, 1)) + max_stall_seconds(spec)) / 2
+    while spec.rounds.steps > 1 and workload.round_checking_seconds(spec) > limit:
         spec = with_round_steps(spec, 3 * spec.rounds.steps // 4)
     return spec
 
@@ -89,7 +85,7 @@ def _is_held_up(workload: JobWorkload, spec: JobSpec) -> bool:
     """Return whether fewer audits would shorten the job, and the verifier's speed is the cause."""
     if spec.audits_every_step or not has_slow_verifier(workload, spec.training):
         return False
-    return checking_seconds(workload, spec) > max(NEGLIGIBLE_SECONDS, stepping_seconds(workload, spec))
+    return workload.checking_seconds(spec) > max(NEGLIGIBLE_SECONDS, workload.stepping_seconds(spec))
 
 
 def _max_round_steps(workload: JobWorkload, training: TrainingSection, options: Options) -> int:

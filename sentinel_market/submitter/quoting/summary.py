@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from sentinel_market.node.estimates import memory_plans
+from sentinel_market.node.estimates.machines import memory_plans
+from sentinel_market.node.estimates.workload import JobWorkload, downlink
 from sentinel_market.protocol.costs.fees import planned_storage_bytes
-from sentinel_market.protocol.costs.hardware import downlink
 from sentinel_market.protocol.costs.storage import verifier_disk_bytes
-from sentinel_market.protocol.costs.workload import JobWorkload, computing_share, count_audits, download_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import REPLAY_SHARE
 from sentinel_market.protocol.market import Terms
@@ -18,9 +17,9 @@ from sentinel_market.submitter.quoting.bids import Bids
 from sentinel_market.submitter.quoting.pricing import audit_all_surcharge, total_cost
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, NetworkRules
 from sentinel_market.submitter.quoting.rounds import has_slow_verifier
-from sentinel_market.train.engine.placement import choose_memory_plan
+from sentinel_market.train.estimates.memory import choose_memory_plan
+from sentinel_market.train.estimates.workload import count_evaluations, download_bytes, stored_base_bytes
 from sentinel_market.train.planning.summary import format_memory
-from sentinel_market.train.planning.workload import count_evaluations, stored_base_bytes
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.text import format_count, format_duration, format_gigabytes, format_speed
 
@@ -79,7 +78,7 @@ def _describe_workers(spec: JobSpec, workload: JobWorkload) -> list[str]:
         f"on {workload.worker.device}, in {training.precision}.",
         f"With {training.bits}-bit {'updates' if spec.is_swarm else 'gradients'} and an uplink of "
         f"{workload.worker.uplink / 1e6:,.4g} Mbit/s, "
-        f"a worker keeps {100 * computing_share(workload, spec):.0f} % of its throughput.",
+        f"a worker keeps {100 * workload.computing_share(spec):.0f} % of its throughput.",
     ]
     if stages > 1:
         bubble = workload.bubble_seconds(training.batch_size) / workload.step_seconds(
@@ -87,7 +86,7 @@ def _describe_workers(spec: JobSpec, workload: JobWorkload) -> list[str]:
         )
         coding = f"{training.activation_bits} bits" if training.activation_bits else training.precision
         sentences.append(f"Stages send activations in {coding}, and idle for {100 * bubble:.0f} % of a step.")
-    if stages > 1 and spec.is_swarm and computing_share(workload, spec) < _SLOW_PIPELINE_SHARE:
+    if stages > 1 and spec.is_swarm and workload.computing_share(spec) < _SLOW_PIPELINE_SHARE:
         sentences.append(
             "Pipelines of small models are slow, above all on home links: they send activations, and wait for a merge "
             "in every step. Where the model fits one worker, `--stages 1` allows local steps."
@@ -101,7 +100,7 @@ def _describe_rounds(spec: JobSpec, workload: JobWorkload) -> list[str]:
     training = spec.training
     update = format_duration(training.local_steps * workload.step_seconds(training.batch_size, training.bits))
     audit = format_duration(training.local_steps * workload.audit_seconds(training.batch_size))
-    num_audits = spec.parallelism.stages * count_audits(spec) / training.local_steps
+    num_audits = spec.parallelism.stages * workload.count_audits(spec) / training.local_steps
     return [
         f"A worker needs {update} for an update with its transfers, and the verifiers "
         f"{format_duration(spec.rounds.record_seconds)} to merge and record them all.",
@@ -222,7 +221,7 @@ def _describe_slow_verifier(spec: JobSpec, workload: JobWorkload) -> list[str]:
         return []
     audit = format_duration(workload.audit_seconds(training.batch_size))
     step = format_duration(workload.step_seconds(training.batch_size, training.bits))
-    audits = format_count(max(1, round(count_audits(spec))), "audit")
+    audits = format_count(max(1, round(workload.count_audits(spec))), "audit")
     evaluations = format_count(count_evaluations(training), "evaluation")
     return [
         f"A verifier needs {audit} for a step, and a worker {step}. The time and the price include the waits for "

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
-from sentinel_market.node.deterrence import judging_seconds, relies_on_slash
-from sentinel_market.node.estimates import find_missed_round
-from sentinel_market.protocol.costs.workload import JobWorkload, training_seconds
+from sentinel_market.node.estimates.deterrence import judging_seconds, relies_on_slash
+from sentinel_market.node.estimates.machines import find_missed_round
+from sentinel_market.node.estimates.workload import JobWorkload
 from sentinel_market.protocol.job import JobSpec, VerificationSection
 from sentinel_market.protocol.limits import REPLAY_SHARE
 from sentinel_market.submitter.quoting.links import plan_job_training
@@ -64,4 +64,4 @@ def _draft_choices(
             or (relies_on_slash(job) and judging_seconds(fitted, job) > REPLAY_SHARE * rules.slashable_period)
         ):
             return
-        yield job, training_seconds(fitted, job)
+        yield job, fitted.training_seconds(job)

@@ -10,7 +10,7 @@ Start at `step.train_pipeline_step`, which makes two calls for each stage:
 In a swarm, `swarm.train_round` makes the first call for each replica, and `merge` applies the mean of their updates.
 `pipeline` has the schedule in which a stage exchanges tensors with its neighbours.
 `model` implements a stage with `transformers`, and `sharding` spreads one over several devices. `inputs` turns a spec
-into the arguments of these calls, `checks` validates it, and `memory` estimates its memory. `base_weights` computes
+into the arguments of these calls, and `checks` validates it. `base_weights` computes
 with a frozen base of 16 or 4 bits, which `streaming` loads one layer at a time. `precision`, `attention`, `experts`
 and `tokens` adapt the forward pass. `payloads` and `tensors` serialize tensors as safetensors files. `self_test`
 checks a device against the known digests of `vectors`. `metrics` computes the logged values of a step.

@@ -26,8 +26,8 @@ from sentinel_market.train.engine.base_weights.layers import SCALES_SUFFIX
 from sentinel_market.train.engine.batches import Microbatch
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput
-from sentinel_market.train.engine.memory import needs_activation_checkpointing, stage_device_bytes
 from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.estimates.memory import needs_activation_checkpointing, stage_device_bytes
 from sentinel_market.train.models.adapters import get_experts
 from sentinel_market.train.models.architecture import get_layers, get_meta_model
 from sentinel_market.train.models.families import get_family

@@ -14,9 +14,9 @@ from sentinel_market.train.compute.device import free_device_memory, is_cpu, req
 from sentinel_market.train.config.spec import ModelSection, Precision, TrainSpec
 from sentinel_market.train.data.tokenization.encoder import Encoder, prompt_tokens
 from sentinel_market.train.data.tokenizer import generation_config, load_tokenizer, saved_stop_ids
-from sentinel_market.train.engine import memory
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.precision import autocast
+from sentinel_market.train.estimates import memory
 from sentinel_market.train.models.architecture import max_seq_len
 from sentinel_market.train.models.base_model import require_base_model
 from sentinel_market.train.output.record import RunSources, read_record

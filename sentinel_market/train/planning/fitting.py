@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import TypeVar
 
 from sentinel_market.train.config.hardware import Hardware
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.config.spec import TrainSpec
-from sentinel_market.train.engine.memory import needs_activation_checkpointing, streamed_bytes_per_step
-from sentinel_market.train.engine.placement import MemoryPlan, list_memory_plans
+from sentinel_market.train.estimates.memory import MemoryPlan, needs_activation_checkpointing, streamed_bytes_per_step
+from sentinel_market.train.estimates.workload import Streaming, Workload, stored_base_bytes
 from sentinel_market.train.planning.hyperparameters import choose_microbatch_size
-from sentinel_market.train.planning.workload import Streaming, Workload, stored_base_bytes
 from sentinel_market.utils.errors import Obstacle
 from sentinel_market.utils.text import format_gigabytes
 
@@ -39,9 +38,8 @@ def draft_specs(
             yield spec
 
 
-def fit_workload(spec: TrainSpec, hardware: Hardware, *, all_stages: bool) -> Workload:
-    """Return the workload of a spec on a machine that holds its largest stage, or all stages."""
-    streaming = _find_streaming(spec, hardware, all_stages=all_stages)
+def fit_workload(spec: TrainSpec, hardware: Hardware, streaming: Streaming | None) -> Workload:
+    """Return the workload of a spec on a machine. `streaming` is the result of `find_streaming`."""
     return Workload(
         model=spec.model,
         parallelism=spec.parallelism,
@@ -73,9 +71,11 @@ def find_memory_shortage(spec: TrainSpec, need: MemoryPlan, hardware: Hardware) 
     return None
 
 
-def _find_streaming(spec: TrainSpec, hardware: Hardware, *, all_stages: bool) -> Streaming | None:
+def find_streaming(
+    spec: TrainSpec, hardware: Hardware, plans: Sequence[MemoryPlan], *, all_stages: bool
+) -> Streaming | None:
     """Return how a machine streams its share of the base model, or None if it holds it or the run cannot stream."""
-    resident, *streamed = list_memory_plans(spec, on_gpu=hardware.has_gpu, all_stages=all_stages)
+    resident, *streamed = plans
     if not streamed or resident.fits(host_bytes=hardware.host_bytes, device_bytes=hardware.gpu_bytes):
         return None
     # Beside a GPU, the layers may stay in the page cache. Half of the memory that the run leaves is counted for that.

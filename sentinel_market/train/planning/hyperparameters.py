@@ -12,8 +12,8 @@ from typing import Final
 from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.train.config.options import TrainOptions, given_or
 from sentinel_market.train.config.spec import MAX_BATCH_SIZE, MAX_STEPS, Hyperparameters, TrainingSection
+from sentinel_market.train.estimates.workload import Workload
 from sentinel_market.train.planning.plan import DataShape
-from sentinel_market.train.planning.workload import Workload
 from sentinel_market.utils.errors import ConfigError
 
 _EXAMPLES_PER_STEP: Final = 8

@@ -13,7 +13,7 @@ from torch import Tensor
 from sentinel_market.train.config.spec import DataSection, TrainSpec
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.batches import shuffled_rows
-from sentinel_market.train.planning.workload import forward_flops
+from sentinel_market.train.estimates.workload import forward_flops
 from sentinel_market.utils.errors import ConfigError
 
 _WINDOW_STEPS: Final = 16

@@ -15,16 +15,23 @@ from sentinel_market.train.config.hardware import MAX_RATE, Hardware
 from sentinel_market.train.config.options import PORTABLE, TrainOptions, given_or
 from sentinel_market.train.config.spec import ComputeClass, ParallelismSection, TrainingSection, TrainSpec
 from sentinel_market.train.engine.checks import require_portable
-from sentinel_market.train.engine.memory import RESIDENT, round_update_bytes
-from sentinel_market.train.engine.placement import MemoryPlan, choose_memory_plan, list_memory_plans
 from sentinel_market.train.engine.self_test import require_implementation
+from sentinel_market.train.estimates.memory import (
+    RESIDENT,
+    MemoryPlan,
+    choose_memory_plan,
+    decoded_update_bytes,
+    list_pipeline_plans,
+    list_stage_plans,
+    pipeline_state,
+)
+from sentinel_market.train.estimates.workload import Workload, count_evaluations, disk_seconds
 from sentinel_market.train.planning import summary
-from sentinel_market.train.planning.fitting import draft_specs, find_memory_shortage, fit_workload
+from sentinel_market.train.planning.fitting import draft_specs, find_memory_shortage, find_streaming, fit_workload
 from sentinel_market.train.planning.hyperparameters import check_precision, plan_training
 from sentinel_market.train.planning.plan import PreparedRun, TrainPlan, TrainRequest
 from sentinel_market.train.planning.prepare import complete_plan
 from sentinel_market.train.planning.speed import measure_disk_speed, measure_portable_flops, measure_speeds
-from sentinel_market.train.planning.workload import Workload, count_evaluations, disk_seconds
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.memory import free_memory
 from sentinel_market.utils.text import format_duration, format_gigabytes
@@ -92,9 +99,13 @@ def plan_locally(run: PreparedRun, training: TrainingSection | None = None) -> L
 
 def list_local_plans(spec: TrainSpec, *, on_gpu: bool) -> tuple[MemoryPlan, ...]:
     """Return the memory plans of one process that trains all stages, and a swarm's replicas in turn."""
-    single = replace(spec, parallelism=replace(spec.parallelism, replicas=1))
-    plans = list_memory_plans(single, on_gpu=on_gpu, all_stages=spec.parallelism.stages > 1)
-    return tuple(plan._replace(host_bytes=plan.host_bytes + round_update_bytes(spec)) for plan in plans)
+    if spec.parallelism.stages == 1:
+        plans = list_stage_plans(spec, on_gpu=on_gpu)
+    else:
+        plans = list_pipeline_plans(spec, pipeline_state(spec), on_gpu=on_gpu)
+    # A swarm keeps all updates of a round, and their mean.
+    updates = (spec.parallelism.replicas + 1) * decoded_update_bytes(spec) if spec.is_swarm else 0
+    return tuple(plan._replace(host_bytes=plan.host_bytes + updates) for plan in plans)
 
 
 def measure_hardware(device: str, *, portable: bool) -> Hardware:
@@ -166,7 +177,8 @@ def _choose_spec(
 
 
 def _fit(spec: TrainSpec, hardware: Hardware) -> Workload:
-    return fit_workload(spec, hardware, all_stages=spec.parallelism.stages > 1)
+    plans = list_local_plans(spec, on_gpu=hardware.has_gpu)
+    return fit_workload(spec, hardware, find_streaming(spec, hardware, plans, all_stages=True))
 
 
 def _estimate_seconds(workload: Workload, spec: TrainSpec) -> float:

@@ -22,9 +22,9 @@ from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.self_test import COMPILE_SECONDS, enter_implementation, prepare_child, run_self_test
 from sentinel_market.train.engine.vectors import StepCase, temporary_store
+from sentinel_market.train.estimates.workload import forward_flops
 from sentinel_market.train.models.architecture import with_architecture
 from sentinel_market.train.models.store import store_folder
-from sentinel_market.train.planning.workload import forward_flops
 from sentinel_market.utils.errors import ConfigError, ProcessFailedError
 from sentinel_market.utils.isolation import run_isolated
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from sentinel_market.train.config.objectives import DEFAULT_OBJECTIVE, OBJECTIVES
 from sentinel_market.train.config.spec import TrainSpec
-from sentinel_market.train.engine.placement import MemoryPlan
+from sentinel_market.train.estimates.memory import MemoryPlan
 from sentinel_market.train.models.architecture import get_meta_model
 from sentinel_market.train.models.layout import has_frozen_embedding
 from sentinel_market.train.planning.plan import DataShape, TrainPlan

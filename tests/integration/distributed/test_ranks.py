@@ -22,7 +22,6 @@ from sentinel_market.node.job_process import JobProcess, native_class
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.compute.device import Devices
 from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine import memory
 from sentinel_market.train.engine.batches import Batch
 from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.model import StageModel
@@ -30,6 +29,7 @@ from sentinel_market.train.engine.sharding import rank_device_bytes, require_sha
 from sentinel_market.train.engine.stage import Stage
 from sentinel_market.train.engine.step import Update, compute_update
 from sentinel_market.train.engine.tensors import NonFiniteError
+from sentinel_market.train.estimates import memory
 from sentinel_market.train.models.architecture import get_layers, get_meta_model
 from sentinel_market.utils.errors import ConfigError, ProcessFailedError
 from sentinel_market.verification.claims import digest_update

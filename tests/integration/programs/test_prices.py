@@ -11,7 +11,7 @@ import pytest
 
 from lab.harness.machines import MACHINES
 from sentinel_market.network.keys.keystore import Keystore
-from sentinel_market.node import estimates
+from sentinel_market.node.estimates import machines
 from sentinel_market.node.measurement import measure_machine
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.costs import rates
@@ -60,7 +60,7 @@ def test_the_cheapest_fit_worker_gets_the_slot_at_its_price_and_the_rest_returns
     holder = job.slots[0].newest
     assert holder is not None
     assert holder.worker == cheap.party.account
-    asked = rates.step_price(UNIT, estimates.worker_seconds(quote.spec, CPU))
+    asked = rates.step_price(UNIT, machines.worker_seconds(quote.spec, CPU))
     assert asked == quote.terms.opening_price <= holder.price < asked * 1.01
     assert job.paid == 4 * (holder.price + job.terms.verifier_price) + job.terms.start_fee < job.budget
     assert market.chain.token.balance_of(account) == UNIT - job.paid - job.paid * 2 // 100

@@ -23,11 +23,10 @@ from sentinel_market.train.compute.classes import portable_class
 from sentinel_market.train.compute.device import Devices
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.engine.inputs import train_batch, training_config
-from sentinel_market.train.engine.memory import RESIDENT, streamed_bytes_per_step
 from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.engine.placement import choose_memory_plan
 from sentinel_market.train.engine.stage import Stage
 from sentinel_market.train.engine.step import compute_update
+from sentinel_market.train.estimates.memory import RESIDENT, choose_memory_plan, streamed_bytes_per_step
 from sentinel_market.utils.errors import ConfigError, DeviceError, ProcessFailedError, RecoverableError, StoppedError
 from sentinel_market.utils.isolation import run_isolated
 from sentinel_market.verification.claims import digest_update

@@ -9,7 +9,7 @@ import pytest
 
 from lab.bench.price_table import make_job_request
 from lab.harness.machines import TEST_RULES
-from sentinel_market.node import estimates
+from sentinel_market.node.estimates import machines
 from sentinel_market.protocol.costs import rates
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.submitter import Options, Quote
@@ -32,7 +32,7 @@ def quote(*listings: Listing, **options: Any) -> Quote:
 
 
 def price_of(quoted: Quote, worker: Listing) -> int:
-    return rates.step_price(worker.hourly_price, estimates.worker_seconds(quoted.spec, worker.machine))
+    return rates.step_price(worker.hourly_price, machines.worker_seconds(quoted.spec, worker.machine))
 
 
 def test_the_auction_runs_from_the_cheapest_worker_that_can_do_the_job_to_the_middle_one() -> None:
@@ -42,7 +42,7 @@ def test_the_auction_runs_from_the_cheapest_worker_that_can_do_the_job_to_the_mi
     assert quoted.terms.highest_price == price_of(quoted, middle)
     assert quoted.terms.verifiers == (VERIFIER.account,)
     assert quoted.terms.verifier_price == rates.step_price(
-        10 * CENT, estimates.verifier_seconds(quoted.spec, VERIFIER.machine)
+        10 * CENT, machines.verifier_seconds(quoted.spec, VERIFIER.machine)
     )
     assert "3 of 4 workers online could take it, for 0.10 to 0.90 TEST an hour" in summary_text(quoted)
     assert not quoted.warnings

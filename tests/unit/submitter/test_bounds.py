@@ -7,7 +7,6 @@ from dataclasses import replace
 import pytest
 
 from lab.bench.slow_verifier import make_mixed_request
-from sentinel_market.protocol.costs.workload import checking_seconds, count_audits
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms
@@ -26,7 +25,7 @@ def test_a_dpo_evaluation_counts_its_reference_model() -> None:
     plan = plan_job(make_mixed_request(batch_size=8))
     without = replace(plan.spec, training=replace(plan.spec.training, eval_sequences=0))
     sft, dpo = (
-        checking_seconds(workload, plan.spec) - checking_seconds(workload, without)
+        workload.checking_seconds(plan.spec) - workload.checking_seconds(without)
         for workload in (plan.workload, replace(plan.workload, objective="dpo"))
     )
     assert dpo == pytest.approx(2 * sft)
@@ -34,7 +33,8 @@ def test_a_dpo_evaluation_counts_its_reference_model() -> None:
 
 def test_rounds_that_end_by_their_time_are_priced_with_their_audits() -> None:
     spec = make_spec(steps=1000, rounds=RoundsSection(steps=100, seconds=1))
-    assert count_audits(spec) == pytest.approx(1000, rel=0.03)
+    workload = plan_job(make_mixed_request()).workload
+    assert workload.count_audits(spec) == pytest.approx(1000, rel=0.03)
 
 
 def test_evaluations_that_do_not_fit_between_the_steps_shrink_or_are_refused() -> None:

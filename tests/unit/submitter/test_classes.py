@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from sentinel_market.node import estimates
+from sentinel_market.node.estimates import machines
 from sentinel_market.protocol.costs import rates
 from sentinel_market.protocol.job import is_slashable
 from sentinel_market.protocol.listing import Listing
@@ -135,8 +135,8 @@ def test_the_quote_and_the_programs_agree_on_the_cost_of_the_portable_class(slow
     terms, spec = portable.terms, portable.spec
     assert terms.opening_price > native.terms.opening_price
     assert terms.verifier_price > native.terms.verifier_price
-    assert terms.opening_price == rates.step_price(worker.hourly_price, estimates.worker_seconds(spec, worker.machine))
-    verifier_seconds = estimates.verifier_seconds(spec, verifier.machine)
+    assert terms.opening_price == rates.step_price(worker.hourly_price, machines.worker_seconds(spec, worker.machine))
+    verifier_seconds = machines.verifier_seconds(spec, verifier.machine)
     assert terms.verifier_price == rates.step_price(verifier.hourly_price, verifier_seconds)
 
 

@@ -10,7 +10,7 @@ import pytest
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
-from sentinel_market.node.estimates import verifier_seconds, worker_seconds
+from sentinel_market.node.estimates.machines import verifier_seconds, worker_seconds
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.submitter import Options, Quote
 from sentinel_market.submitter.quoting.quote import make_quote
@@ -201,7 +201,7 @@ def test_a_job_with_code(base: Path, tmp_path: Path) -> None:
     for seconds in (worker_seconds, verifier_seconds):
         assert seconds(first.spec, machine) > limit > seconds(plain.spec, machine)
     assert first.spec.rounds.step_seconds > 10 * limit
-    assert fit_workload(first.spec.train_spec, machine, all_stages=True).compute_seconds(32) < limit  # A local run's.
+    assert fit_workload(first.spec.train_spec, machine, streaming=None).compute_seconds(32) < limit  # A local run's.
 
     assert continue_from(first).spec.training.sampling == first.spec.training.sampling
     with pytest.raises(UserError, match="fractions"):

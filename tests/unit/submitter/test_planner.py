@@ -10,7 +10,7 @@ import pytest
 
 from lab.bench.price_table import CONFIGS, make_job_request
 from lab.harness.machines import MACHINES
-from sentinel_market.protocol.costs.workload import JobWorkload, working_seconds
+from sentinel_market.node.estimates.workload import JobWorkload
 from sentinel_market.submitter import Quote
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.planner import plan_job
@@ -18,7 +18,7 @@ from sentinel_market.submitter.quoting.pricing import plan_terms
 from sentinel_market.submitter.quoting.request import JobPlan
 from sentinel_market.submitter.quoting.rounds import plan_rounds
 from sentinel_market.train.config.spec import TrainingSection
-from sentinel_market.train.engine.memory import stage_device_bytes
+from sentinel_market.train.estimates.memory import stage_device_bytes
 from sentinel_market.train.planning.hyperparameters import choose_microbatch_size, plan_training
 from sentinel_market.train.planning.plan import DataShape
 from sentinel_market.utils.errors import ConfigError
@@ -72,7 +72,7 @@ def test_a_worker_earns_its_hourly_price() -> None:
     request = make_job_request("Llama-3.1-8B")
     plan = plan_job(request)
     terms = plan_terms(plan, request.options, request.rules)
-    hours = working_seconds(plan.workload, plan.spec) / 3600
+    hours = plan.workload.working_seconds(plan.spec) / 3600
     assert terms.opening_price * terms.steps / 1e18 / hours == pytest.approx(0.75, rel=0.01)
 
 

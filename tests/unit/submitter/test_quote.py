@@ -8,14 +8,13 @@ from typing import Any
 
 import pytest
 
+from sentinel_market.node.estimates.workload import downlink
 from sentinel_market.protocol.costs.fees import planned_storage_bytes
-from sentinel_market.protocol.costs.hardware import downlink
-from sentinel_market.protocol.costs.workload import computing_share
 from sentinel_market.submitter import Options
 from sentinel_market.submitter.quoting.quote import quote_continuation
 from sentinel_market.train.config.fields import GRPO, get_options
 from sentinel_market.train.engine.inputs import read_corpus, train_batch, training_config
-from sentinel_market.train.engine.memory import stage_bytes
+from sentinel_market.train.estimates.memory import stage_bytes
 from sentinel_market.train.models.base_model import require_base_model
 from sentinel_market.train.planning.prepare import with_base_digest
 from sentinel_market.utils.errors import UserError
@@ -71,8 +70,8 @@ def test_a_slow_uplink_enlarges_the_step_and_then_takes_fewer_bits(base: Path) -
     assert fast.spec.training.batch_size < slow.spec.training.batch_size < slowest.spec.training.batch_size
     assert [quoted.spec.training.bits for quoted in (fast, slow, slower, slowest)] == [8, 8, 4, 2]
     assert 50 <= slowest.spec.training.steps < 55
-    assert computing_share(slowest.workload, slowest.spec) < 0.5 < computing_share(fast.workload, fast.spec)
-    assert f"keeps {100 * computing_share(slowest.workload, slowest.spec):.0f} %" in summary_text(slowest)
+    assert slowest.workload.computing_share(slowest.spec) < 0.5 < fast.workload.computing_share(fast.spec)
+    assert f"keeps {100 * slowest.workload.computing_share(slowest.spec):.0f} %" in summary_text(slowest)
     given = quote(base, rules=network(uplink=10**6), batch_size=3, bits=32).spec.training
     assert given.batch_size == 3
     assert given.bits == 32

@@ -9,16 +9,15 @@ import pytest
 
 from lab.bench.slow_verifier import make_mixed_request
 from lab.harness.machines import MACHINES
-from sentinel_market.node import estimates
+from sentinel_market.node.estimates import machines
 from sentinel_market.node.job_process import max_pass_seconds
 from sentinel_market.protocol.costs import rates
-from sentinel_market.protocol.costs.workload import count_audits, round_checking_seconds
 from sentinel_market.protocol.rounds import max_stall_seconds
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms
 from sentinel_market.submitter.quoting.quote import _check_periods
 from sentinel_market.submitter.quoting.request import JobPlan
-from sentinel_market.train.planning.workload import count_evaluations
+from sentinel_market.train.estimates.workload import count_evaluations
 from sentinel_market.utils.errors import ConfigError
 from tests.unit.submitter.support import listing
 
@@ -34,6 +33,7 @@ def test_audits_and_evaluations_fall_with_the_speed_of_the_verifier() -> None:
     fast, middle, slow = (plan(slowdown).spec for slowdown in (1 / 30, 1 / 3, 1))
     assert fast.verification.num_audits == 20
     assert slow.verification.num_audits == 0
+    count_audits = plan().workload.count_audits
     assert count_audits(fast) > count_audits(middle) > count_audits(slow) >= slow.training.steps / slow.rounds.steps
     assert count_evaluations(fast.training) > count_evaluations(slow.training) >= 2
 
@@ -57,7 +57,7 @@ def test_the_worker_is_paid_for_its_waits() -> None:
 def test_the_time_limits_allow_for_the_verifier(options: dict[str, Any]) -> None:
     planned = plan(**options)
     spec, workload = planned.spec, planned.workload
-    assert 1.25 * round_checking_seconds(workload, spec) < max_stall_seconds(spec)
+    assert 1.25 * workload.round_checking_seconds(spec) < max_stall_seconds(spec)
     assert 2 * workload.audit_seconds(spec.training.microbatch_size) < max_pass_seconds(spec)
 
 
@@ -68,8 +68,8 @@ def test_a_verifier_that_is_too_slow_is_refused_with_the_way_out() -> None:
 
 
 def test_a_verifier_serves_only_a_job_that_plans_for_its_speed() -> None:
-    assert estimates.can_audit_in_time(plan().spec, SERVER)
-    assert not estimates.can_audit_in_time(plan(1 / 30).spec, SERVER)
+    assert machines.can_audit_in_time(plan().spec, SERVER)
+    assert not machines.can_audit_in_time(plan(1 / 30).spec, SERVER)
 
 
 def test_a_fast_verifier_gets_its_own_plan() -> None:

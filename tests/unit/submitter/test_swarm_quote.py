@@ -9,10 +9,10 @@ import pytest
 
 from lab.bench.swarm_price import GIGABIT, make_paper_request, make_swarm_request
 from sentinel_market.coordinator.settings import CoordinatorSettings
-from sentinel_market.node import estimates
-from sentinel_market.node.deterrence import count_deterring_audits
+from sentinel_market.node.estimates import machines
+from sentinel_market.node.estimates.deterrence import count_deterring_audits
+from sentinel_market.node.estimates.swarm import SwarmWorkload
 from sentinel_market.protocol.costs.storage import find_storage_excess
-from sentinel_market.protocol.costs.workload import start_seconds
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.submitter import Options
 from sentinel_market.submitter.quoting.planner import plan_job
@@ -122,29 +122,30 @@ def test_a_swarm_that_no_machine_can_carry_is_refused(rules: dict[str, Any], opt
 def test_a_worker_refuses_a_swarm_in_which_it_cannot_catch_up(home: JobPlan) -> None:
     spec, machine = home.spec, home.workload.worker
     rare = replace(spec, rounds=replace(spec.rounds, checkpoint_steps=spec.training.steps, timeout_seconds=120))
-    assert estimates.is_fast_enough(spec, machine)
-    assert not estimates.is_fast_enough(rare, machine)
+    assert machines.is_fast_enough(spec, machine)
+    assert not machines.is_fast_enough(rare, machine)
 
 
 def test_a_worker_asks_for_the_planned_wait_whatever_its_own_link(home: JobPlan) -> None:
     spec, machine = home.spec, home.workload.worker
     longer = replace(spec, rounds=replace(spec.rounds, record_seconds=spec.rounds.record_seconds + 100))
-    extra = estimates.worker_seconds(longer, machine) - estimates.worker_seconds(spec, machine)
+    extra = machines.worker_seconds(longer, machine) - machines.worker_seconds(spec, machine)
     assert extra == pytest.approx(100 / spec.training.local_steps)
 
 
 def test_a_verifier_is_paid_for_rounds_of_a_single_replica_and_for_the_qualifying_step() -> None:
     plan = plan_job(request_at_home(local_steps=1, batch_size=8, steps=1000))
     spec, workload = with_replicas(plan.spec, 16), plan.workload
-    assert estimates.verifier_seconds(spec, workload.verifier) > workload.merge_seconds(8, spec.training.bits, 1)
+    assert isinstance(workload, SwarmWorkload)
+    assert machines.verifier_seconds(spec, workload.verifier) > workload.merge_seconds(8, spec.training.bits, 1)
     unevaluated = replace(spec, training=replace(spec.training, eval_sequences=0))
-    assert start_seconds(workload, unevaluated) == workload.audit_seconds(8)
+    assert workload.start_seconds(unevaluated) == workload.audit_seconds(8)
 
 
 def test_only_a_local_run_needs_more_memory_for_more_replicas(home: JobPlan) -> None:
     few, many = (with_replicas(home.spec, replicas) for replicas in (2, 16))
     machine = home.workload.verifier
-    assert estimates.memory_plans(few, machine, "verifier") == estimates.memory_plans(many, machine, "verifier")
+    assert machines.memory_plans(few, machine, "verifier") == machines.memory_plans(many, machine, "verifier")
     growth = list_local_plans(many, on_gpu=True)[0].host_bytes - list_local_plans(few, on_gpu=True)[0].host_bytes
     assert growth == pytest.approx(14 * home.workload.num_trained, rel=0.01)
 

@@ -8,9 +8,8 @@ from typing import Any
 
 import pytest
 
-from sentinel_market.node import estimates
+from sentinel_market.node.estimates import machines
 from sentinel_market.protocol.costs import fees
-from sentinel_market.protocol.costs.workload import evaluation_seconds
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.submitter import EarlierJob, Options, Quote
 from sentinel_market.submitter.quoting.quote import make_quote, quote_continuation
@@ -92,8 +91,8 @@ def test_each_verifier_accepts_the_terms_where_gas_and_storage_cost_money() -> N
             spec,
             terms,
             hourly_price=member.hourly_price,
-            paid_seconds=estimates.verifier_seconds(spec, member.machine),
-            start_seconds=evaluation_seconds(estimates.workload_on(spec, member.machine), spec),
+            paid_seconds=machines.verifier_seconds(spec, member.machine),
+            start_seconds=machines.workload_on(spec, member.machine).held_out_seconds(spec),
             gas_price=rules.gas_price,
         )
     assert terms.deposit == rules.min_deposit

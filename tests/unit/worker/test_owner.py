@@ -16,7 +16,7 @@ from lab.harness.shapes import llama_spec
 from sentinel_market.cli.membership.control import save_options
 from sentinel_market.cli.membership.roles import RoleOptions
 from sentinel_market.network.keys import Keystore
-from sentinel_market.node.estimates import is_fast_enough
+from sentinel_market.node.estimates.machines import is_fast_enough
 from sentinel_market.node.hours import WorkingHours
 from sentinel_market.node.pause import PauseSwitch
 from sentinel_market.node.policy import JobPolicy

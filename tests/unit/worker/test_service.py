@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from lab.harness.machines import MACHINES
-from sentinel_market.node.estimates import worker_seconds
+from sentinel_market.node.estimates.machines import worker_seconds
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.node.presence import send_status

@@ -22,25 +22,17 @@ from torch.utils._python_dispatch import _disable_current_modes
 from transformers.pytorch_utils import Conv1D
 
 from sentinel_market.train.compute import kernels, products
+from sentinel_market.train.compute.chunks import max_decoded_elements
 from sentinel_market.train.models.quantization import NF4_BLOCK, dequantize
 from sentinel_market.train.models.quantized_files import is_experts, is_transposed
 
 MATRIX_LAYERS: Final = (nn.Linear, Conv1D, nn.Embedding)
 SCALES_SUFFIX: Final = "_scales"
 
-# For a larger copy, glibc would map fresh pages each time.
-_CPU_DECODED_ELEMENTS: Final = 1 << 22
-# Python launches several kernels for each chunk. This size holds any matrix in a layer of an 8B model.
-_GPU_DECODED_ELEMENTS: Final = 1 << 26
 # The mean of a head's rows is estimated from about this many of them.
 _CENTER_SAMPLES: Final = 1024
 _ROUNDINGS: Final = "_roundings"
 """The attribute in which a layer of the portable class has the `_Rounding` of each of its matrices."""
-
-
-def max_decoded_elements(device_type: str) -> int:
-    """Return the number of weights that a device of this type, such as `cpu` or `cuda`, decodes at once."""
-    return _CPU_DECODED_ELEMENTS if device_type == "cpu" else _GPU_DECODED_ELEMENTS
 
 
 def decode_on_use(model: nn.Module) -> None:

@@ -11,12 +11,10 @@ from torch import Tensor
 from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
+from sentinel_market.train.compute.chunks import MAX_LOGITS
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.data.corpus import IGNORED
 from sentinel_market.train.engine.batches import Microbatch
-
-MAX_LOGITS = 1 << 25
-"""The most logits that are in memory at once. Those of a long sequence would be larger than a small model."""
 
 
 class LanguageModel(Protocol):

@@ -14,7 +14,7 @@ import torch
 from sentinel_market.cli.main import cli
 from sentinel_market.cli.roles import parse_role_options
 from sentinel_market.network.hosting.options import ShareOptions
-from sentinel_market.protocol.costs.hardware import usual_hourly_price
+from sentinel_market.protocol.costs.rates import usual_hourly_price
 from sentinel_market.protocol.job import is_slashable
 from sentinel_market.train.compute import classes
 from sentinel_market.train.compute.device import (

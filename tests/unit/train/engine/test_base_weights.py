@@ -12,10 +12,10 @@ from torch import Tensor
 
 from lab.harness.pipeline import padding_mask
 from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine import memory
 from sentinel_market.train.engine.base_weights import layers
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.step import compute_update
+from sentinel_market.train.estimates import memory
 from sentinel_market.train.models.architecture import get_layers
 from sentinel_market.verification.claims import digest_update
 from tests.support.models import ALL_CONFIGS, is_mapped_from_store, load_test_model, make_job_spec

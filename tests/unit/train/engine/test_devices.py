@@ -9,12 +9,13 @@ import torch
 
 from lab.harness.shapes import llama_spec
 from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine import gradient, memory
+from sentinel_market.train.engine import gradient
 from sentinel_market.train.engine.batches import Microbatch
 from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.step import compute_gradient
 from sentinel_market.train.engine.streaming import StreamedStage
+from sentinel_market.train.estimates import memory
 from tests.support.simulated_cuda import Gpu, on_gpu, trace_kernels
 from tests.support.simulated_cuda.state import CONTEXT_BYTES
 from tests.unit.support import HonestReplica

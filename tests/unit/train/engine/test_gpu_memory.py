@@ -13,10 +13,10 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.config.spec import ComputeClass, ModelSection, SamplingSection
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.engine import memory
 from sentinel_market.train.engine.batches import Microbatch
 from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.train.engine.placement import make_stage
+from sentinel_market.train.estimates import memory
 from sentinel_market.train.evaluation.generation import TextGenerator, plan_generation
 from sentinel_market.train.models.architecture import with_architecture
 from sentinel_market.train.models.layout import flat_size

@@ -18,13 +18,12 @@ from lab.harness.machines import MACHINES
 from lab.harness.pipeline import train_step
 from lab.harness.prompts import DIGITS_SAMPLING, SEVEN, digits_corpus
 from sentinel_market.coordinator.services.blob_kinds import is_update
-from sentinel_market.node.estimates import verifier_seconds, worker_seconds
+from sentinel_market.node.estimates.machines import verifier_seconds, worker_seconds
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.data.corpus import Corpus, pack_prompts
 from sentinel_market.train.data.texts import Texts
-from sentinel_market.train.engine import memory
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.completions import PADDING, Completions, Prompts, grade_completions
 from sentinel_market.train.engine.inputs import held_out_batch, read_corpus, train_batch, training_config
@@ -33,6 +32,7 @@ from sentinel_market.train.engine.objectives.grpo import compute_advantages, mak
 from sentinel_market.train.engine.payloads import decode_gradient, decode_update, encode_update
 from sentinel_market.train.engine.step import Update, compute_gradient, compute_update, evaluate
 from sentinel_market.train.engine.tensors import NonFiniteError, load_tensors, save_tensors
+from sentinel_market.train.estimates import memory
 from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.utils.errors import ConfigError, MalformedError, RewardError, SpecError
 from sentinel_market.verification.audit import audit_claim

@@ -7,10 +7,11 @@ import json
 import pytest
 import torch
 
+from sentinel_market.node.estimates.memory import list_memory_plans
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine import memory
 from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.estimates import memory
 from sentinel_market.train.models.architecture import _build_meta_model, get_layers, get_meta_model, with_architecture
 from sentinel_market.train.models.layout import flat_size
 from tests.support.models import ALL_CONFIGS, CONFIGS, make_job_spec
@@ -33,7 +34,11 @@ def make_large_spec(name: str, *, method: str = "lora", stages: int = 1, seq_len
 @pytest.mark.parametrize(("name", "parameters"), [("1B", 1_235_814_400), ("8B", 8_030_261_248)])
 def test_one_machine_holds_the_base_once(name: str, parameters: int) -> None:
     spec = make_large_spec(name)
-    base, worker, verifier = memory.base_bytes(spec), memory.stage_bytes(spec), memory.replay_bytes(spec)
+    base, worker, verifier = (
+        memory.base_bytes(spec),
+        memory.stage_bytes(spec),
+        list_memory_plans(spec, on_gpu=False, is_verifier=True)[0].host_bytes,
+    )
     assert base == 4 * parameters < worker < verifier
     assert memory.stage_bytes(make_large_spec(name, stages=4)) < 0.7 * worker
 
@@ -41,7 +46,12 @@ def test_one_machine_holds_the_base_once(name: str, parameters: int) -> None:
 @pytest.mark.parametrize("seq_len", [512, 640, 4096])
 def test_a_small_model_trains_in_8_gb_and_short_sequences_are_computed_once(seq_len: int) -> None:
     spec = make_large_spec("135M", seq_len=seq_len)
-    assert memory.stage_bytes(spec) + memory.replay_bytes(spec) - memory.base_bytes(spec) < 8e9
+    assert (
+        memory.stage_bytes(spec)
+        + list_memory_plans(spec, on_gpu=False, is_verifier=True)[0].host_bytes
+        - memory.base_bytes(spec)
+        < 8e9
+    )
     assert memory.needs_activation_checkpointing(spec, 0) == (seq_len > 512)
 
 

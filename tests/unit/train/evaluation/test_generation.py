@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.memory import PROGRAM_BYTES
+from sentinel_market.train.estimates.memory import PROGRAM_BYTES
 from sentinel_market.train.evaluation import generation
 from sentinel_market.train.evaluation.generation import GenerationPlan, plan_batches, plan_generation
 from sentinel_market.utils.errors import InsufficientMemoryError

@@ -1,23 +1,23 @@
 """Estimates of the peak memory of a run, in bytes. They assume that every sequence has the full length.
 
-The `stage_` functions are for a process that trains one pipeline stage. The `replay_` functions are for one that holds
-all stages, and so can replay any step of any replica. They count the base model, the activations of a pass,
-and *vectors*: fp32 copies of a stage's trained weights, or tensors of that size. *Device* is the GPU, and *host* the
-main memory. `group` is the number of microbatches with which the layers are streamed (see `streaming`), or RESIDENT.
+Start at `list_stage_plans`, for a process that trains one pipeline stage, and at `list_pipeline_plans`, for a process
+that holds all stages. Both count the base model, the activations of a pass, and *vectors*: fp32 tensors with the size
+of a stage's trained weights. *Device* is the GPU, and *host* the main memory. `group` is the number of microbatches
+that pass through a streamed layer together (see `engine.streaming`), or RESIDENT.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+from sentinel_market.train.compute.chunks import MAX_LOGITS, max_decoded_elements
 from sentinel_market.train.compute.products import MAX_TERMS, MAX_TOKENS
 from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.train.config.spec import ModelSection, Precision, TrainSpec
-from sentinel_market.train.engine.base_weights.layers import max_decoded_elements
-from sentinel_market.train.engine.objectives.losses import MAX_LOGITS
 from sentinel_market.train.models.architecture import (
     cache_sizes,
     get_layers,
@@ -32,7 +32,7 @@ from sentinel_market.train.models.quantized_files import get_quantized_parameter
 PROGRAM_BYTES: Final = 500 << 20
 """The memory that Python takes with torch and transformers loaded."""
 GPU_RUNTIME_BYTES: Final = 800 << 20
-"""What CUDA and its libraries take on a GPU. This is an assumption, and was not measured."""
+"""The memory that CUDA and its libraries take on a GPU. This is an assumption, and was not measured."""
 RESIDENT: Final = 0
 """The value of `group` for a stage that does not stream."""
 
@@ -41,6 +41,8 @@ _MAX_GROUP_TOKENS: Final = 8192
 # A streamed microbatch keeps this many tensors of the model's width on the device, such as its input and a gradient.
 _GROUP_STATE_COPIES: Final = 6
 _FLOAT_BYTES: Final = 4
+# No stage has more layers than the first.
+_DEEPEST_STAGE: Final = 0
 # Under autocast the residual stream and the norms stay fp32, and all else has 16 bits.
 _MIXED_BYTES: Final = 3
 # A weight of 4 bits is decoded through an index and a value in fp32. The portable class then rounds a copy of it.
@@ -51,7 +53,7 @@ _MAX_KEPT_BYTES: Final = 1 << 30
 _LOGIT_COPIES: Final = 5
 # Attention holds the keys and values of one layer this many times: as they grow, and repeated for each query head.
 _LAYER_CACHE_COPIES: Final = 2
-# Drawing a token holds this many fp32 tensors over the vocabulary. Two of int64 count twice.
+# Drawing a token holds this many fp32 tensors over the vocabulary. Its two int64 tensors count double.
 _DISTRIBUTION_COPIES: Final = 7
 # A layer is counted as keeping this many tensors of the model's width for its backward pass.
 _HIDDEN_STATE_COPIES: Final = 12
@@ -66,18 +68,83 @@ _WEIGHTS_PER_SCALE_BYTE: Final = 128
 _RECURRENT_COPIES: Final = 24
 # Flat vectors for training a stage: the module, its gradient and masks, two checkpoints, and an update on its way.
 _STAGE_VECTORS: Final = 12
-# A swarm's worker also writes the file of each new checkpoint, to compare its digest.
-_SWARM_STAGE_VECTORS: Final = 17
-# Flat vectors for replays: the module and its masks, three checkpoints, the file of one, and a step for a later replay.
+# A process with all stages keeps the module and its masks, three checkpoints, a checkpoint file, and an earlier step.
 _PIPELINE_VECTORS: Final = 17
-# A swarm's are the module and its masks, and the weights of this round, of the previous one and of an evaluation.
-_SWARM_VECTORS: Final = 4
-# Its checkpoints are on the disk. The merge reads, advances and writes one stage at a time.
-_MERGE_VECTORS: Final = 10
-# A replay needs this many more vectors of its stage.
-_REPLAY_VECTORS: Final = 4
-# Of all these, a GPU holds the module's weights, the step's gradient and that of one microbatch.
+# The stage that computes needs this many more vectors during its passes, and as many again after them.
+_PASS_VECTORS: Final = 2
+# Of all these vectors, a GPU holds the module's weights, the step's gradient and a microbatch's gradient.
 _DEVICE_VECTORS: Final = 3
+
+
+class MemoryPlan(NamedTuple):
+    """One way to hold the stages, with its peak memory.
+
+    Attributes:
+        group: The microbatches with which the layers are streamed, or RESIDENT.
+        host_bytes: The main memory.
+        device_bytes: The memory of the GPU. It is 0 on a CPU.
+    """
+
+    group: int
+    host_bytes: int
+    device_bytes: int
+
+    def fits(self, *, host_bytes: int, device_bytes: int) -> bool:
+        """Return whether this much memory is enough."""
+        return self.host_bytes <= host_bytes and self.device_bytes <= device_bytes
+
+
+class PipelineState(NamedTuple):
+    """The vectors and the boundary tensors that a process with all stages keeps, in main memory and on its GPU."""
+
+    host_bytes: int
+    device_bytes: int
+
+
+def list_stage_plans(spec: TrainSpec, *, on_gpu: bool, num_vectors: int = _STAGE_VECTORS) -> tuple[MemoryPlan, ...]:
+    """Return the ways to train the largest stage, from the fastest, which is resident, to the slowest."""
+    plans = []
+    for group in group_sizes(spec):
+        if on_gpu:
+            state = max(_stage_state_bytes(spec, stage, group, num_vectors=num_vectors) for stage in _stages(spec))
+            plans.append(MemoryPlan(group, state + _pinned_bytes(spec, group), stage_device_bytes(spec, group)))
+        else:
+            plans.append(MemoryPlan(group, stage_bytes(spec, group, num_vectors), 0))
+    return tuple(plans)
+
+
+def list_pipeline_plans(spec: TrainSpec, state: PipelineState, *, on_gpu: bool) -> tuple[MemoryPlan, ...]:
+    """Return the ways to hold all stages beside `state`, and to compute one stage at a time. The fastest is first."""
+    plans = []
+    for group in group_sizes(spec):
+        host = _common_bytes(spec) + state.host_bytes + _waiting_bytes(spec, _DEEPEST_STAGE, group)
+        largest_pass = max(
+            _pass_bytes(spec, stage, "cuda" if on_gpu else "cpu", group=group) for stage in _stages(spec)
+        )
+        if on_gpu:
+            base = base_bytes(spec, precision=spec.training.precision, group=group)
+            device = GPU_RUNTIME_BYTES + base + state.device_bytes + largest_pass
+            plans.append(MemoryPlan(group, host + _pinned_bytes(spec, group), device))
+        else:
+            # The vectors that are allocated after the passes reuse the memory of the freed activations.
+            activations = max(0, largest_pass - _PASS_VECTORS * max(vector_sizes(spec)))
+            plans.append(MemoryPlan(group, host + base_bytes(spec, group=group) + activations, 0))
+    return tuple(plans)
+
+
+def pipeline_state(spec: TrainSpec) -> PipelineState:
+    """Return the state of a process that applies every step of one replica to all stages."""
+    sizes = vector_sizes(spec)
+    vectors = _PIPELINE_VECTORS * sum(sizes) + 2 * _PASS_VECTORS * max(sizes)
+    # It keeps the boundary tensors of two steps, while one stage computes new ones.
+    boundaries = (2 * len(sizes) + 1) * step_boundary_bytes(spec)
+    return PipelineState(vectors + boundaries, _DEVICE_VECTORS * sum(sizes))
+
+
+def choose_memory_plan(plans: Sequence[MemoryPlan], *, host_bytes: int = 0, device_bytes: int = 0) -> MemoryPlan:
+    """Return the fastest plan that fits this much memory, or else the smallest."""
+    fitting = (plan for plan in plans if plan.fits(host_bytes=host_bytes, device_bytes=device_bytes))
+    return next(fitting, min(plans, key=lambda plan: (plan.device_bytes, plan.host_bytes)))
 
 
 def needs_activation_checkpointing(spec: TrainSpec, stage: int) -> bool:
@@ -98,26 +165,29 @@ def group_sizes(spec: TrainSpec) -> list[int]:
         return [RESIDENT]
     if spec.training.sampling is not None:
         return [RESIDENT]  # Streaming would read all layers again for each sampled token.
-    largest = max(1, min(_num_microbatches(spec), _MAX_GROUP_TOKENS // _microbatch_tokens(spec)))
+    largest = max(1, min(spec.training.num_microbatches, _MAX_GROUP_TOKENS // _microbatch_tokens(spec)))
     return [RESIDENT, *(largest >> halvings for halvings in range(largest.bit_length()))]
 
 
 def streamed_bytes_per_step(spec: TrainSpec) -> int:
     """Return the bytes of frozen layers that a streaming stage reads in a step, in its largest groups."""
     stages = spec.parallelism.stages
-    num_groups = math.ceil(_num_microbatches(spec) / max(1, *group_sizes(spec)))
-    # A stage before the last keeps only one group's forward pass. A reference model runs forward once more.
-    num_passes = 2 + (stages > 1 and num_groups > 1) + OBJECTIVES[spec.training.objective].uses_reference_model
+    num_groups = math.ceil(spec.training.num_microbatches / max(1, *group_sizes(spec)))
+    num_passes = 2  # The forward and the backward pass each read all layers.
+    if stages > 1 and num_groups > 1:
+        num_passes += 1  # A stage before the last keeps only one group's forward pass, and repeats the others.
+    if OBJECTIVES[spec.training.objective].uses_reference_model:
+        num_passes += 1  # The reference model has its own forward pass.
     layer_bytes = max(sum(_frozen_bytes(spec.model, stage, stages).layers) for stage in range(stages))
     return num_groups * num_passes * layer_bytes
 
 
-def stage_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
+def stage_bytes(spec: TrainSpec, group: int = RESIDENT, num_vectors: int = _STAGE_VECTORS) -> int:
     """Return the memory of training the largest stage on a CPU, with its part of the base model."""
     stages = spec.parallelism.stages
     return max(
         base_bytes(spec, stage, stages, group=group)
-        + _stage_state_bytes(spec, stage, group)
+        + _stage_state_bytes(spec, stage, group, num_vectors=num_vectors)
         + _pass_bytes(spec, stage, "cpu", group=group)
         for stage in range(stages)
     )
@@ -134,39 +204,15 @@ def stage_device_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
     )
 
 
-def stage_host_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
-    """Return the main memory of training a stage on a GPU. The base model is not kept there."""
-    state = max(_stage_state_bytes(spec, stage, group) for stage in range(spec.parallelism.stages))
-    return state + _pinned_bytes(spec, group)
+def vector_sizes(spec: TrainSpec) -> list[int]:
+    """Return the bytes of one vector for each stage."""
+    return [_vector_bytes(spec, stage) for stage in _stages(spec)]
 
 
-def replay_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
-    """Return the memory of the most expensive replay on a CPU, with the base model."""
-    # A replay holds only two of its vectors during a pass. The later ones reuse the memory of the freed activations.
-    later_vectors = (_REPLAY_VECTORS - 2) * max(_vector_bytes(spec, stage) for stage in range(spec.parallelism.stages))
-    base = base_bytes(spec, group=group)
-    return _replay_state_bytes(spec, group) + base + max(0, _largest_pass_bytes(spec, "cpu", group) - later_vectors)
-
-
-def replay_device_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
-    """Return the GPU memory of the most expensive replay."""
-    sizes = [_vector_bytes(spec, stage) for stage in range(spec.parallelism.stages)]
-    vectors = sum(sizes) + (_DEVICE_VECTORS - 1) * (max(sizes) if spec.is_swarm else sum(sizes))
-    base = base_bytes(spec, precision=spec.training.precision, group=group)
-    return GPU_RUNTIME_BYTES + base + vectors + _largest_pass_bytes(spec, "cuda", group)
-
-
-def replay_host_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
-    """Return the main memory of replays on a GPU."""
-    return _replay_state_bytes(spec, group) + _pinned_bytes(spec, group)
-
-
-def round_update_bytes(spec: TrainSpec) -> int:
-    """Return the main memory in which one process keeps all updates of a swarm's round, and their mean."""
-    if not spec.is_swarm:
-        return 0
-    vectors = sum(_vector_bytes(spec, stage) for stage in range(spec.parallelism.stages))
-    return (spec.parallelism.replicas + 1) * _decoded_bytes(spec, vectors)
+def decoded_update_bytes(spec: TrainSpec) -> int:
+    """Return the size of one replica's update of all stages in memory, where a quantized element takes a byte."""
+    fp32_bytes = sum(vector_sizes(spec))
+    return fp32_bytes if spec.training.bits == 32 else fp32_bytes // _FLOAT_BYTES
 
 
 def generation_bytes(model: ModelSection, *, rows: int, length: int, precision: Precision, device_type: str) -> int:
@@ -174,8 +220,12 @@ def generation_bytes(model: ModelSection, *, rows: int, length: int, precision: 
     on_cpu = device_type == "cpu"
     layers, rest = _frozen_bytes(model, 0, 1, precision="fp32" if on_cpu else precision)
     base = rest + sum(layers) if model.method == "lora" else 0
-    # Autocast keeps a copy of the trained weights in 16 bits. A CPU also holds the vector from which they are loaded.
-    trained = flat_size(model, 0, 1) * (_FLOAT_BYTES * (1 + on_cpu) + 2 * (precision != "fp32"))
+    bytes_per_weight = _FLOAT_BYTES
+    if on_cpu:
+        bytes_per_weight += _FLOAT_BYTES  # The vector from which the weights are loaded is in the same memory.
+    if precision != "fp32":
+        bytes_per_weight += 2  # Autocast keeps a copy in 16 bits.
+    trained = flat_size(model, 0, 1) * bytes_per_weight
     sized = replace(model, seq_len=length)
     # Each token of a padded batch has a row of the attention mask.
     token = _token_bytes(sized, precision, portable=False) + _FLOAT_BYTES * length
@@ -184,33 +234,17 @@ def generation_bytes(model: ModelSection, *, rows: int, length: int, precision: 
     return runtime + base + trained + _decoding_bytes(model, device_type, portable=False) + batch
 
 
-def _stage_state_bytes(spec: TrainSpec, stage: int, group: int) -> int:
-    tensors = 2 * _boundary_bytes(spec) + _waiting_bytes(spec, stage, group)
-    copies = _SWARM_STAGE_VECTORS if spec.is_swarm else _STAGE_VECTORS
-    return PROGRAM_BYTES + spec.data.size + copies * _vector_bytes(spec, stage) + tensors + _local_rows_bytes(spec)
+def _stage_state_bytes(spec: TrainSpec, stage: int, group: int, *, num_vectors: int) -> int:
+    """Return the main memory of training one stage, without the base model and the passes."""
+    tensors = 2 * step_boundary_bytes(spec) + _waiting_bytes(spec, stage, group)
+    return _common_bytes(spec) + num_vectors * _vector_bytes(spec, stage) + tensors
 
 
-def _replay_state_bytes(spec: TrainSpec, group: int) -> int:
-    stages = range(spec.parallelism.stages)
-    vectors = [_vector_bytes(spec, stage) for stage in stages]
-    if spec.is_swarm:  # The other replicas' tensors are on the disk.
-        state = _SWARM_VECTORS * sum(vectors) + _decoded_bytes(spec, sum(vectors)) + _MERGE_VECTORS * max(vectors)
-    else:
-        state = _PIPELINE_VECTORS * sum(vectors) + _REPLAY_VECTORS * max(vectors)
-    # The pipeline's tensors of two steps are held, or in a swarm of one. A replay computes those of one stage again.
-    tensors = ((1 if spec.is_swarm else 2) * len(stages) + 1) * _boundary_bytes(spec)
-    tensors += max(_waiting_bytes(spec, stage, group) for stage in stages)
-    return PROGRAM_BYTES + spec.data.size + state + tensors + _local_rows_bytes(spec)
-
-
-def _decoded_bytes(spec: TrainSpec, vector_bytes: int) -> int:
-    """Return the size of an update in memory, where a quantized element takes a byte."""
-    return vector_bytes if spec.training.bits == 32 else vector_bytes // _FLOAT_BYTES
-
-
-def _local_rows_bytes(spec: TrainSpec) -> int:
-    """Return the size of the tokens and the targets of an update's further local steps, with one copy."""
-    return 16 * (spec.training.local_steps - 1) * spec.training.batch_size * spec.model.seq_len
+def _common_bytes(spec: TrainSpec) -> int:
+    """Return the main memory that every process needs for the program and the data."""
+    # Each local step after the first adds two copies of its tokens and its targets, of 4 bytes each.
+    local_rows = 16 * (spec.training.local_steps - 1) * spec.training.batch_size * spec.model.seq_len
+    return PROGRAM_BYTES + spec.data.size + local_rows
 
 
 def _waiting_bytes(spec: TrainSpec, stage: int, group: int) -> int:
@@ -225,12 +259,7 @@ def _pinned_bytes(spec: TrainSpec, group: int) -> int:
     layer = 2 * max(_frozen_bytes(spec.model, 0, 1, precision=spec.training.precision).layers)
     input_bytes = _FLOAT_BYTES * _microbatch_tokens(spec) * spec.model.dim
     rounding = (1 << (input_bytes - 1).bit_length()) - input_bytes
-    return layer + group * max(_num_layers(spec, stage) for stage in range(spec.parallelism.stages)) * rounding
-
-
-def _largest_pass_bytes(spec: TrainSpec, device_type: str, group: int) -> int:
-    stages = range(spec.parallelism.stages)
-    return max(_pass_bytes(spec, stage, device_type, group=group) for stage in stages)
+    return layer + group * _num_layers(spec, _DEEPEST_STAGE) * rounding
 
 
 def _pass_bytes(spec: TrainSpec, stage: int, device_type: str, *, group: int = RESIDENT) -> int:
@@ -242,9 +271,8 @@ def _pass_bytes(spec: TrainSpec, stage: int, device_type: str, *, group: int = R
     activations = layers * _layer_bytes(spec, precision)
     if group != RESIDENT:
         # Each microbatch of the group keeps a few hidden states, and at most two attention masks.
-        waiting = (
-            _FLOAT_BYTES * group * tokens * (_GROUP_STATE_COPIES * model.dim + 2 * _mask_row(model, portable=portable))
-        )
+        numbers_per_token = _GROUP_STATE_COPIES * model.dim + 2 * _mask_row(model, portable=portable)
+        waiting = _FLOAT_BYTES * group * tokens * numbers_per_token
         activations = 2 * _layer_bytes(spec, precision) + waiting
     elif needs_activation_checkpointing(spec, stage):
         # Only the input of each layer is kept. Two layers are counted in full for the recomputation.
@@ -323,12 +351,13 @@ def _token_bytes(model: ModelSection, precision: Precision, *, portable: bool) -
 
 def _mask_row(model: ModelSection, *, portable: bool) -> int:
     """Return the length of a token's row in the attention mask, or 0 if attention needs no mask."""
+    if read_size(model, "indexer_budget"):  # Sparse attention selects its keys with a mask, in every class.
+        return model.seq_len
     has_native_mask = read_size(model, "sliding_window") or kept_attention_scores(model)
-    selects_keys = read_size(model, "indexer_budget")
-    return model.seq_len if selects_keys or (has_native_mask and not portable) else 0
+    return model.seq_len if has_native_mask and not portable else 0
 
 
-def _boundary_bytes(spec: TrainSpec) -> int:
+def step_boundary_bytes(spec: TrainSpec) -> int:
     """Return the size of the activations and their gradients that pass between two stages in one step."""
     if spec.parallelism.stages == 1:
         return 0
@@ -347,12 +376,13 @@ def base_bytes(
 ) -> int:
     """Return how much of the base model a stage holds at a time. By default that is all of it, as in its files."""
     layers, rest = _frozen_bytes(spec.model, stage, num_stages, precision=precision)
+    # A streaming stage computes one layer while it loads the next.
     return rest + sum(layers if group == RESIDENT else sorted(layers)[-2:])
 
 
-@lru_cache(maxsize=256)  # Planning asks the same for each candidate.
+@lru_cache(maxsize=256)  # Every memory plan of a model needs these sizes.
 def _frozen_bytes(model: ModelSection, stage: int, num_stages: int, *, precision: Precision = "fp32") -> _FrozenBytes:
-    """With bf16, all weights but the embedding and those of 4 bits count in that type, as on a GPU."""
+    """Return the sizes of a stage's frozen weights. In bf16, a GPU casts all unquantized weights but the embedding."""
     if not model.is_pretrained:
         return _FrozenBytes([], 0)
     embedding, _ = embedding_and_head_names(model)
@@ -367,7 +397,10 @@ def _frozen_bytes(model: ModelSection, stage: int, num_stages: int, *, precision
     transformer = get_meta_model(model)
     # The cached parameters may belong to an earlier instance of the meta model, so they are matched by name.
     sizes_here = {transformer.get_parameter(name): size for name, size in sizes.items()}
-    layers = [sum(sizes_here.get(weight, 0) for weight in layer.parameters()) for layer in get_layers(transformer)]
+    layers = []
+    for layer in get_layers(transformer):
+        weight_sizes = [sizes_here.get(weight, 0) for weight in layer.parameters()]
+        layers.append(sum(weight_sizes))
     return _FrozenBytes(layers, sum(sizes.values()) - sum(layers))
 
 
@@ -379,9 +412,9 @@ def _microbatch_tokens(spec: TrainSpec) -> int:
     return min(spec.training.microbatch_size, spec.training.batch_size) * spec.model.seq_len
 
 
-def _num_microbatches(spec: TrainSpec) -> int:
-    return math.ceil(spec.training.batch_size / spec.training.microbatch_size)
-
-
 def _num_layers(spec: TrainSpec, stage: int) -> int:
     return len(stage_layers(spec.model, stage, spec.parallelism.stages))
+
+
+def _stages(spec: TrainSpec) -> range:
+    return range(spec.parallelism.stages)

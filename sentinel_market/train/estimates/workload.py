@@ -1,7 +1,7 @@
 """Estimates how long a machine computes a step. All functions are pure, and need no torch.
 
 The times follow from FLOP counts and from the speeds that the machine has measured. The figures for GPUs are
-calculated, and were never measured on one.
+calculated, and were never measured on a GPU.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _MAX_EXPERTS: Final = 10**6
 _DECODING_FLOPS_ON_CPU: Final = 40
 """Decoding a weight of 4 bits takes as long as this many FLOPs."""
 _DECODING_FLOPS_ON_GPU: Final = 1300
-"""Decoding moves 16 bytes, and a GPU computes about 80 FLOPs in bf16 while it moves one."""
+"""Decoding moves 16 bytes, and a GPU computes about 80 FLOPs in bf16 while it moves one byte."""
 _WEIGHT_READING_TOKENS_ON_CPU: Final = 24
 """A pass reads all weights from memory, which takes as long as computing this many tokens. That limits sampling."""
 _WEIGHT_READING_TOKENS_ON_GPU: Final = 80
@@ -51,7 +51,7 @@ class Streaming:
 
     Attributes:
         group: The microbatches that go through a layer together.
-        disk_seconds: How long it reads layers in a step. That is 0 if its main memory can cache them.
+        disk_seconds: How long the stage reads layers in a step. It is 0 if the main memory can cache them.
     """
 
     group: int
@@ -141,7 +141,8 @@ class Workload:
             return 0.0
         settings = self.model.settings
         stated = settings.get("num_experts") or settings.get("num_local_experts")
-        num_experts = stated if type(stated) is int and 0 < stated <= _MAX_EXPERTS else 0  # It may be unvalidated.
+        # The settings come from a stranger, and may not have been validated yet.
+        num_experts = stated if type(stated) is int and 0 < stated <= _MAX_EXPERTS else 0
         return self.model.num_layers * self._layer_launch_seconds * (1 + num_experts * _EXPERT_LAUNCH_SHARE)
 
     def pass_seconds(self, num_sequences: int, machine: Hardware) -> float:
@@ -202,7 +203,7 @@ class Workload:
             num_batches = math.ceil(training.eval_sequences / training.batch_size)
             size = min(training.eval_sequences, training.batch_size)
             return num_batches * self.sampling_seconds(size, size, machine)
-        # A forward pass takes the same share of a step, whether that waits for the device or for the disk.
+        # A forward pass takes the same share of a step, whether the device or the disk limits the step.
         num_passes = 2 if OBJECTIVES[self.objective].uses_reference_model else 1
         length_factor = max(1, forward_flops(self.model, self.held_out_length) / self.forward_flops)
         sequence_seconds = stage_seconds / training.batch_size / self.num_passes * num_passes * length_factor
@@ -235,6 +236,11 @@ def stored_base_bytes(model: ModelSection, stages: int = 1) -> int:
     return max(layers_per_stage(model.num_layers, stages)) * model.frozen_layer_bytes() + num_tables * table_bytes
 
 
+def download_bytes(model: ModelSection, stages: int = 1) -> int:
+    """Estimate the download of the largest stage. A model that each machine quantizes comes in its published size."""
+    return math.ceil(sum(file.size for file in model.files) * largest_share(model, stages))
+
+
 def count_evaluations(training: TrainingSection) -> int:
-    """Return how often the held-out loss is measured, with the one before the first step."""
+    """Return how often the held-out loss is measured, including once before the first step."""
     return 1 + math.ceil(training.steps / training.eval_steps) if training.eval_sequences else 0

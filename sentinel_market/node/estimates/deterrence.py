@@ -1,6 +1,6 @@
 """The rule that makes skipping work a loss in a swarm. The quote and the verifiers' acceptance both apply it.
 
-A swarm's round has no last audit, so only the slash deters. The functions are pure. Like `estimates`, they need torch.
+A swarm's round has no last audit, so only the slash deters. All functions are pure.
 """
 
 from __future__ import annotations
@@ -9,10 +9,10 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final
 
-from sentinel_market.node.estimates import memory_plans, workload_on
-from sentinel_market.protocol.costs.hardware import downlink
+from sentinel_market.node.estimates.machines import memory_plans, workload_on
+from sentinel_market.node.estimates.workload import JobWorkload, downlink
+from sentinel_market.protocol.costs.fees import divide_up
 from sentinel_market.protocol.costs.storage import evidence_bytes
-from sentinel_market.protocol.costs.workload import JobWorkload
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import REPLAY_SHARE
 from sentinel_market.protocol.listing import Listing, Machine
@@ -22,7 +22,7 @@ from sentinel_market.utils.errors import Obstacle
 from sentinel_market.utils.text import format_duration
 
 USUAL_AUDITS: Final = 4
-"""These draws for each slot deter if the stake is the slot's pay at the highest price, as it is by default."""
+"""This many random audits of each slot deter at the default stake, which is the slot's pay at the highest price."""
 _MARGIN: Final = 2
 """The expected slash of a false update is at least this many times its pay."""
 
@@ -56,14 +56,17 @@ def find_weak_deterrence(
         )
     limit = REPLAY_SHARE * court.slashable_period
     able = {judge.account for judge in court.judges if _can_judge(spec, judge.machine, limit)}
-    # Any verifier of the job may be the reporter, which cannot countersign.
-    if (num_judges := len(able) - any(account in able for account in verifiers)) < court.countersignatures:
+    num_judges = len(able)
+    if able.intersection(verifiers):
+        num_judges -= 1  # Any verifier of the job may be the reporter, which cannot countersign.
+    if num_judges < court.countersignatures:
         return Obstacle(
             f"a swarm's random audits need a slash, and {num_judges} other verifiers online can replay its evidence "
             f"within {format_duration(limit)}, where the court needs {court.countersignatures}",
             "use --audit all or a shorter update, or ask the network's owner for more verifiers or --slashable-minutes",
         )
-    if spec.verification.num_audits < (needed := count_deterring_audits(spec, stake, highest_price)):
+    needed = count_deterring_audits(spec, stake, highest_price)
+    if spec.verification.num_audits < needed:
         return Obstacle(
             f"{spec.verification.num_audits} random audits of a slot do not deter skipping, with a stake of "
             f"{show_amount(stake)} and {show_amount(highest_price)} for a step",
@@ -78,11 +81,12 @@ def relies_on_slash(spec: JobSpec) -> bool:
 
 
 def count_deterring_audits(spec: JobSpec, stake: int, highest_price: int) -> int:
-    """Return a swarm's smallest `num_audits` that deters, or the one that draws every update if that is smaller."""
+    """Return a swarm's smallest `num_audits` that deters. It never exceeds the updates of a slot."""
     steps, num_replicas = spec.training.steps, spec.parallelism.replicas
     # An update of H steps is drawn at the rate num_audits * replicas * H / steps, and pays H times the price.
-    deterring = -(-_MARGIN * highest_price * steps // (num_replicas * max(1, stake // 2)))
-    return min(deterring, -(-steps // (num_replicas * spec.training.local_steps)))
+    # A slash takes half of the stake.
+    deterring = divide_up(_MARGIN * highest_price * steps, num_replicas * max(1, stake // 2))
+    return min(deterring, divide_up(steps, num_replicas * spec.training.local_steps))
 
 
 def judging_seconds(workload: JobWorkload, spec: JobSpec) -> float:

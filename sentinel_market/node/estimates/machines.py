@@ -1,33 +1,29 @@
-"""Estimates how long a step of a job keeps a worker or a verifier busy on a given machine.
+"""Estimates whether a machine is fast enough for a job, and how long a step keeps it busy.
 
-Workers and verifiers use these times to decide whether to take a job, and the quote uses them to predict that decision.
-They depend on what fits the machine's memory, so they need torch, and raise ConfigError if the model cannot be built.
+Workers and verifiers decide by these functions whether to take a job, and the quote sets its prices by them.
+They build the model's skeleton to see what fits the memory, and raise ConfigError if it cannot be built.
 """
 
 from __future__ import annotations
 
-import math
 from dataclasses import replace
 from typing import Final
 
-from sentinel_market.protocol.costs.hardware import downlink
-from sentinel_market.protocol.costs.rates import planned_step_seconds
-from sentinel_market.protocol.costs.workload import (
+from sentinel_market.node.estimates.memory import list_memory_plans
+from sentinel_market.node.estimates.swarm import SwarmWorkload
+from sentinel_market.node.estimates.workload import (
     JobWorkload,
-    can_evaluate_in_time,
-    checking_seconds,
-    evaluation_seconds,
-    round_checking_seconds,
-    working_seconds,
+    downlink,
 )
+from sentinel_market.protocol.costs.rates import planned_step_seconds
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.limits import MAX_AUDIT_SECONDS, MAX_RECORD_SECONDS, STALL_TIMEOUT_SECONDS
+from sentinel_market.protocol.limits import MAX_AUDIT_SECONDS, MAX_RECORD_SECONDS
 from sentinel_market.protocol.listing import ListedRole, Machine
 from sentinel_market.protocol.rounds import max_stall_seconds
 from sentinel_market.train.config.hardware import MAX_RATE
-from sentinel_market.train.config.spec import TrainSpec, shard_bytes, shard_rows
-from sentinel_market.train.engine.placement import MemoryPlan, list_memory_plans
-from sentinel_market.train.planning.fitting import fit_workload
+from sentinel_market.train.config.spec import TrainSpec
+from sentinel_market.train.estimates.memory import MemoryPlan
+from sentinel_market.train.planning.fitting import find_streaming, fit_workload
 from sentinel_market.utils.errors import Obstacle
 from sentinel_market.utils.text import format_duration
 
@@ -37,23 +33,25 @@ VERIFIER_TOLERANCE: Final = 2
 """A verifier may need this many times the planned time of an audit, or of a swarm's record."""
 CUT_MARGIN: Final = 1.5
 """A worker joins a swarm only if the cut leaves it this many times its estimated time for an update."""
-_MAX_CHECKPOINT_SECONDS: Final = STALL_TIMEOUT_SECONDS / 2
-"""Workers may wait while a checkpoint is uploaded, and they leave a job that stalls."""
-_MIN_STEP_SECONDS: Final = 0.1
+UNLIMITED_LINK: Final = {"uplink": MAX_RATE, "max_downlink": None, "round_trip_ms": 0}
+"""The fields of a `Machine` whose transfers take no time."""
+MIN_STEP_SECONDS: Final = 0.1
 """However small the model is, each step has to be signed, sent and recorded."""
 
 
-def memory_plans(spec: JobSpec, machine: Machine, role: ListedRole) -> tuple[MemoryPlan, ...]:
+def memory_plans(spec: TrainSpec, machine: Machine, role: ListedRole) -> tuple[MemoryPlan, ...]:
     """Return the ways in which a machine can hold a job in a role. The first is resident, and the others stream."""
-    return list_memory_plans(spec, on_gpu=machine.has_gpu, all_stages=role == "verifier")
+    return list_memory_plans(spec, on_gpu=machine.has_gpu, is_verifier=role == "verifier")
 
 
 def job_workload(spec: TrainSpec, worker: Machine, verifier: Machine) -> JobWorkload:
     """Return the workload of a job on these machines."""
-    workload = fit_workload(spec, worker, all_stages=False)
-    verifier_streaming = fit_workload(spec, verifier, all_stages=True).streaming
+    worker_streaming = find_streaming(spec, worker, memory_plans(spec, worker, "worker"), all_stages=False)
+    verifier_streaming = find_streaming(spec, verifier, memory_plans(spec, verifier, "verifier"), all_stages=True)
+    workload = fit_workload(spec, worker, worker_streaming)
     is_recomputed = workload.activation_checkpointing or verifier_streaming is not None
-    return JobWorkload(
+    workload_type = SwarmWorkload if spec.is_swarm else JobWorkload
+    return workload_type(
         **vars(replace(workload, activation_checkpointing=is_recomputed)),
         verifier=verifier,
         activation_bits=spec.training.activation_bits,
@@ -70,16 +68,15 @@ def workload_on(spec: JobSpec, machine: Machine) -> JobWorkload:
 def worker_seconds(spec: JobSpec, machine: Machine) -> float:
     """Return how long a step keeps a worker busy, with its waits for the verifiers.
 
-    Those are taken to have the worker's own speed, unless the job plans longer audits and records.
+    The verifiers are assumed to compute as fast as this worker, unless the job plans longer audits and records.
     """
     steps = spec.training.steps / spec.parallelism.replicas
-    unlimited = {"uplink": MAX_RATE, "max_downlink": None, "round_trip_ms": 0, "disk_speed": MAX_RATE}
     workload = replace(
         workload_on(spec, machine),
-        verifier=machine.model_copy(update=unlimited),
+        verifier=machine.model_copy(update=UNLIMITED_LINK | {"disk_speed": MAX_RATE}),
         min_audit_seconds=spec.rounds.audit_seconds / spec.training.local_steps,
     )
-    return max(_MIN_STEP_SECONDS, working_seconds(workload, spec) / steps)
+    return max(MIN_STEP_SECONDS, workload.working_seconds(spec) / steps)
 
 
 def verifier_seconds(spec: JobSpec, machine: Machine) -> float:
@@ -87,7 +84,7 @@ def verifier_seconds(spec: JobSpec, machine: Machine) -> float:
     seconds_between_steps = planned_step_seconds(spec) / spec.parallelism.replicas
     workload = workload_on(spec, machine)
     # A submitter can leave all replicas but one vacant. The start fee covers the first evaluation.
-    computing = checking_seconds(workload, spec, num_staffed=1) - evaluation_seconds(workload, spec)
+    computing = workload.checking_seconds(spec, num_staffed=1) - workload.held_out_seconds(spec)
     return computing / spec.training.steps + VERIFIER_PRESENCE * seconds_between_steps
 
 
@@ -96,27 +93,24 @@ def can_audit_in_time(spec: JobSpec, machine: Machine) -> bool:
     workload, rounds = workload_on(spec, machine), spec.rounds
     allowed = min(MAX_AUDIT_SECONDS, max(VERIFIER_TOLERANCE * rounds.audit_seconds, spec.update_seconds))
     is_as_planned = spec.training.local_steps * workload.audit_seconds(spec.training.batch_size) <= allowed
-    return is_as_planned and round_checking_seconds(workload, spec) <= max_stall_seconds(spec)
+    return is_as_planned and workload.round_checking_seconds(spec) <= max_stall_seconds(spec)
 
 
 def find_verifier_delay(spec: JobSpec, machine: Machine) -> Obstacle | None:
     """Return an obstacle if a verifier's evaluations, audits or uploads would hold up the job's records."""
     workload, training = workload_on(spec, machine), spec.training
     record_seconds = workload.record_seconds(training.batch_size, training.bits)
-    max_upload_seconds = _MAX_CHECKPOINT_SECONDS
-    if spec.is_swarm:  # Its last round may take all the time for which the workers wait.
-        max_upload_seconds = max_stall_seconds(spec) - round_checking_seconds(workload, spec)
     link = f"at {machine.uplink / 1e6:.4g} Mbit/s"
     if record_seconds > min(MAX_RECORD_SECONDS, VERIFIER_TOLERANCE * spec.rounds.record_seconds + spec.update_seconds):
         reason = f"{format_duration(record_seconds)} to download and merge a round {link}"
         way_out = "use fewer --replicas or --bits, or a smaller model"
-    elif not can_evaluate_in_time(workload, spec):
-        reason = f"{format_duration(evaluation_seconds(workload, spec))} for a held-out loss"
+    elif not workload.can_evaluate_in_time(spec):
+        reason = f"{format_duration(workload.held_out_seconds(spec))} for a held-out loss"
         way_out = "use fewer --eval-sequences, a larger --eval-steps, or --held-out 0"
     elif not can_audit_in_time(spec, machine):
         reason = f"{format_duration(training.local_steps * workload.audit_seconds(training.batch_size))} for an audit"
         way_out = "use a smaller --batch-size or --seq-len, shorter rounds, fewer --eval-sequences, or a smaller model"
-    elif workload.checkpoint_seconds() > max_upload_seconds:
+    elif workload.checkpoint_seconds() > workload.max_checkpoint_seconds(spec):
         upload = format_duration(workload.checkpoint_seconds())
         reason = f"{upload} for the upload of a checkpoint {link}"
         way_out = "use a lower --lora-rank" if spec.model.method == "lora" else "use --method lora, or a smaller model"
@@ -126,21 +120,18 @@ def find_verifier_delay(spec: JobSpec, machine: Machine) -> Obstacle | None:
 
 
 def is_fast_enough(spec: JobSpec, machine: Machine) -> bool:
-    """Return whether a worker needs half the time that the job allows for a step, and catches up before it is dropped.
+    """Return whether a worker needs at most half of a step's time limit, and catches up before it is dropped.
 
     Otherwise a job could burn an honest worker's deposit with its settings alone.
     """
     workload, training, rounds = workload_on(spec, machine), spec.training, spec.rounds
-    step_seconds = workload.step_seconds(training.batch_size, training.bits)
-    if spec.data.shards and not spec.is_swarm:  # A swarm's step includes its download.
-        num_shards = math.ceil(training.batch_size / shard_rows(spec.model.seq_len))
-        step_seconds += 8 * num_shards * shard_bytes(spec.model.seq_len) / downlink(machine)
+    step_seconds = workload.longest_step_seconds(training.batch_size, training.bits)
     catch_up_seconds = workload.longest_catch_up_seconds(
         training, checkpoint_steps=rounds.checkpoint_steps, round_steps=rounds.steps
     )
     catch_up_seconds += 8 * spec.data.size / downlink(machine)  # Only a worker that holds a slot may read the data.
-    is_first_in_time = catch_up_seconds + step_seconds <= spec.update_seconds + rounds.timeout_seconds
-    return is_first_in_time and 2 * step_seconds <= rounds.step_seconds
+    catches_up_in_time = catch_up_seconds + step_seconds <= spec.update_seconds + rounds.timeout_seconds
+    return catches_up_in_time and 2 * step_seconds <= rounds.step_seconds
 
 
 def find_missed_round(workload: JobWorkload, spec: JobSpec, *, grace_period: int) -> Obstacle | None:

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from lab.harness.machines import MACHINES
 from lab.harness.shapes import llama_spec
-from sentinel_market.node.estimates import is_fast_enough
+from sentinel_market.node.estimates.machines import is_fast_enough
 from sentinel_market.protocol.job import RoundsSection
 
 

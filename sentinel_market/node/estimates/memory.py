@@ -1,0 +1,46 @@
+"""Estimates the peak memory of a worker and of a verifier, in the terms of the trainer's `estimates.memory`."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import Final
+
+from sentinel_market.train.config.spec import TrainSpec
+from sentinel_market.train.estimates.memory import (
+    MemoryPlan,
+    PipelineState,
+    decoded_update_bytes,
+    list_pipeline_plans,
+    list_stage_plans,
+    pipeline_state,
+    step_boundary_bytes,
+    vector_sizes,
+)
+
+# Besides training, a swarm's worker writes the file of each new checkpoint, to compare its digest.
+_SWARM_WORKER_VECTORS: Final = 17
+# A swarm's verifier keeps the module with its masks, and the weights of two rounds and of an evaluation.
+_SWARM_VERIFIER_VECTORS: Final = 4
+# The merge reads, advances and writes the checkpoint of one stage at a time.
+_MERGE_VECTORS: Final = 10
+
+
+@lru_cache(maxsize=256)  # Each estimate of a job's time needs the plans, to tell whether a machine streams.
+def list_memory_plans(spec: TrainSpec, *, on_gpu: bool, is_verifier: bool) -> tuple[MemoryPlan, ...]:
+    """Return the ways to hold a job, the fastest first. A verifier holds all stages, and a worker or a judge one."""
+    if is_verifier:
+        state = _swarm_verifier_state(spec) if spec.is_swarm else pipeline_state(spec)
+        return list_pipeline_plans(spec, state, on_gpu=on_gpu)
+    if spec.is_swarm:
+        return list_stage_plans(spec, on_gpu=on_gpu, num_vectors=_SWARM_WORKER_VECTORS)
+    return list_stage_plans(spec, on_gpu=on_gpu)
+
+
+def _swarm_verifier_state(spec: TrainSpec) -> PipelineState:
+    """Return the state for checking one replica. The checkpoints and the other replicas' tensors are on the disk."""
+    sizes = vector_sizes(spec)
+    vectors = _SWARM_VERIFIER_VECTORS * sum(sizes) + decoded_update_bytes(spec) + _MERGE_VECTORS * max(sizes)
+    # It keeps the boundary tensors of one step, while an audit computes one stage's tensors again.
+    boundaries = (len(sizes) + 1) * step_boundary_bytes(spec)
+    # The GPU has the weights of all stages, and two gradients of the audited stage.
+    return PipelineState(vectors + boundaries, sum(sizes) + 2 * max(sizes))

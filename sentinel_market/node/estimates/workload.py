@@ -1,0 +1,279 @@
+"""Estimates how long the transfers and the audits of a job take, on top of the trainer's `Workload`.
+
+`JobWorkload` has the formulas of a single replica, whose workers train on while the verifier checks. Times are in
+seconds. The figures for GPUs are calculated, and were never measured on a GPU.
+"""
+
+# ruff: noqa: ARG002 - Some arguments matter only to `SwarmWorkload`.
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from sentinel_market.protocol.costs.rates import planned_step_seconds
+from sentinel_market.protocol.costs.storage import CHECKPOINT_BYTES_PER_PARAMETER, count_neighbours
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
+from sentinel_market.protocol.listing import Machine
+from sentinel_market.protocol.rounds import audited_share, max_round_steps
+from sentinel_market.train.config.boundaries import ActivationBits, boundary_bytes
+from sentinel_market.train.config.hardware import MAX_RATE, Hardware
+from sentinel_market.train.config.spec import (
+    MAX_BATCH_SIZE,
+    GradientBits,
+    TrainingSection,
+    shard_bytes,
+    shard_rows,
+)
+from sentinel_market.train.estimates.workload import Streaming, Workload, count_evaluations, disk_seconds
+from sentinel_market.train.rewards.sandbox import time_limit_seconds
+
+_DOWNLINK_PER_UPLINK: Final = 5
+_FLAGGED_SHARE: Final = 0.03
+"""The share of honest steps that the screen flags for an audit."""
+_BRIEF_SECONDS: Final = 30
+"""A vote may wait this long for a part of an evaluation, however short the steps are."""
+_ROUND_TRIPS_PER_HOP: Final = 3
+"""A tensor is uploaded, announced and downloaded."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class JobWorkload(Workload):
+    """A workload on a network, whose workers have links and are audited.
+
+    Attributes:
+        hardware: The slowest worker.
+        verifier: The slowest verifier.
+        verifier_streaming: None if the verifier holds all layers.
+        min_audit_seconds: A lower bound on a step's audit, for an estimate that does not know the verifier's machine.
+        has_shards: Whether workers and verifiers download the rows of each update.
+        chain_seconds: The time until a record that is sent is confirmed, and all parties have polled it.
+    """
+
+    hardware: Machine
+    verifier: Machine
+    activation_bits: ActivationBits | None = None
+    verifier_streaming: Streaming | None = None
+    min_audit_seconds: float = 0.0
+    has_shards: bool = False
+    chain_seconds: float = 0.0
+
+    @property
+    def worker(self) -> Machine:
+        """The slowest worker."""
+        return self.hardware
+
+    @property
+    def checkpoint_bytes(self) -> int:
+        """The size of the largest stage's checkpoint."""
+        return CHECKPOINT_BYTES_PER_PARAMETER * self.num_trained
+
+    def code_seconds(self, num_completions: int) -> float:
+        """Return the sandbox's time limit for all Python rewards. A stranger's function may use all of it."""
+        rewards = self.sampling.rewards if self.sampling else ()
+        return sum(reward.is_python for reward in rewards) * time_limit_seconds(num_completions)
+
+    def sampling_seconds(self, num_prompts: int, num_completions: int, machine: Hardware) -> float:
+        return super().sampling_seconds(num_prompts, num_completions, machine) + self.code_seconds(num_completions)
+
+    def audit_seconds(self, batch_size: int) -> float:
+        """Return how long the verifier replays one step of one stage. An audit replays all local steps."""
+        return max(self._replay_seconds(batch_size), disk_seconds(self.verifier_streaming), self.min_audit_seconds)
+
+    def waits_for_disk(self, batch_size: int) -> bool:
+        """Return whether a worker reads its layers more slowly than it computes them."""
+        return disk_seconds(self.streaming) > self.compute_seconds(batch_size)
+
+    def checkpoint_seconds(self) -> float:
+        """Return how long a verifier uploads the checkpoint of all stages."""
+        checkpoint_bits = 8 * CHECKPOINT_BYTES_PER_PARAMETER * self.model.trained_in_stage(stages=1)
+        return checkpoint_bits / self.verifier.uplink
+
+    def follow_seconds(self, bits: GradientBits) -> float:
+        """Return how long a worker downloads and applies one update that it has not computed."""
+        return self.update_bits(bits) / downlink(self.worker) + self.optimizer_seconds()
+
+    def catch_up_seconds(self, num_updates: int, bits: GradientBits) -> float:
+        """Return how long a new worker downloads its stage's checkpoint, and applies this many updates."""
+        return 8 * self.checkpoint_bytes / downlink(self.worker) + num_updates * self.follow_seconds(bits)
+
+    def longest_catch_up_seconds(self, training: TrainingSection, *, checkpoint_steps: int, round_steps: int) -> float:
+        """Return the time to catch up just before the next checkpoint is uploaded, if a single replica is staffed."""
+        steps = min(checkpoint_steps + round_steps, training.steps)
+        return self.catch_up_seconds(math.ceil(steps / self.local_steps), training.bits)
+
+    def update_bits(self, bits: GradientBits) -> float:
+        """Return the size of an update. Each block of 256 elements has a scale of 32 bits."""
+        return self.num_trained * (bits + 32 / 256)
+
+    def upload_seconds(self, bits: GradientBits) -> float:
+        """Return how long the upload of an update takes."""
+        return self.update_bits(bits) / self.worker.uplink
+
+    def boundary_bits(self, batch_size: int) -> int:
+        """Return the size of the activations that cross one boundary in a step. Their gradients take no more."""
+        shape = min(batch_size, self.microbatch_size), self.mean_length, self.model.dim
+        return 8 * boundary_bytes(self, shape, "forward") * batch_size // shape[0]
+
+    def bubble_seconds(self, batch_size: int) -> float:
+        """Return how long a stage idles in a step, while the pipeline fills and drains."""
+        worker = self.worker
+        group = self.streaming.group if self.streaming else 1
+        sequences = min(batch_size, group * self.microbatch_size)
+        bits = self.boundary_bits(sequences)
+        hop = bits / worker.uplink + bits / downlink(worker) + _ROUND_TRIPS_PER_HOP * worker.round_trip_ms / 1000
+        return (self.parallelism.stages - 1) * (self.compute_seconds(sequences) + 2 * hop)
+
+    def step_seconds(self, batch_size: int, bits: GradientBits) -> float:
+        """Return a worker's time for a step. It uploads each update while it computes the next step."""
+        computing = self._stage_seconds(batch_size) + self.optimizer_seconds()
+        return max(computing, self._sending_seconds(batch_size) + self.upload_seconds(bits))
+
+    def longest_step_seconds(self, batch_size: int, bits: GradientBits) -> float:
+        """Return a worker's time for a step whose rows it has to download first."""
+        return self.step_seconds(batch_size, bits) + self._shard_bits(batch_size) / downlink(self.worker)
+
+    def record_seconds(self, batch_size: int, bits: GradientBits) -> float:
+        """Return how long the workers wait for a round's record, without audits. A single replica does not wait."""
+        return 0.0
+
+    def pace_seconds(self, batch_size: int, bits: GradientBits) -> float:
+        """Return the mean time from one step of a replica to the next, without audits."""
+        return self.step_seconds(batch_size, bits) + self.record_seconds(batch_size, bits) / self.local_steps
+
+    # The verifier's work. `num_staffed` is the number of replicas that work in each round, and by default all do.
+
+    def count_audits(self, spec: JobSpec, num_staffed: int | None = None) -> float:
+        """Return the expected number of steps that a verifier audits in each stage, at random or after a flag."""
+        # Each round has an audit, even if its time limit ends it early.
+        round_steps = min(spec.rounds.steps, math.ceil(spec.rounds.seconds / planned_step_seconds(spec)))
+        random_share = audited_share(replace(spec, rounds=replace(spec.rounds, steps=round_steps)))
+        return spec.training.steps * (random_share + (1 - random_share) * _FLAGGED_SHARE)
+
+    def held_out_seconds(self, spec: JobSpec, max_sequences: int = MAX_BATCH_SIZE) -> float:
+        """Return how long a verifier needs for one held-out loss, or for a part with at most `max_sequences`."""
+        training = replace(spec.training, eval_sequences=min(max_sequences, spec.training.eval_sequences))
+        return self.evaluation_seconds(training, self.verifier, stage_seconds=self.audit_seconds(training.batch_size))
+
+    def can_evaluate_in_time(self, spec: JobSpec) -> bool:
+        """Return whether a part of an evaluation is brief, or takes at most as long as the audits of two steps."""
+        allowed = 2 * spec.parallelism.stages * self.audit_seconds(spec.training.batch_size)
+        return self.held_out_seconds(spec, evaluation_part_size(spec)) <= max(_BRIEF_SECONDS, allowed)
+
+    def start_seconds(self, spec: JobSpec) -> float:
+        """Return how long a verifier computes before any step is paid."""
+        return self.held_out_seconds(spec)
+
+    def round_checking_seconds(self, spec: JobSpec) -> float:
+        """Return how long a verifier needs for a round with the qualifying steps of all workers, and an evaluation."""
+        steps = min(spec.training.steps, max_round_steps(spec))
+        qualifying = spec.parallelism.stages * (1 - audited_share(spec)) * self.audit_seconds(spec.training.batch_size)
+        return qualifying + steps * self._step_checking_seconds(spec) + self.held_out_seconds(spec)
+
+    def checking_seconds(self, spec: JobSpec, num_staffed: int | None = None) -> float:
+        """Return how long a verifier computes in the whole job: audits, optimizer steps, and held-out losses."""
+        evaluations = count_evaluations(spec.training) * self.held_out_seconds(spec)
+        return self._step_checking_seconds(spec, num_staffed) * spec.training.steps + evaluations
+
+    def max_checkpoint_seconds(self, spec: JobSpec) -> float:
+        """Return how long a checkpoint's upload may take. Workers may wait for it, and they leave a stalled job."""
+        return STALL_TIMEOUT_SECONDS / 2
+
+    # The whole job.
+
+    def stepping_seconds(self, spec: JobSpec) -> float:
+        """Return how long the workers need for all steps and records, if they never wait for an audit."""
+        training = spec.training
+        num_updates = math.ceil(training.steps / (spec.parallelism.replicas * training.local_steps))
+        update_seconds = training.local_steps * self.step_seconds(training.batch_size, training.bits)
+        waiting = max(self.record_seconds(training.batch_size, training.bits), spec.rounds.record_seconds)
+        return num_updates * (update_seconds + waiting)
+
+    def working_seconds(self, spec: JobSpec) -> float:
+        """Return how long the workers are kept in the job. They wait if the verifier cannot check as fast."""
+        return max(self.stepping_seconds(spec), self.checking_seconds(spec))
+
+    def training_seconds(self, spec: JobSpec) -> float:
+        """Return about how long the job takes once all machines are there, and have the base model."""
+        training = spec.training
+        step_bits = spec.parallelism.stages * self.update_bits(training.bits) + self._all_boundary_bits(
+            training.batch_size
+        )
+        receiving = training.steps * step_bits / downlink(self.verifier)
+        return max(self.working_seconds(spec), receiving) + self._ending_seconds(spec)
+
+    def computing_share(self, spec: JobSpec) -> float:
+        """Return the share of the training time in which a worker computes gradients, from 0 to 1."""
+        computing = spec.training.steps / spec.parallelism.replicas * self.compute_seconds(spec.training.batch_size)
+        return computing / self.training_seconds(spec)
+
+    def _ending_seconds(self, spec: JobSpec) -> float:
+        """Return the time that overlaps with no step: an audit of each stage, the last checkpoint and its loss."""
+        audits = spec.parallelism.stages * self.audit_seconds(spec.training.batch_size)
+        return audits + self.checkpoint_seconds() + self.held_out_seconds(spec)
+
+    def _replay_seconds(self, batch_size: int) -> float:
+        return self.compute_seconds(batch_size, self.verifier)
+
+    def _step_checking_seconds(self, spec: JobSpec, num_staffed: int | None = None) -> float:
+        return self._step_auditing_seconds(spec) + spec.parallelism.stages * self.optimizer_seconds()
+
+    def _step_auditing_seconds(self, spec: JobSpec, num_staffed: int | None = None) -> float:
+        batch_size = spec.training.batch_size
+        share = self.count_audits(spec, num_staffed) / spec.training.steps
+        # The verifier grades every step again. For an audited step, the audit's time includes the grading.
+        checking = max(share * self.audit_seconds(batch_size), self.grading_seconds(batch_size))
+        checking += (1 - share) * self.code_seconds(batch_size)
+        return spec.parallelism.stages * checking
+
+    def _stage_seconds(self, batch_size: int) -> float:
+        """Return the time of a step's passes. A stage computes, reads layers and sends tensors at the same time."""
+        # However small a tensor is, sending it takes two round trips, and two tensors are in flight.
+        num_tensors = count_neighbours(self.parallelism) * math.ceil(batch_size / self.microbatch_size)
+        latency = num_tensors * self.worker.round_trip_ms / 1000
+        sending = max(self._sending_seconds(batch_size), latency)
+        busy = max(self.compute_seconds(batch_size), disk_seconds(self.streaming), sending)
+        return busy + self.bubble_seconds(batch_size)
+
+    def _sending_seconds(self, batch_size: int) -> float:
+        return count_neighbours(self.parallelism) * self.boundary_bits(batch_size) / self.worker.uplink
+
+    def _shard_bits(self, batch_size: int) -> int:
+        """Return the size of the data shards that hold the rows of one update."""
+        if not self.has_shards:
+            return 0
+        num_shards = math.ceil(self.local_steps * batch_size / shard_rows(self.model.seq_len))
+        return 8 * num_shards * shard_bytes(self.model.seq_len)
+
+    def _all_boundary_bits(self, batch_size: int) -> int:
+        return 2 * (self.parallelism.stages - 1) * self.boundary_bits(batch_size)
+
+
+def downlink(machine: Machine) -> int:
+    """Return the assumed download speed in bits a second. Only the uplink is measured."""
+    return min(_DOWNLINK_PER_UPLINK * machine.uplink, machine.max_downlink or MAX_RATE)
+
+
+def slowest_machine(machines: Sequence[Machine], spec: JobSpec) -> Machine:
+    """Return the machine that computes a job most slowly, with the slowest link and disk of them all."""
+    portable = spec.compute_class.kind == "portable"
+    slowest = min(machines, key=lambda machine: machine.flops(spec.training.precision, portable=portable))
+    rates = {name: min(getattr(machine, name) for machine in machines) for name in ("uplink", "disk_speed")}
+    if limits := [machine.max_downlink for machine in machines if machine.max_downlink is not None]:
+        rates["max_downlink"] = min(limits)
+    return slowest.model_copy(update=rates | {"round_trip_ms": max(machine.round_trip_ms for machine in machines)})
+
+
+def evaluation_part_size(spec: JobSpec) -> int:
+    """Return how many held-out sequences a verifier evaluates at a time.
+
+    The verifier evaluates one part for each step. A part is about a batch, or more if the evaluation would otherwise
+    last until the next evaluation is due. It consists of whole passes, so its size changes no bit.
+    """
+    training = spec.training
+    pass_size = training.batch_size if training.sampling else training.microbatch_size
+    num_parts = max(1, min(training.eval_steps, training.steps) // spec.parallelism.replicas)
+    min_passes = math.ceil(training.eval_sequences / (num_parts * pass_size))
+    return pass_size * max(1, min_passes, training.batch_size // pass_size)

@@ -1,0 +1,18 @@
+"""The sizes of the chunks in which a step handles its largest tensors. They bound its memory, and affect its bits."""
+
+from __future__ import annotations
+
+from typing import Final
+
+MAX_LOGITS: Final = 1 << 25
+"""The most logits that are in memory at once. A long sequence's logits would be larger than a small model."""
+
+# For a larger copy, glibc would map fresh pages each time.
+_CPU_DECODED_ELEMENTS: Final = 1 << 22
+# Python launches several kernels for each chunk. This size holds any matrix in a layer of an 8B model.
+_GPU_DECODED_ELEMENTS: Final = 1 << 26
+
+
+def max_decoded_elements(device_type: str) -> int:
+    """Return the number of weights that a device of this type, such as `cpu` or `cuda`, decodes at once."""
+    return _CPU_DECODED_ELEMENTS if device_type == "cpu" else _GPU_DECODED_ELEMENTS
