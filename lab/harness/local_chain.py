@@ -10,7 +10,7 @@ from typing import Any
 from web3.types import TxParams
 
 from lab.harness.minter import Minter
-from sentinel_market.network.chain.abis import encode_call
+from sentinel_market.network.chain.abis import decode_result, encode_call, load_contract
 from sentinel_market.network.chain.deployer import (
     ACCEPTANCE_SECONDS,
     MIN_HOLD_SECONDS,
@@ -81,9 +81,11 @@ class LocalChain(Minter):
 
     def admit(self, network: Network, account: str) -> None:
         """Admit a verifier. The node impersonates the owner, so its key is not needed. The owner needs gas."""
-        contract = self._load_contract("VerifierRegistry", network.contracts["VerifierRegistry"])
-        registry, address = contract.functions, contract.address
-        self._send_as(registry.owner().call(), {"to": address, "data": encode_call(registry.admit(account))})
+        registry = load_contract("VerifierRegistry", network.contracts["VerifierRegistry"])
+        get_owner = registry.functions.owner()
+        answer = self.provider.w3.eth.call({"to": registry.address, "data": encode_call(get_owner)})
+        owner = decode_result(get_owner, answer)
+        self._send_as(owner, {"to": registry.address, "data": encode_call(registry.functions.admit(account))})
 
     def advance_time(self, seconds: int) -> None:
         """Move the chain's clock, and mine a block with the new time."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Mapping, Sequence
-from functools import lru_cache, partial
 from typing import Final
 
 from web3 import Web3
@@ -30,7 +29,6 @@ class Minter:
 
     def __init__(self, urls: Sequence[str]) -> None:
         self.provider = FallbackProvider(urls, timeout=60)
-        self._load_contract = lru_cache(maxsize=8)(partial(load_contract, self.provider.w3))
         if not self.provider.w3.client_version.lower().startswith(("anvil", "hardhat")):
             raise ChainMismatchError(f"{self.provider.hosts} is not a local test chain, so it cannot mint test funds")
 
@@ -40,7 +38,7 @@ class Minter:
         Raises:
             TransactionRejectedError: The chain refuses a payment.
         """
-        token = self._load_contract("Token", network.contracts["Token"])
+        token = load_contract("Token", network.contracts["Token"])
         try:
             for address in gas:
                 self.give_gas(address)

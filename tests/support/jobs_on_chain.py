@@ -7,8 +7,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from web3 import Web3
-
 from sentinel_market.network.chain.abis import ZERO_ADDRESS, encode_call, load_contract
 from sentinel_market.protocol.market import GAP, NO_CHECKPOINT, Job, LeaseId, Report, RoundRecord, Terms, Work
 from tests.support.localnet import Party, TestNetwork
@@ -16,7 +14,7 @@ from tests.support.localnet import Party, TestNetwork
 
 def encode_calldata(contract: str, function: str, *args: Any) -> bytes:
     """Return calldata for a test that builds a request by hand."""
-    return bytes(encode_call(load_contract(Web3(), contract, ZERO_ADDRESS).functions[function](*args)))
+    return bytes(encode_call(load_contract(contract, ZERO_ADDRESS).functions[function](*args)))
 
 
 def make_terms(net: TestNetwork, verifiers: Sequence[Party], **changes: Any) -> Terms:

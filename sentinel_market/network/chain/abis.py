@@ -6,7 +6,7 @@ import hashlib
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, lru_cache
 from importlib import resources
 from typing import Any, Final
 
@@ -15,6 +15,7 @@ from eth_utils.abi import abi_to_signature, collapse_if_tuple, get_aligned_abi_i
 from hexbytes import HexBytes
 from web3 import Web3
 from web3.contract.contract import Contract, ContractFunction
+from web3.providers import BaseProvider
 
 from sentinel_market.network.manifest import CONTRACTS
 from sentinel_market.protocol.signing import to_checksum_address
@@ -44,9 +45,22 @@ def load_artifact(name: str) -> Artifact:
     return Artifact(content["abi"], bytes(HexBytes(content["bytecode"])))
 
 
-def load_contract(w3: Web3, name: str, address: str) -> Contract:
-    """Return the web3.py object of one of `CONTRACTS` at an address. Building it takes several milliseconds."""
-    return w3.eth.contract(Web3.to_checksum_address(address), abi=load_artifact(name).abi)
+@lru_cache(maxsize=32)
+def load_contract(name: str, address: str) -> Contract:
+    """Return the web3.py object of one of `CONTRACTS` at an address.
+
+    Building the object is slow, so all clients share it, and it has no connection. Pass its functions to
+    `ChainReader.call` or `Transactor.send`.
+    """
+    return _build_contract_class(name)(Web3.to_checksum_address(address))
+
+
+@cache
+def _build_contract_class(name: str) -> type[Contract]:
+    w3 = Web3(BaseProvider(), ens=None)
+    # A short id is then padded, so a user gets the contract's "not found" instead of an error from web3.py.
+    w3.strict_bytes_type_checking = False
+    return w3.eth.contract(abi=load_artifact(name).abi)
 
 
 @cache

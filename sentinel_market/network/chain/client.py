@@ -168,7 +168,7 @@ def _require_deployment(reader: ChainReader, network: Network) -> None:
     missing = [
         f"{name} ({address})"
         for name, address in network.contracts.items()
-        if not reader.provider.retry(reader.w3.eth.get_code, reader.w3.to_checksum_address(address))
+        if reader.provider.retry(reader.provider.request, "eth_getCode", address, "latest") == "0x"
     ]
     if missing:
         raise ChainMismatchError(

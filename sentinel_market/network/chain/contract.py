@@ -30,5 +30,5 @@ class ContractClient:
 
     @property
     def functions(self) -> ContractFunctions:
-        """The contract's functions in web3.py, as in `market.functions.jobCount().call()`."""
+        """The contract's functions in web3.py, as in `reader.call(market.functions.jobCount())`."""
         return self._reader.get_contract(self.NAME).functions

@@ -12,9 +12,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from pydantic.alias_generators import to_camel
+from web3 import Web3
 from web3.exceptions import BadFunctionCallOutput
 
-from sentinel_market.network.chain.abis import abi_version, load_contract
+from sentinel_market.network.chain.abis import abi_version, load_artifact, load_contract
 from sentinel_market.network.chain.client import RETRY_SECONDS
 from sentinel_market.network.chain.deployment import Bounds
 from sentinel_market.network.chain.journal import Journal
@@ -90,7 +91,7 @@ def read_currency(rpc: Sequence[str], token: str) -> Currency:
     """Read an ERC-20's symbol and decimals. Raises ConfigError if `token` is not a usable ERC-20."""
     provider = FallbackProvider(rpc)
     read_chain_id(provider)
-    erc20 = load_contract(provider.w3, "Token", token).functions
+    erc20 = provider.w3.eth.contract(Web3.to_checksum_address(token), abi=load_artifact("Token").abi).functions
     try:
         currency = Currency(erc20.symbol().call(), erc20.decimals().call())
     except (RevertError, BadFunctionCallOutput, ValueError, OverflowError):
@@ -136,7 +137,7 @@ def deploy_contracts(
     receipt = transactor.deploy("Court", config, intent="deploy the contracts")
     assert receipt.contract_address is not None
 
-    court = load_contract(provider.w3, "Court", receipt.contract_address).functions
+    court = load_contract("Court", receipt.contract_address).functions
     return Network(
         rpc=tuple(rpc),
         chain_id=chain_id,

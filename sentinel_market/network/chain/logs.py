@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from eth_abi.exceptions import DecodingError
-from web3.contract.contract import Contract, ContractEvent
+from web3.contract.contract import ContractEvent
 from web3.types import FilterParams, LogReceipt
 
-from sentinel_market.network.chain.abis import decode_values
+from sentinel_market.network.chain.abis import decode_values, load_contract
 from sentinel_market.network.chain.rpc import FallbackProvider
 
 
@@ -28,11 +28,9 @@ class ChainEvent:
 class LogReader:
     """Reads the events of the market's own contracts. The token may have millions, so it is left out."""
 
-    def __init__(
-        self, provider: FallbackProvider, addresses: Mapping[str, str], get_contract: Callable[[str], Contract]
-    ) -> None:
+    def __init__(self, provider: FallbackProvider, addresses: Mapping[str, str]) -> None:
         self._provider = provider
-        self._get_contract = get_contract
+        self._addresses = addresses
         self._names = {address.lower(): name for name, address in addresses.items() if name != "Token"}
 
     def fetch(
@@ -60,7 +58,7 @@ class LogReader:
         for log in logs:
             if log["topics"] and (name := self._names.get(log["address"].lower())):
                 topic = log["topics"][0].to_0x_hex()
-                events: Any = self._get_contract(name).events
+                events: Any = load_contract(name, self._addresses[name]).events
                 decoded += [self._decode_log(event, log) for event in events if event.topic == topic]
         return decoded
 

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Hashable, Mapping
-from functools import cache, partial
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from eth_abi.exceptions import DecodingError
+from hexbytes import HexBytes
 from web3 import Web3
-from web3.contract.contract import ContractFunction
-from web3.types import BlockData, TxParams
+from web3.contract.contract import Contract, ContractFunction
+from web3.types import BlockData
 
 from sentinel_market.network.chain.abis import decode_result, encode_call, load_contract
 from sentinel_market.network.chain.logs import LogReader
@@ -33,18 +34,20 @@ class ChainReader:
 
     Attributes:
         addresses: The contracts' addresses by their names.
-        get_contract: Returns the web3.py object of a deployed contract by its name.
     """
 
     def __init__(self, provider: FallbackProvider, addresses: Mapping[str, str]) -> None:
         self.provider = provider
         self.addresses = addresses
         self.w3 = provider.w3
-        self.get_contract = cache(lambda name: load_contract(provider.w3, name, addresses[name]))
-        self.logs = LogReader(provider, addresses, self.get_contract)
+        self.logs = LogReader(provider, addresses)
         self._cache: tuple[bytes | None, dict[Hashable, Any]] = (None, {})  # The head's hash, and the reads since then.
         # web3.py's objects form reference cycles, which would keep the sockets open until a full garbage collection.
         weakref.finalize(self, provider.disconnect)
+
+    def get_contract(self, name: str) -> Contract:
+        """Return the functions and events of a deployed contract."""
+        return load_contract(name, self.addresses[name])
 
     def block_number(self) -> int:
         """Return the block height, which never decreases."""
@@ -79,12 +82,12 @@ class ChainReader:
         Raises:
             TransactionRejectedError: The view reverts.
         """
-        request: TxParams = {"to": function.address, "data": encode_call(function)}
+        calldata = encode_call(function).to_0x_hex()
 
         def read() -> Any:
             number = self.provider.head() if block is None else block
-            key = (request["to"], request["data"], number)
-            return self._cached(key, partial(self._call_once, function, request, number))
+            key = (function.address, calldata, number)
+            return self._cached(key, partial(self._call_once, function, calldata, number))
 
         try:
             return self.provider.retry(read)
@@ -104,12 +107,13 @@ class ChainReader:
                 break
         raise self.provider.reject_answer(f"its response to {function.fn_name} is too long")
 
-    def _call_once(self, function: ContractFunction, request: TxParams, block: int) -> Any:
-        answer = self.w3.eth.call(request, block)
+    def _call_once(self, function: ContractFunction, calldata: str, block: int) -> Any:
+        # `w3.eth.call` would spend more time on formatting these arguments than on the request.
+        answer = self.provider.request("eth_call", {"to": function.address, "data": calldata}, hex(block))
         try:
-            return decode_result(function, answer)
+            return decode_result(function, HexBytes(answer))
         except (DecodingError, ValueError, OverflowError):
-            raise self.provider.reject_answer(f"{function.fn_name} returned 0x{answer[:19].hex()}") from None
+            raise self.provider.reject_answer(f"{function.fn_name} returned {answer[:40]}") from None
 
     def _cached(self, key: Hashable, read: Callable[[], T]) -> T:
         """Cache the result of `read` until the newest block changes. A poll without a new block takes one request."""

@@ -158,10 +158,7 @@ class FallbackProvider(JSONBaseProvider):
     @cached_property
     def w3(self) -> Web3:
         """A `Web3` on this provider, without ENS. The default middleware would add eth_chainId requests."""
-        w3 = Web3(self, middleware=[], ens=None)
-        # A short id is then padded, so a user gets the contract's "not found" instead of an error from web3.py.
-        w3.strict_bytes_type_checking = False
-        return w3
+        return Web3(self, middleware=[], ens=None)
 
     @property
     def hosts(self) -> str:

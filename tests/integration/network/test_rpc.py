@@ -15,7 +15,7 @@ from eth_abi.abi import encode
 from hexbytes import HexBytes
 
 from sentinel_market.network.chain.abis import ZERO_ADDRESS, load_contract
-from sentinel_market.network.chain.reader import read_chain_id
+from sentinel_market.network.chain.reader import ChainReader, read_chain_id
 from sentinel_market.network.chain.rpc import FallbackProvider, RevertError, RpcError
 from sentinel_market.utils.errors import ChainMismatchError, ChainUnavailableError, ConfigError
 from sentinel_market.utils.settings import host_of, load_settings
@@ -104,8 +104,8 @@ def test_revert_data_is_parsed(node: FaultyNode, data: Any, parsed: bytes) -> No
 
 def test_a_contract_call_takes_one_request(node: FaultyNode) -> None:
     node.fault = lambda _: result("0x" + encode(["uint256"], [7]).hex())
-    token = load_contract(make_provider(node).w3, "Token", ZERO_ADDRESS)
-    assert token.functions.balanceOf(ZERO_ADDRESS).call() == 7
+    get_balance = load_contract("Token", ZERO_ADDRESS).functions.balanceOf(ZERO_ADDRESS)
+    assert ChainReader(make_provider(node), {}).call(get_balance, block=5) == 7
     assert node.requests == ["eth_call"]
 
 
@@ -115,7 +115,7 @@ def test_an_offchain_lookup_is_a_revert_and_fetches_nothing(node: FaultyNode) ->
     lookup = "0x556f1830" + encode(types, [ZERO_ADDRESS, [node.url], b"", b"1234", b""]).hex()
     node.fault = lambda _: error(3, "execution reverted", data=lookup)
     with pytest.raises(RevertError):
-        load_contract(make_provider(node).w3, "Token", ZERO_ADDRESS).functions.symbol().call()
+        make_provider(node).w3.eth.call({"to": ZERO_ADDRESS})
     assert node.requests == ["eth_call"]
 
 

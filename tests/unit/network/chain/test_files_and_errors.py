@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 from eth_abi.abi import encode
-from web3 import Web3
 
 from sentinel_market.network.chain.abis import ZERO_ADDRESS, load_contract, require_in_range
 from sentinel_market.network.chain.journal import KEPT_TRANSACTIONS, Journal, JournalEntry
@@ -92,7 +91,7 @@ def test_every_error_is_shown_whatever_its_values() -> None:
 
 
 def test_a_number_that_does_not_fit_is_named() -> None:
-    claim_slot = load_contract(Web3(), "Market", ZERO_ADDRESS).functions.claimSlot
+    claim_slot = load_contract("Market", ZERO_ADDRESS).functions.claimSlot
     with pytest.raises(ConfigError, match="slot is 65536, but it must be from 0 to 65535"):
         require_in_range(claim_slot.abi, bytes(32), 65_536, ZERO_ADDRESS)
 
