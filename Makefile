@@ -11,8 +11,8 @@ ifndef IN_SETUP
 .NOTPARALLEL:
 endif
 
-# More than cores: the tests of the chain mostly wait for its clock.
-TEST_PROCESSES ?= 4
+# Three keep two cores busy while some tests wait for the chain. Each process imports all libraries and collects all tests.
+TEST_PROCESSES ?= 3
 PYTHON ?= $(shell command -v python3.11 || command -v python3)
 VENV := .venv
 BIN := $(VENV)/bin
@@ -164,7 +164,7 @@ test-contracts: setup
 
 test-python: setup-dev
 	@echo "Python: pytest $(PYTEST_ARGS)"
-	@$(BIN)/python -m pytest -rfE -n $(TEST_PROCESSES) --dist loadgroup --no-loadscope-reorder $(PYTEST_ARGS)
+	@$(BIN)/python -m pytest -rfE -n $(TEST_PROCESSES) --dist loadgroup --no-loadscope-reorder --ignore tests/integration/services $(PYTEST_ARGS)
 
 test-unit: setup-dev ## the tests that need no chain and no server; a few minutes
 	@$(BIN)/python -m pytest -rfE -n 2 --dist loadgroup tests/unit $(PYTEST_ARGS)

@@ -1,4 +1,4 @@
-"""For all tests."""
+"""The environment, the hooks and the fixtures that all tests share."""
 
 from __future__ import annotations
 
@@ -17,8 +17,12 @@ import sentinel_market.utils.recursion  # noqa: F401 - This must come before a t
 from sentinel_market.utils.startup import with_deterministic_settings
 from tests.support.simulated_cuda.build import SKIP_PREFIX
 
-# Properties are held to what they compute, not to how fast: a busy machine stands still for seconds. And they are tried
-# with the same examples each time, so that a run fails only for what changed.
+GC_THRESHOLD = 50_000
+"""The garbage collector runs after this many new objects. Python's default of 700 costs the tests much time."""
+gc.set_threshold(GC_THRESHOLD)
+
+# Hypothesis has no deadlines, because a busy machine can stand still for seconds. It tries the same examples in each
+# run, so that a test fails only because the code has changed.
 settings.register_profile("steady", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("steady")
 
@@ -35,8 +39,8 @@ os.environ["TORCH_COMPILE_DISABLE"] = "1"
 with suppress(AttributeError, OSError):  # not Linux, or a sandbox that refuses it
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
-# A shell that starts a job in the background lets it ignore Ctrl-C, and so would all processes that the tests start:
-# then nothing that is tested with Ctrl-C would ever stop.
+# A shell makes its background jobs ignore Ctrl-C, and their children inherit that. Tests must be able to interrupt
+# the programs that they start.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
@@ -52,24 +56,43 @@ def _private_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
         yield
 
 
-def pytest_collection_finish() -> None:
-    """All libraries are imported by now. The garbage collector need not walk through them again and again."""
+@pytest.fixture(scope="session", autouse=True)
+def _prepared_process() -> None:
+    """Fork the launcher of job processes before any test runs. Its children then need not import anything again."""
+    from lab.harness.forking import fork_launcher
     from sentinel_market.train.compute.classes import apply_settings
 
-    apply_settings(threads=1)
+    fork_launcher()
+    apply_settings(threads=1)  # This comes after the fork, because each child must apply the settings by itself.
+
+
+def pytest_collection_finish() -> None:
+    """All libraries are imported by now. The garbage collector need not walk through them again and again."""
     gc.freeze()
 
 
-@pytest.hookimpl(tryfirst=True)  # before pytest-xdist reads the groups
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Where several processes share the tests, a file stays together, for it shares a chain. What starts whole networks
-    is one group, because two of those at a time are enough for two cores, and comes first, because it takes longest."""
+def pytest_runtest_setup() -> None:
+    """Set the threshold again, because a command in an earlier test may have restored Python's default."""
+    gc.set_threshold(GC_THRESHOLD)
+
+
+@pytest.hookimpl(tryfirst=True)  # This must run before pytest-xdist reads the groups.
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Function]) -> None:
+    """Under pytest-xdist, group the tests. The end-to-end tests start first, because they take longest."""
     if not hasattr(config, "workerinput"):
         return
     items.sort(key=lambda item: item.get_closest_marker("e2e") is None)
     for item in items:
-        group = "e2e" if item.get_closest_marker("e2e") else item.nodeid.partition("::")[0]
-        item.add_marker(pytest.mark.xdist_group(group))
+        item.add_marker(pytest.mark.xdist_group(_choose_group(item)))
+
+
+def _choose_group(item: pytest.Function) -> str:
+    """Return the name of a test's group. All tests of a group run in the same process."""
+    if item.get_closest_marker("e2e"):
+        return "e2e"  # Each starts a whole network, so they run one at a time.
+    if hasattr(item.module, "on_gpu") or hasattr(item.module, "call_on_gpu"):
+        return "simulated-cuda"  # They share one fork server, which has to import torch.
+    return item.nodeid.partition("::")[0]  # The tests of a file share their fixtures.
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -9,8 +9,8 @@ import pytest
 from tests.support.localnet import LocalNet, run_localnet
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def localnet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalNet]:
-    """One Hardhat node for each test process."""
+    """One Hardhat node for each test process. It stops before the unit tests, because it mines even when idle."""
     with run_localnet(tmp_path_factory.mktemp("localnet")) as running:
         yield running
