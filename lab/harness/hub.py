@@ -24,7 +24,7 @@ def _list_file(path: Path) -> dict[str, Any]:
 
 @contextmanager
 def serve_hub(folder: Path, on_download: Callable[[int, str, int], None]) -> Iterator[str]:
-    """Serve the folder under every model name, and give the URL.
+    """Serve the folder under every model name, and yield the URL.
 
     Args:
         on_download: It is called before a file is sent, with the client's port, the file's name and the bytes to send.
@@ -34,12 +34,13 @@ def serve_hub(folder: Path, on_download: Callable[[int, str, int], None]) -> Ite
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             path = unquote(urlsplit(self.path).path)
+            name = path.rpartition("/")[2]
             if path.startswith("/api/"):
                 answer = list(files.values()) if "/tree/" in path else {"id": folder.name, "sha": COMMIT}
                 content = json.dumps(answer).encode()
                 self._send_headers(HTTPStatus.OK, len(content))
                 self.wfile.write(content)
-            elif (name := path.rpartition("/")[2]) in files:
+            elif name in files:
                 self._send_file(name)
             else:
                 self.send_error(HTTPStatus.NOT_FOUND)

@@ -61,10 +61,14 @@ class LocalChain(Minter):
             min_stake: In base units. The default is 1 TEST.
             min_deposit: In base units. The default is 0.01 TEST.
         """
+        if min_stake is None:
+            min_stake = 10**decimals
+        if min_deposit is None:
+            min_deposit = 10**decimals // 100
         parameters = DeploymentParameters(
             owner=owner or self.accounts[-2],
-            min_stake=10**decimals if min_stake is None else min_stake,
-            min_deposit=10**decimals // 100 if min_deposit is None else min_deposit,
+            min_stake=min_stake,
+            min_deposit=min_deposit,
             countersignatures=countersignatures,
             acceptance_period=acceptance_period,
             min_hold_period=min_hold_period,

@@ -16,7 +16,7 @@ from sentinel_market.utils.amounts import TEST_CURRENCY
 PORTABLE_SLOWDOWN_ON_GPU: Final = 2.2
 """The time of a step in the portable class over its time with the GPU's own kernels in bf16."""
 PORTABLE_SLOWDOWN_ON_CPU: Final = 2.0
-"""The same over the CPU's own kernels in fp32."""
+"""The time of a step in the portable class over its time with the CPU's own kernels in fp32."""
 
 
 def _machine(device: str, *, gpu_gib: int, host_gb: int, fp32_flops: float, half_flops: float) -> Machine:

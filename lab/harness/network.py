@@ -50,7 +50,7 @@ class LabNetwork:
     Args:
         directory: The operator's home, which no earlier network has used.
         verifiers: How many verifiers get keys and are admitted. `start_verifiers` runs them.
-        workers: How many workers will compute at the same time. Each program takes such a share of the cores.
+        workers: How many workers will compute at the same time. Each program gets 1/`workers` of the cores.
         funds: The submitter's money and the stake of each worker, in base units.
         min_pay: The `--min-pay` of workers and verifiers. With None they ask for the usual price of this machine.
         options: Further options of `sentinel network up`, as fields of `ShareOptions`.
@@ -83,7 +83,8 @@ class LabNetwork:
         self.folder = NetworkFolder.in_home(self._operator)
         self._num_workers = workers
         self._role_flags = ["--device=cpu", f"--private-for={ANY_SUBMITTER}"]
-        self._role_flags += [] if min_pay is None else [f"--min-pay={min_pay}"]
+        if min_pay is not None:
+            self._role_flags.append(f"--min-pay={min_pay}")
         self._options = options
         self._killed: set[int] = set()
 
@@ -168,7 +169,7 @@ class LabNetwork:
         self._find_supervisor(name).stop(name, signal.SIGKILL)
 
     def restart(self, name: str) -> None:
-        """Run the command of a killed party again. Wait for the coordinator, without which no other can start."""
+        """Run the command of a killed party again. For the coordinator, wait until it answers."""
         self._find_supervisor(name).restart(name)
         while name == COORDINATOR and find_coordinator_problem(self.url):
             self._require_running(self._hosted)
@@ -191,7 +192,10 @@ class LabNetwork:
 
     def _require_running(self, supervisor: Supervisor, *, except_for: Collection[str] = ()) -> None:
         for name, pid in supervisor.pids().items():
-            if pid not in self._killed and name not in except_for and (exit_code := supervisor.exit_code(name)):
+            if pid in self._killed or name in except_for:
+                continue
+            exit_code = supervisor.exit_code(name)
+            if exit_code not in (None, 0):
                 log = describe_log(self.get_log_file(name))
                 raise FatalError(f"{name} has stopped with exit code {exit_code}. {log}")
 

@@ -8,12 +8,13 @@ from sentinel_market.network.testnet.process import HOST
 from sentinel_market.utils.ports import port_error
 
 _chosen: set[int] = set()
-"""A caller may choose several ports before it binds any."""
+"""No port is returned twice, because a caller may choose several ports before it binds any."""
 
 
 def find_free_port() -> int:
     """Return a free port below the ephemeral range, so that no outgoing connection takes it before it is used."""
-    while (port := 20_000 + secrets.randbelow(12_000)) in _chosen or port_error(HOST, port):
-        pass
-    _chosen.add(port)
-    return port
+    while True:
+        port = 20_000 + secrets.randbelow(12_000)
+        if port not in _chosen and not port_error(HOST, port):
+            _chosen.add(port)
+            return port

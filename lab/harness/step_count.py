@@ -46,7 +46,7 @@ class StepCount:
         sequences: The sequences in those microbatches.
         gpu: The time of the kernels and of the copies that block them.
         python: The time to launch the kernels.
-        loader: The time of the copies that run beside them.
+        loader: The time of the copies that overlap with the kernels.
     """
 
     sequences: int
@@ -65,7 +65,7 @@ def count_steps(jobs: Sequence[tuple[JobSpec, int]]) -> list[StepCount]:
     """Count one microbatch of full sequences for each job, or one group if its layers are streamed.
 
     Args:
-        jobs: Each has the microbatches with which the layers are streamed, or `memory.RESIDENT`.
+        jobs: Pairs of a job and its group size: the microbatches for each load of a layer, or `memory.RESIDENT`.
     """
     require_triton()
     return call_on_gpu(Gpu(has_values=False, memory_gib=1024), _count_steps, jobs)
@@ -99,7 +99,9 @@ def _count_layers(spec: JobSpec, group: int, num_layers: int) -> dict[str, float
     spec = replace(spec, model=model, parallelism=replace(spec.parallelism, stages=1))
     stage = make_stage(spec, 0, "cuda", group=group)
     tokens = torch.ones(spec.training.microbatch_size, model.seq_len, dtype=torch.int64)
-    for _ in range(1 + stage.portable):  # A first portable pass compiles, and finds the scales of the frozen matrices.
+    # The portable class needs a warm-up pass, which compiles, and finds the scales of the frozen matrices.
+    num_passes = 2 if stage.portable else 1
+    for _ in range(num_passes):
         with trace_kernels() as launches:
             stage.run_microbatches([Microbatch(tokens, tokens)] * max(1, group), training_config(spec), tokens.numel())
     seconds = {"gpu": 0.0, "loader": 0.0}

@@ -1,7 +1,7 @@
 """Run the real workers and verifiers of a `LabNetwork` as threads, so that one machine can carry a swarm.
 
-They keep their keys, their connections and their loops. But the model computes here and not in a child of each, they
-share equal reads of the chain, and they poll less often.
+They keep their keys, their connections and their loops. Unlike separate programs, they run their models in this
+process, share their reads of the chain, and poll less often.
 """
 
 from __future__ import annotations
@@ -58,20 +58,23 @@ class _InProcess(JobProcess):
 
 
 def _share_one_core(stack: ExitStack) -> None:
-    """Let the parties share equal views of the chain, as a coordinator's relay does, and the work of decoding them."""
+    """Cache the reads of the chain and their decoding for all parties, and make the parties poll less often."""
 
-    def share(owner: object, name: str, key: Callable[..., Hashable]) -> None:
-        function, results, lock = getattr(owner, name), dict[Hashable, object](), threading.Lock()
+    def share(owner: object, name: str, make_key: Callable[..., Hashable]) -> None:
+        function = getattr(owner, name)
+        results: dict[Hashable, object] = {}
+        lock = threading.Lock()
 
         def shared(*args: Any) -> object:
+            key = make_key(*args)
             with lock:
-                if (known := key(*args)) not in results:
-                    results[known] = function(*args)
-            return results[known]
+                if key not in results:
+                    results[key] = function(*args)
+            return results[key]
 
         stack.enter_context(mock.patch.object(owner, name, shared))
 
-    share(reader.ChainReader, "_call_once", lambda _, __, request, block: (request["to"], request["data"], block))
+    share(reader.ChainReader, "_call_once", lambda _, function, calldata, block: (function.address, calldata, block))
     share(client, "read_deployment", lambda _: ())
     share(reader, "decode_result", lambda function, data: (function.fn_name, bytes(data)))
     share(LogReader, "_decode_log", lambda _, __, log: (bytes(log["transactionHash"]), log["logIndex"]))

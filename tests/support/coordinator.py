@@ -34,7 +34,7 @@ def create_faucet_key(network: Network, directory: Path, *, cap: int = 10**22) -
 
 
 class RunningCoordinator:
-    """It runs as soon as it is made. Further keyword arguments are fields of `CoordinatorSettings`."""
+    """A coordinator that starts when it is created. Further keyword arguments are fields of `CoordinatorSettings`."""
 
     def __init__(
         self,
@@ -57,7 +57,7 @@ class RunningCoordinator:
         self.url = f"{'https' if self.gateway.tls_key else 'http'}://127.0.0.1:{self.port}"
 
     def start(self) -> None:
-        """Start it again on the same port, unless it runs."""
+        """Start the coordinator on its previous port, unless it is running."""
         if self._running is not None:
             return
         chain = ChainClient.connect(self._network)

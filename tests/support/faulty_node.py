@@ -42,7 +42,8 @@ class FaultyNode:
 
     def answer(self, request: Request) -> Any:
         self.requests.append(request["method"])
-        answer = fault(request) if (fault := self.fault) else None
+        fault = self.fault
+        answer = fault(request) if fault else None
         return self.forward(request["method"], *request["params"]) if answer is None else answer
 
     def behind(self, blocks: int, methods: tuple[str, ...] | None = None) -> Fault:

@@ -212,7 +212,8 @@ class MemoryChain:
             lease = self._leases[work.worker]
             self._leases[work.worker] = replace(lease, earned=lease.earned + work.steps * lease.price)
         for dropped in record.dropped:
-            if not (lease := self._leases[dropped]).dropped:
+            lease = self._leases[dropped]
+            if not lease.dropped:
                 self._end_lease(dropped, dropped=True, burnt=dropped in record.faulty or lease.earned == 0)
 
     def slash(self, report: Report, signature: bytes, countersignatures: Mapping[str, bytes]) -> None:
@@ -303,7 +304,8 @@ class MemoryCoordinator:
         return self._shared
 
     def put_blob(self, job_id: str, data: bytes, *, pause: object = None) -> str:
-        if (limit := self._storage.max_blob_bytes) is not None and len(data) > limit:
+        limit = self._storage.max_blob_bytes
+        if limit is not None and len(data) > limit:
             raise RequestRefusedError(413, f"the limit is {limit:,}")
         self._storage.blobs[digest_blob(data)] = data
         self._storage.uploads.add((self._key, digest_blob(data)))

@@ -21,7 +21,7 @@ from sentinel_market.protocol.signing import SigningKey
 UNIT = 10**18
 """One TEST in base units."""
 WALLET = 10_000
-"""A party has so many TEST in its wallet, besides its stake."""
+"""A party has this many TEST in its wallet, besides its stake."""
 HOT_KEY_LIMIT = 2**128 - 1
 _MANIFEST_OPTIONS = ("contact_seconds", "gas_price", "storage_price")
 
@@ -61,7 +61,7 @@ class TestNetwork:
         return self.party(cold_key=self._owner_key)
 
     def admit(self, *parties: Party) -> None:
-        """Admit those parties as verifiers that have never been admitted."""
+        """Admit parties as verifiers. A party that is admitted already, or was removed, is skipped."""
         registry = self.reader.registry
         for party in parties:
             if not registry.is_admitted(party.account) and not registry.was_removed(party.account):

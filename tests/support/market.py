@@ -90,7 +90,7 @@ def make_spec(
 
 @dataclass
 class Program:
-    """A program in a thread. `error` is what has ended it."""
+    """A program in a thread. `error` is the exception that has ended it, if any."""
 
     party: Party
     participant: Participant

@@ -172,7 +172,8 @@ class Terminal:
             process.wait_for(signs[0])
         else:
             process.require_success()
-        if join_line := _JOIN_LINE.search(process.report()):
+        join_line = _JOIN_LINE.search(process.report())
+        if join_line:
             self._environment["LINE"] = join_line[0]
 
     def _update_environment(self, command: str) -> None:

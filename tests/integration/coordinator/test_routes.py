@@ -380,7 +380,8 @@ def test_every_answer_conforms_to_the_published_schema(
         send(case, token)
 
     valid = operation.Case(path_parameters=prepared.get_parameters(path), query=QUERY)
-    if request_body := OPERATIONS[method, path].get("requestBody"):
+    request_body = OPERATIONS[method, path].get("requestBody")
+    if request_body:
         (valid.media_type,) = request_body["content"]
         body = prepared.get_body(path, party.account)
         valid.body = json.loads(body) if valid.media_type == "application/json" else body

@@ -35,7 +35,7 @@ def quick_market(localnet: LocalNet, tmp_path: Path) -> Iterator[Market]:
 
 @pytest.fixture(autouse=True)
 def _short_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A verifier waits only briefly for one that sleeps or lies, before it sends the record itself."""
+    """A verifier waits only briefly for a peer that sleeps or lies, before it sends the record itself."""
     monkeypatch.setattr("verifier.votes.SEND_DELAY_SECONDS", 0.5)
 
 
@@ -47,7 +47,7 @@ def frequent_maintenance(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(autouse=True)
 def _only_live_tests_train(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """So `pytest --collect-only -m live` counts the live jobs that CI runs here."""
+    """Fail a test that trains without the mark `live`, so that `pytest --collect-only -m live` lists all such tests."""
     runs = Mock(wraps=TrainingRun)
     if not any(map(request.node.get_closest_marker, ("live", "soak"))):
         monkeypatch.setattr("worker.service.TrainingRun", runs)

@@ -38,7 +38,8 @@ def lying_trainer(kind: str, falsify: Callable[[Tensor], Tensor], *, steps: rang
         def compute_outputs(self, *args: Any) -> list[MicrobatchOutput]:
             outputs = super().compute_outputs(*args)
             for index, output in enumerate(outputs):
-                if self.cursor in steps and (tensor := getattr(output, kind, None)) is not None:
+                tensor = getattr(output, kind, None)
+                if self.cursor in steps and tensor is not None:
                     outputs[index] = replace(output, **{kind: falsify(tensor)})
             return outputs
 
@@ -66,7 +67,8 @@ def tampering_client(market: Market, party: Party, change: Callable[[Any], Messa
 
     class Tampering(CoordinatorClient):
         def post_message(self, job_id: str, envelope: Envelope) -> None:
-            if (message := change(open_envelope(envelope).message)) is not None:
+            message = change(open_envelope(envelope).message)
+            if message is not None:
                 super().post_message(job_id, sign_message(party.key, message).envelope)
 
     return Tampering(market.coordinator.url, market.chain.domain, party.key, account=party.account)

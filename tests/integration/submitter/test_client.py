@@ -427,7 +427,8 @@ def test_a_swarm_trains_on_shards_that_are_uploaded_after_its_acceptance(
 @pytest.mark.live
 @pytest.mark.timeout(600)
 def test_a_swarm_with_local_steps_gives_the_result_of_its_local_run_and_is_continued(sam: Submitter) -> None:
-    sam.publish(second := sam.market.party(), "worker")
+    second = sam.market.party()
+    sam.publish(second, "worker")
     shape = {"replicas": 2, "local_steps": 2, "steps": 10}
     quote = sam.quote(Options(**shape, keep_history=True, checkpoint_steps=100, round_seconds=300))
     sam.market.start_verifier(sam.verifier)

@@ -33,7 +33,8 @@ def wait_for(condition: Callable[[], T | None], description: str) -> T:
     deadline = time.monotonic() + _PATIENCE_SECONDS
     while True:
         with suppress(RecoverableError):
-            if result := condition():
+            result = condition()
+            if result:
                 return result
         assert time.monotonic() < deadline, f"waited in vain for {description}"
         time.sleep(0.5)
@@ -100,9 +101,11 @@ class ChaosNetwork:
     def read_coordinator(self, number: int) -> dict[str, bool]:
         """Return whether a job's page and `/metrics` show a stall. One that does not answer is left out."""
         shown = {}
-        if page := self._get(f"/api/jobs/{number}"):
+        page = self._get(f"/api/jobs/{number}")
+        if page:
             shown["page"] = json.loads(page)["summary"]["state"] == "stalled"
-        if metrics := self._get("/metrics"):
+        metrics = self._get("/metrics")
+        if metrics:
             gauge = re.search(r"^sentinel_stalled_jobs (\S+)$", metrics, re.MULTILINE)
             shown["metrics"] = gauge is not None and float(gauge[1]) > 0
         return shown

@@ -44,7 +44,8 @@ def build_library() -> Path:
 
 def _compile(torch_folder: Path, output: Path) -> None:
     name = os.environ.get("CXX", "g++")
-    if (compiler := shutil.which(name)) is None:
+    compiler = shutil.which(name)
+    if compiler is None:
         raise _unavailable(f"it needs the C++ compiler {name}; install it, or name another in CXX")
     libraries = torch_folder / "lib"
     command = [compiler, "-std=c++20", "-shared", "-fPIC", "-isystem", str(torch_folder / "include"), str(_SOURCE)]

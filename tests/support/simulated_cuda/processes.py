@@ -109,9 +109,11 @@ def _serve(descriptor: int) -> NoReturn:
             request = connection.recv()
         except EOFError:
             os._exit(0)
-        if (child := os.fork()) == 0:
+        child = os.fork()
+        if child == 0:
             _answer(connection, *request)
-        if exit_code := os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]):
+        exit_code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+        if exit_code:
             connection.send((RuntimeError(f"the process on the simulated device ended with {exit_code}"), None))
 
 
