@@ -1,7 +1,7 @@
 """Every command in the documentation runs. `tests/support/pages.py` explains how, and which comments a page can use.
 
 The commands keep their model names: a private cache of the hub holds a tiny model under each name. The data files are
-small, so a job has few steps. `make test-docs` runs all pages, and CI only the README and the Quickstart.
+small, so a job has few steps. `make test-docs` runs all pages, and CI only the README.
 """
 
 from __future__ import annotations
@@ -32,7 +32,6 @@ from tests.support.shared_network import assert_no_verifier_has_crashed
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800)]
 
 ROOT = Path(__file__).parents[2]
-FIRST_PAGES = ("README.md", "docs/quickstart.md")
 MODELS = ["HuggingFaceTB/SmolLM2-135M-Instruct", "HuggingFaceTB/SmolLM2-135M"]
 REVISION = "1" * 40
 ADDRESS = "0x" + "12" * 20
@@ -43,7 +42,7 @@ def list_pages() -> list[Any]:
     paths = sorted([*ROOT.glob("docs/*.md"), *ROOT.glob("docs/reference/*.md")])
     with_commands = [path for path in paths if re.search(r"^```(sh|python)$", path.read_text(), re.MULTILINE)]
     names = [path.relative_to(ROOT).as_posix() for path in with_commands]
-    return [*FIRST_PAGES, *(pytest.param(name, marks=pytest.mark.docs) for name in names if name not in FIRST_PAGES)]
+    return ["README.md", *(pytest.param(name, marks=pytest.mark.docs) for name in names)]
 
 
 def write_hub_cache(folder: Path) -> None:

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from lab.demo.plan import DATA
 from lab.harness.network import LabNetwork
 from sentinel_market.submitter import Client, Options
 from sentinel_market.train.planning.tiny_model import tiny_model
 from tests.support.command_line import BackgroundCommand
 from tests.support.simulated_cuda import Gpu, gpu_environment
+from tests.unit.submitter.support import chat_rows
 
 pytestmark = [pytest.mark.e2e, pytest.mark.live, pytest.mark.timeout(1800)]
 
@@ -35,13 +35,14 @@ def test_unequal_machines_pass_every_audit_and_a_cheat_is_slashed(tmp_path: Path
         options = Options(
             steps=STEPS,
             batch_size=2,
+            eval_sequences=1,
             stages=2,
             audit="all",
             compute_class="portable",
             step_seconds=600,
             timeout_seconds=600,
         )
-        number = client.post(client.quote(tiny_model(), str(DATA / "train.jsonl"), options))
+        number = client.post(client.quote(tiny_model(), chat_rows(40), options))
         while client.history(number).job.slots[0].newest is None:
             network.require_alive()
             time.sleep(0.5)

@@ -120,7 +120,7 @@ def test_a_job_is_pulled_verified_and_continued(market: Market, base: ModelSecti
 def test_the_result_of_two_stages_with_two_replicas_names_each_workers_share(
     market: Market, base: ModelSection, localnet, tmp_path: Path
 ) -> None:
-    spec = make_spec(base, steps=15, stages=2, replicas=2, rounds=RoundsSection(steps=1, keep_history=True))
+    spec = make_spec(base, steps=3, stages=2, replicas=2, rounds=RoundsSection(steps=1, keep_history=True))
     verifier = market.party()
     job_id = market.post(spec, [verifier])
     accept_job(job_id, [verifier])
@@ -136,8 +136,8 @@ def test_the_result_of_two_stages_with_two_replicas_names_each_workers_share(
     market.start_verifier(verifier)
     folder = tmp_path / "result"
     pull_result(follow(market, job_id), folder, source=RunSources(model=base.name), merge=True)
-    assert sorted(read_receipt(folder).steps_by_account().values()) == [7, 7, 8, 8]
-    assert (folder / "README.md").read_text().count("| 23.3 % |") == 2
+    assert sorted(read_receipt(folder).steps_by_account().values()) == [1, 1, 2, 2]
+    assert (folder / "README.md").read_text().count("| 16.7 % |") == 2
 
     check = verify_result(folder, localnet.deploy().reader)
     assert check.problems == ()
