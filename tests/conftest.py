@@ -71,6 +71,13 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _frozen_survivors() -> None:
+    """Hide the imports and caches of earlier files from the garbage collector, which the trainer calls often."""
+    gc.collect()
+    gc.freeze()
+
+
 def pytest_runtest_setup() -> None:
     """Set the threshold again, because a command in an earlier test may have restored Python's default."""
     gc.set_threshold(GC_THRESHOLD)

@@ -87,6 +87,6 @@ def _stdlib_files(root: Path) -> list[Path]:
 
 
 def _cut_into_sequences(tokens: Tokens, seq_len: int) -> Sequences:
-    starts = range(0, tokens.size - seq_len, seq_len)
-    rows = torch.from_numpy(np.stack([tokens[start : start + seq_len + 1] for start in starts]).astype(np.int32))
-    return Sequences(rows[:, :-1].contiguous(), rows[:, 1:].contiguous())
+    # Neighbouring rows overlap by one token: a row's last target is the next row's first input.
+    rows = torch.from_numpy(tokens.astype(np.int32)).unfold(0, size=seq_len + 1, step=seq_len)
+    return Sequences(rows[:, :-1].clone(), rows[:, 1:].clone())

@@ -87,7 +87,7 @@ def create_app(coordinator: Coordinator, gateway: Gateway) -> FastAPI:
     app.state.coordinator = coordinator
     app.state.gateway = gateway
     app.state.page = page.Page(coordinator)
-    app.include_router(router)
+    app.routes.extend(router.routes)  # `include_router` would build all validators again for each application.
     app.mount("/static", StaticFiles(directory=page.STATIC))
     app.add_middleware(GatewayMiddleware, gateway=gateway)
     expected_errors = (

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import gc
 import json
 import os
 import pickle
@@ -98,6 +99,7 @@ def _stop_server(server: subprocess.Popen[bytes]) -> None:
 
 def _serve(descriptor: int) -> NoReturn:
     """Fork a child for each request. Unpickling it here imports the function's module for all later children."""
+    gc.disable()  # The imports create a million objects, and no garbage.
     from sentinel_market.train.compute.classes import apply_settings
     from sentinel_market.utils.isolation import load_model_libraries
 
@@ -109,6 +111,7 @@ def _serve(descriptor: int) -> NoReturn:
             request = connection.recv()
         except EOFError:
             os._exit(0)
+        gc.freeze()  # Otherwise each child's garbage collector would visit all libraries, and copy their pages.
         child = os.fork()
         if child == 0:
             _answer(connection, *request)
@@ -122,6 +125,7 @@ def _answer(
 ) -> NoReturn:
     from tests.support.simulated_cuda import runtime
 
+    gc.enable()
     os.environ.clear()
     os.environ.update(environment)
     runtime.forget_context()  # A test module may have asked for the device as it was imported.
