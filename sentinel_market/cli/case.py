@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from sentinel_market.cli.common import DEVICE_HELP, CommandContext, subcommand
-from sentinel_market.cli.output import format_fields, format_paragraph
-from sentinel_market.utils.amounts import show_amount
+from sentinel_market.cli.output import format_paragraph
 from sentinel_market.utils.errors import ConfigError, ProcessFailedError
+from sentinel_market.utils.text import escape_controls
 
 if TYPE_CHECKING:
     from sentinel_market.network.chain.client import ChainClient
@@ -39,8 +40,7 @@ def list_cases(context: CommandContext, name: str, number: int | None) -> None:
         else:
             jobs = [get_job(context.reader, number)]
         cases = [(job, entry) for job in jobs for entry in read_cases(context.reader, coordinator, job)]
-    text = "\n\n".join(format_case(job, entry) for job, entry in cases) or "There are no cases."
-    context.print_result([case_to_json(job, entry) for job, entry in cases], text)
+    print_cases(context, cases, when_empty="There are no cases.")
 
 
 @subcommand(case, "pull", example="sentinel case pull operator 1 $CASE evidence/")
@@ -50,13 +50,15 @@ def list_cases(context: CommandContext, name: str, number: int | None) -> None:
 @click.argument("folder", type=click.Path(file_okay=False, path_type=Path))
 def pull(context: CommandContext, name: str, number: int, case_id: str, folder: Path) -> None:
     """Download the evidence of a case into a new folder. NAME must be the network's owner or an admitted verifier."""
+    from sentinel_market.network.transport.progress import show_transfer
     from sentinel_market.node.evidence import pull_evidence
 
     if folder.exists() and any(folder.iterdir()):
         raise ConfigError(f"{folder} is not empty; name a new folder")
     with _connect(context, name) as coordinator:
         entry = _find_case(context, coordinator, number, case_id)
-        pull_evidence(context.reader, coordinator, entry.report, folder)
+        with show_transfer(coordinator, "Downloading the evidence"):
+            pull_evidence(context.reader, coordinator, entry.report, folder)
     context.print_result({"folder": str(folder)}, f"Judge the evidence with: sentinel case replay {folder}")
 
 
@@ -105,22 +107,19 @@ def read_cases(chain: ChainClient, coordinator: CoordinatorClient, job: Job) -> 
     return collect_cases(messages, chain.court.list_slashes(job), chain.domain)
 
 
-def format_case(job: Job, entry: Case) -> str:
-    """Lay out a case's report, its rulings and its slash."""
-    lines = [
-        ("case", entry.id),
-        ("outcome", entry.outcome),
-        ("accused", f"{entry.report.accused} of job {job.number}, with the key {entry.report.key}"),
-        ("reporter", entry.report.reporter),
-    ]
-    for ruling in entry.rulings:
-        lines.append((ruling.outcome, f"by {ruling.verifier}: {ruling.reason}"))
-    if entry.slash is not None:
-        lines.append(("slashed", f"{show_amount(entry.slash.amount)} of {entry.slash.worker}"))
-    return format_fields(lines)
+def print_cases(context: CommandContext, cases: Sequence[tuple[Job, Case]], *, when_empty: str) -> None:
+    """Print each case with its report, its rulings and its slash."""
+    from sentinel_market.verification.events import describe_case
+
+    paragraphs = []
+    for job, entry in cases:
+        heading = f"Case {entry.id} in job {job.number}, {entry.report.accused}: {entry.outcome}"
+        sentences = describe_case(entry, f"key {entry.report.key}")
+        paragraphs.append("\n  ".join([heading, *map(escape_controls, sentences)]))
+    context.print_result([_case_to_json(job, entry) for job, entry in cases], "\n\n".join(paragraphs) or when_empty)
 
 
-def case_to_json(job: Job, entry: Case) -> dict[str, Any]:
+def _case_to_json(job: Job, entry: Case) -> dict[str, Any]:
     """Return a case for `--json`."""
     rulings = [ruling.model_dump(include={"verifier", "outcome", "reason", "result"}) for ruling in entry.rulings]
     return {**vars(entry), "job": job.number, "outcome": entry.outcome, "rulings": rulings}

@@ -113,7 +113,7 @@ class CommandContext:
             raise ConfigError(f"{error}; give a number of {self.network.symbol}") from None
 
     def find_identity(self, account: str | None) -> tuple[CommandContext, Identity] | None:
-        """Return an account's identity, with the context of this home or of the network's folder that has it."""
+        """Look for an account's identity in this home, then in the network's folder. Also return its home's context."""
         for identity in self.keystore.identities():
             if identity.account == account:
                 return self, identity

@@ -6,8 +6,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -46,7 +45,7 @@ def job_group() -> None:
 def list_jobs(context: CommandContext, limit: int) -> None:
     """List jobs, newest first."""
     jobs = list_newest_jobs(context.reader, limit)
-    states = {job.id: _read_state(context, job, partial(_read_spec, context, job)) for job in jobs}
+    states = {job.id: _read_state(context, job) for job in jobs}
     rows = [
         (
             job.number,
@@ -71,7 +70,7 @@ def show(context: CommandContext, number: int) -> None:
     """Show a job's state, compute class, terms, money and slots."""
     job = get_job(context.reader, number)
     spec = _read_spec(context, job)
-    state = _read_state(context, job, lambda: spec)
+    state = _read_state(context, job)
     compute_class = None if spec is None else spec.compute_class
     terms = job.terms
     fields = {
@@ -175,12 +174,13 @@ def close(context: CommandContext, number: int, key: str) -> None:
 job_group.add_command(continue_job)
 
 
-def _read_state(context: CommandContext, job: Job, read_spec: Callable[[], JobSpec | None]) -> str:
-    """Return "stalled", or else the job's state on the chain. Only a job that can stall needs `read_spec`."""
+def _read_state(context: CommandContext, job: Job) -> str:
+    """Return "stalled", or else the job's state on the chain."""
     if job.is_closed or not job.claimed:
         return get_job_state(job)
     recorded_at = find_progress_time(context.reader.market.list_record_times(job))
-    spec, halt = read_spec(), BlockClock(context.network).measure_halt(job.time)
+    spec = _read_spec(context, job)
+    halt = BlockClock(context.network).measure_halt(job.time)
     stalled = is_stalled(job, spec, recorded_at=recorded_at, halt=halt, contact_seconds=context.network.contact_seconds)
     return "stalled" if stalled else get_job_state(job)
 

@@ -22,13 +22,14 @@ class OptionFlag(click.Option):
         self.option = option
         schema = option.schema
         kind = schema.get("type", "")
+        metavar = f"{option.metavar},..." if option.comma_separated else option.metavar
         super().__init__(
             [option.flag, option.name],
             type=click.Choice(schema["enum"]) if "enum" in schema else _TYPES.get(kind),
             is_flag=kind == "boolean" or None,
             multiple=kind in ("array", "object") or option.comma_separated,
             default=None,
-            metavar=f"{option.metavar},..." if option.comma_separated else option.metavar or None,
+            metavar=metavar or None,
             help=option.help,
             callback=lambda _context, _flag, value: self._parse(value) if self.multiple else value,
         )
@@ -54,7 +55,7 @@ class TrainCommand(click.Command):
     """Whether the command continues a run, and so has no flags for the options that cannot change."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse a command line. One with only the trainer's flags does not import the market for its flags."""
+        """Parse a command line. The market's flags are slow to import, so they are loaded only if it may use them."""
         known = {name for flag in (*self.params, *self._trainer_flags) for name in flag.opts}
         ctx.meta["is_trainer_only"] = all(word.partition("=")[0] in known for word in args if word.startswith("-"))
         return super().parse_args(ctx, args)
@@ -68,8 +69,10 @@ class TrainCommand(click.Command):
         """Write a section for each group. The command's own flags are among the common ones."""
         groups: dict[str, list[tuple[str, str]]] = {}
         for flag in self.get_params(ctx):
-            if isinstance(flag, click.Option) and (record := flag.get_help_record(ctx)):
-                groups.setdefault(flag.option.group if isinstance(flag, OptionFlag) else COMMON, []).append(record)
+            record = flag.get_help_record(ctx)
+            if isinstance(flag, click.Option) and record:
+                title = flag.option.group if isinstance(flag, OptionFlag) else COMMON
+                groups.setdefault(title, []).append(record)
         for title, records in groups.items():
             with formatter.section(title):
                 formatter.write_dl(records)
@@ -110,8 +113,10 @@ def format_flags(options: TrainOptions, names: Iterable[str]) -> list[str]:
     """Return the words of a command line that give some options their present values."""
     declared, given = get_options(type(options)), options.non_defaults()
     words = []
-    for name in filter(given.__contains__, names):
-        for item in given[name] if isinstance(given[name], list | tuple) else [given[name]]:
+    for name in names:
+        value = given.get(name, [])
+        items = value if isinstance(value, list | tuple) else [value]
+        for item in items:
             words += [declared[name].flag, str(item)]
     return words
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sentinel_market.cli.case import case_to_json, format_case, read_cases
+from sentinel_market.cli.case import print_cases, read_cases
 from sentinel_market.cli.common import CommandContext, command
 from sentinel_market.cli.output import format_fields
 from sentinel_market.cli.prompts import confirm
@@ -45,7 +45,8 @@ def remove(context: CommandContext, verifier: str, yes: bool) -> None:
     """
     account = context.resolve_account(verifier)
     question = f"Remove {account} for good, and end the jobs that need it?"
-    if not (yes or context.dry_run or confirm(question, otherwise="nobody was removed")):
+    is_confirmed = yes or context.dry_run or confirm(question, otherwise="nobody was removed")
+    if not is_confirmed:
         context.print_result({"removed": None}, "Nobody was removed.")
         return
     _send(context, context.reader.registry.owner(), lambda registry: registry.remove(account))
@@ -78,8 +79,8 @@ def reports(context: CommandContext, key: str | None) -> None:
     """List the reports that did not lead to a slash, with the other verifiers' rulings.
 
     A refused report means that its reporter or its judge is faulty or dishonest. Replay the evidence with `sentinel
-    case`, and remove the culprit with `sentinel network remove`. A multisig owner can authenticate with its registered
-    hot key.
+    case`, and remove the verifier that is wrong with `sentinel network remove`. A multisig owner can authenticate with
+    its registered hot key.
     """
     from sentinel_market.network.connect import connect_coordinator
 
@@ -97,8 +98,7 @@ def reports(context: CommandContext, key: str | None) -> None:
     with connect_coordinator(chain, signing_key, account=account) as coordinator:
         jobs = sorted(map(chain.market.get_job, coordinator.get_reported_jobs()), key=lambda job: job.number)
         cases = [(job, case) for job in jobs for case in read_cases(chain, coordinator, job) if case.slash is None]
-    text = "\n\n".join(format_case(job, case) for job, case in cases) or "No report is open, undecided or refused."
-    context.print_result([case_to_json(job, case) for job, case in cases], text)
+    print_cases(context, cases, when_empty="No report is open, undecided or refused.")
 
 
 COMMANDS = (admit, remove, reports, transfer_ownership, accept_ownership)

@@ -29,7 +29,8 @@ def start_job(context: CommandContext, model: str, data: str, *, values: Mapping
     require_outputs(run.out, run.report_to)
     options = Options(**values)
     downloads_adapter = (options.adapter or "").isdecimal()  # The quote then needs the key.
-    with unlocked_client(context, run.key) if downloads_adapter else Client(run.key, context.settings) as client:
+    client = unlocked_client(context, run.key) if downloads_adapter else Client(run.key, context.settings)
+    with client:
         _confirm_and_post(context, client, client.quote(model, data, options), run)
 
 
@@ -46,9 +47,8 @@ def find_checkpoint(context: CommandContext, job: str, *, key: str, best: bool) 
         return Client(key, context.settings).read_checkpoint(job, best=best)
     _ = context.reader  # A missing network is reported before a missing key.
     with unlocked_client(context, key) as client:
-        history = client.history(int(job))
-        for steps in history.unaudited:
-            open_terminal(context).print_paragraph(steps.describe(history.job.number, history.spec))
+        for warning in client.history(int(job)).describe_unaudited():
+            open_terminal(context).print_paragraph(warning)
         return client.fetch_checkpoint(int(job))
 
 

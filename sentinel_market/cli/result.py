@@ -88,7 +88,8 @@ def verify(context: CommandContext, folder: Path, *, chain: bool) -> int:
         if len(check.problems) > _MAX_LINES:
             lines.append(f"  and {len(check.problems) - _MAX_LINES} more; --json lists all")
     context.print_result(vars(check), "\n".join(map(escape_controls, lines)))
-    return CHECK_FAILED if check.problems or (chain and not check.confirmed_by_chain) else 0
+    lacks_confirmation = chain and not check.confirmed_by_chain
+    return CHECK_FAILED if check.problems or lacks_confirmation else 0
 
 
 @subcommand(model, "merge", example="sentinel model merge my-model my-merged-model")

@@ -38,10 +38,16 @@ class RunFlags:
     def format_for_resume(self, options: TrainOptions, out: Path) -> str:
         """Return the flags with which `sentinel job continue` repeats the choices that a run does not inherit."""
         names = [name for name, item in get_options(type(options)).items() if item.inherit == "never"]
-        names = [*(name for name in names if name not in _NOT_REPEATED), "max_tokens"]  # Metrics use it too.
-        if all(isinstance(entry, str) for entry in options.rewards):  # An inherited one may name a stranger's file.
-            names.append("rewards")  # Otherwise functions would move to the sandbox.
-        words = ["--out", str(out), *(["--merge"] if self.merge else []), *format_flags(options, names)]
+        names = [name for name in names if name not in _NOT_REPEATED]
+        names.append("max_tokens")  # The task metrics are not inherited, and they depend on this option.
+        # An inherited reward function runs in the sandbox, so repeat the rewards that the user has typed, which are
+        # strings. Never repeat a reward that this run has inherited itself, because it may name a stranger's file.
+        if all(isinstance(entry, str) for entry in options.rewards):
+            names.append("rewards")
+        words = ["--out", str(out)]
+        if self.merge:
+            words.append("--merge")
+        words += format_flags(options, names)
         for tracker in self.report_to:
             words += ["--report-to", tracker]
         return shlex.join(words)

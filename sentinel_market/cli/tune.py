@@ -91,14 +91,15 @@ def continue_job(context: CommandContext, *, job: str, best: bool, **flags: Any)
 
 
 def _parse(context: CommandContext, flags: dict[str, Any]) -> tuple[RunFlags, type[TrainOptions], dict[str, Any]]:
-    """Return the command's own flags, the options of the place where it trains, and their given values.
+    """Return the command's own flags, the class of its options (local or network), and the given options' values.
 
     With `--network`, this joins that network. Otherwise the run is local, unless a network is joined already.
     """
     config, line = flags.pop("config"), flags["network"]
     if line is not None and flags["local"]:
         raise ConfigError("--network contradicts --local; remove one of them")
-    flags["local"] = flags["local"] or (line is None and not _has_joined(context))
+    if line is None and not _has_joined(context):
+        flags["local"] = True
     run = RunFlags(**{field.name: flags.pop(field.name) for field in fields(RunFlags)})
     if run.local:
         return run, TrainOptions, collect_values(flags, config, TrainOptions)
@@ -111,6 +112,9 @@ def _parse(context: CommandContext, flags: dict[str, Any]) -> tuple[RunFlags, ty
 
 
 def _has_joined(context: CommandContext) -> bool:
-    """A broken symlink, or a missing file at another path than the default, leads to an error and not a local run."""
+    """Return whether the user has chosen a network.
+
+    A broken symlink or a custom path counts even if its file is missing. That gives an error instead of a local run.
+    """
     path = context.settings.network_file
     return path != context.settings.home / "network.json" or path.exists() or path.is_symlink()

@@ -32,7 +32,7 @@ def open_terminal(context: CommandContext) -> Terminal:
 
 @contextmanager
 def choose_model(context: CommandContext, model: str, *, offline: bool) -> Iterator[str]:
-    """Give the model's name, or with `offline` that of a tiny random one. If the Hub is down, advise `--offline`."""
+    """Yield `model`, or with `offline` the path of a tiny random model. If the Hub is down, advise `--offline`."""
     if offline:
         open_terminal(context).print("Offline: training a tiny random model, which is only useful for a trial.")
     try:
@@ -87,7 +87,8 @@ def result_json(result: tune.TuneResult) -> dict[str, Any]:
 def _confirm_and_train(context: CommandContext, plan: LocalPlan, run: RunFlags) -> None:
     terminal, folder = open_terminal(context), tune.choose_folder(plan, run.out)
     terminal.show_plan(plan, folder)
-    if run.plan_only or not (run.yes or confirm("Start?", otherwise="nothing was started")):
+    should_start = not run.plan_only and (run.yes or confirm("Start?", otherwise="nothing was started"))
+    if not should_start:
         context.print_result(plan_json(plan) | {"device": plan.device, "seconds": plan.seconds}, "Nothing was started.")
         return
     try:

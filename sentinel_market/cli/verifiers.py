@@ -29,12 +29,11 @@ def verifiers(context: CommandContext) -> None:
         listings = coordinator.get_listings()
     online = {listing.account.lower(): listing for listing in listings if listing.role == "verifier"}
     known = [(account, online.get(account.lower())) for account in context.reader.registry.list_verifiers()]
-    known.sort(key=lambda verifier: verifier[1] is None)
+    known.sort(key=lambda verifier: verifier[1] is None)  # Online verifiers come first.
     paragraphs = [format_fields(_describe_verifier(*verifier)) for verifier in known]
-    paragraphs.append("A quote chooses among them, unless --verifier names one.")
-    text = (
-        "\n\n".join(paragraphs) if known else "No verifier is admitted. The owner runs: sentinel network admit ADDRESS"
-    )
+    if known:
+        paragraphs.append("A quote chooses among them, unless --verifier names one.")
+    text = "\n\n".join(paragraphs) or "No verifier is admitted. The owner runs: sentinel network admit ADDRESS"
     context.print_result({"verifiers": [_verifier_json(*verifier) for verifier in known]}, text)
 
 

@@ -115,6 +115,13 @@ class Drop(JsonModel):
     burnt: str
 
 
+class TimeLeft(JsonModel):
+    """The part of a job's view that the submitter's terminal shows too."""
+
+    model_config = ConfigDict(extra="ignore")
+    seconds_left: Uint32 | None
+
+
 class AccountDrops(JsonModel):
     """The part of an account's view that has its newest drops."""
 

@@ -274,8 +274,11 @@ def _describe_awaited(
         return None
     seen = next((seen for seen in statuses if seen.key == lease.key and seen.status.role == "worker"), None)
     silence = awaited.seconds if seen is None else seen.age
+    deadline = f"{_within(awaited.seconds_left)} (sooner if it loses contact)"
     if 2 * silence > contact_seconds:
         activity = f"has been out of contact {_for(silence)}"
+        # The verifier may have written its status before it noticed the silence, with the deadline for slow workers.
+        deadline = _within(min(awaited.seconds_left, contact_seconds))
     elif awaited.seconds <= max(step_seconds, contact_seconds / 2):
         return None
     elif seen is not None and seen.status.reason:
@@ -291,7 +294,7 @@ def _describe_awaited(
         cut = " If another replica delivers, the round ends at its cut."
     return (
         f"Waiting for worker {short_address(lease.worker)} in slot {slot}, which {activity}. "
-        f"Unless it answers, it is dropped {_within(awaited.seconds_left)}, and its slot is offered again.{cut}"
+        f"Unless it answers, it is dropped {deadline}, and its slot is offered again.{cut}"
     )
 
 

@@ -27,6 +27,7 @@ from sentinel_market.network.keys.keystore import Identity, Keystore
 from sentinel_market.network.manifest import network_in_use
 from sentinel_market.network.stalls import BlockClock, StallWatch
 from sentinel_market.network.transport.client import CoordinatorClient, RequestRefusedError
+from sentinel_market.network.transport.progress import show_transfer
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.signing import SigningKey
@@ -38,6 +39,7 @@ from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.progress import (
     JobProgress,
     SampleReader,
+    TimeLeftReader,
     awaits_last_loss,
     describe_refusals,
     find_absent_verifiers,
@@ -53,7 +55,6 @@ from sentinel_market.submitter.quoting.verifiers import order_by_load
 from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.submitter.store import JobStore
 from sentinel_market.train.data.loading.sources import Data
-from sentinel_market.train.evaluation.progress import PaceEstimator
 from sentinel_market.train.output.curve import CurvePoint, read_curves
 from sentinel_market.train.output.record import RunRecord, RunSources
 from sentinel_market.train.planning.continuation import read_earlier_run
@@ -80,7 +81,7 @@ _UNKNOWN_TEMPLATE: Final = (
 
 _CHECK_FILES_SECONDS: Final = 10
 _FOLLOW_RETRY_SECONDS: Final = 10
-"""While a read of the chain is retried, the last report stays on the screen, with its time left."""
+"""`follow` retries a read of the chain only this long, because the screen shows stale progress meanwhile."""
 _JOBS_FOR_LOAD: Final = 50
 """The load of a verifier is counted in this many of the newest jobs."""
 
@@ -108,7 +109,7 @@ class Client:
 
     Args:
         key: The name of the identity (an account with its keys) that pays. It may be left out if there is only one.
-        settings: The home folder, the network and the password. The default is that of the command `sentinel`.
+        settings: The home folder, the network and the password. By default they are read from the environment.
     """
 
     def __init__(self, key: str = "", settings: Settings | None = None) -> None:
@@ -154,7 +155,7 @@ class Client:
         return keystore.get(name)
 
     def use_password(self, password: str) -> None:
-        """Set the password of the key. If neither this nor the settings give one, it is asked for on the terminal.
+        """Set the password of the key. Without a password from here or the settings, the client asks on the terminal.
 
         Args:
             password: The password of the identity that pays.
@@ -175,15 +176,18 @@ class Client:
         Raises:
             UserError: The model or the data cannot be used, or the job cannot run. The message says what would help.
         """
-        options, adapter, rules = options or Options(), None, self._rules()
+        options = options or Options()
+        rules = self._rules()
+        adapter = None
         if options.adapter and options.adapter.isdecimal():
             history = self.history(int(options.adapter))
             adapter = transfers.fetch_adapter(history)
-            if source := self._store.read_source(history.spec.train_spec):
+            source = self._store.read_source(history.spec.train_spec)
+            if source:
                 adapter = replace(adapter, chat_template=source.saved_template)
             elif not options.chat_template:
                 adapter = replace(adapter, warnings=(*adapter.warnings, _UNKNOWN_TEMPLATE))
-            # The earlier job's adapter never gets more readers unasked.
+            # Workers read the adapter, so by default the new job allows only the workers that the earlier job allowed.
             options = replace(options, allowed_workers=options.allowed_workers or history.job.terms.allowed_workers)
         return make_quote(prepare_run(str(model), data, options, adapter=adapter, store=self._store), rules)
 
@@ -243,7 +247,8 @@ class Client:
         spec = history.spec
         start, blobs = transfers.fetch_start(history)
         data = self._store.read(spec.data.digest)
-        data = data or self.coordinator.get_blob(history.job.id, spec.data.digest, max_bytes=spec.data.size)
+        with show_transfer(self.coordinator, "Downloading the data", spec.data.size):
+            data = data or self.coordinator.get_blob(history.job.id, spec.data.digest, max_bytes=spec.data.size)
         if data is None:
             raise ConfigError(
                 f"the coordinator no longer has the data of job {number}; continue from its result folder"
@@ -316,7 +321,8 @@ class Client:
         spec = with_base_digest(quote.spec, quote.source)
         if self._sender.market.is_posting_job():  # Posting again could pay twice.
             raise ChainUnavailableError("a job that you posted earlier has not been mined yet; try again in a minute")
-        if unfinished := self._find_unfinished_upload(quote, spec):
+        unfinished = self._find_unfinished_upload(quote, spec)
+        if unfinished:
             job, spec = unfinished
         else:
             self._close_earlier_job(quote)
@@ -352,7 +358,7 @@ class Client:
         statuses: tuple[SeenStatus, ...] = ()
         spec = self._read_spec(job)
         watch = StallWatch(job, BlockClock(self.chain.network), record_times=self.chain.market.list_record_times(job))
-        pace = PaceEstimator()
+        time_left = TimeLeftReader()
         samples = SampleReader(self._store.read)
         next_file_check = time.monotonic()
         while True:
@@ -364,13 +370,15 @@ class Client:
                         self._restore_files(job)
                         self._collect_due_refunds()
                         next_file_check = time.monotonic() + _CHECK_FILES_SECONDS
-                    # The statuses are read first, so the chain already shows what they have led to.
+                    # Read the statuses before the chain, so that no status is newer than the job's state.
                     statuses = self.coordinator.get_statuses(job.id)
                     history = self.history(number)
                 job, spec = history.job, history.spec
                 self._upload_shards(job, spec, seconds=interval)
                 progress = read_progress(history, statuses, watch.explain(job, spec, statuses))
-                progress = replace(progress, sample=samples.read(history))
+                progress = replace(
+                    progress, sample=samples.read(history), seconds_left=time_left.read(history, progress)
+                )
                 if is_refused(job, statuses) and job.submitter == self.identity.account:
                     job = self.close_job(number)
                     progress = replace(progress, wait=None)
@@ -381,9 +389,8 @@ class Client:
                     way_out = f"name one with --key, or see `sentinel job show {number}`"
                     raise ConfigError(f"only the parties of job {number} can follow it; {way_out}") from None
                 wait = watch.explain(job, spec, f"Progress is unavailable: {error}")
-                progress = replace(progress, wait=wait.text, is_stalled=wait.is_stalled)
+                progress = replace(progress, wait=wait.text, is_stalled=wait.is_stalled, seconds_left=None)
                 is_loss_pending = False
-            progress = pace.add_time_left(progress)
             yield progress
             if submitter.is_over(job) and not is_loss_pending:
                 break
@@ -457,7 +464,7 @@ class Client:
             record: Take the checkpoint of the round record with this number, counted from 1.
             base: A copy of the base model, if that is a folder which has moved or is on another machine.
             chat: Whether the data were chats. The machine that posted the job knows that already.
-            chat_template: The `chat_template.jinja` of its result there, or the option that it was posted with.
+            chat_template: The job's `--chat-template`, or the path of the `chat_template.jinja` in an earlier result.
 
         Returns:
             The folder's `run.json`, with the losses and any warnings.
@@ -536,7 +543,7 @@ class Client:
         The job file may differ from `spec`, because the defaults depend on who is online.
 
         Raises:
-            ConfigError: The request is paid for, and its upload is complete or would have other readers.
+            ConfigError: The request is paid for, and that job is already uploaded or allows other workers.
         """
         saved = [
             known for known in self._store.find_specs(quote.fingerprint) if known.model.digest == spec.model.digest
@@ -571,7 +578,8 @@ class Client:
 
     def _collect_due_refunds(self) -> None:
         for job_id in list(self._awaiting_refund):
-            if submitter.is_over(job := self.chain.market.get_job(job_id)):
+            job = self.chain.market.get_job(job_id)
+            if submitter.is_over(job):
                 submitter.collect_refund(self._sender, job)
                 self._awaiting_refund.remove(job_id)
 
@@ -583,7 +591,8 @@ class Client:
 
     def _require_balance(self, quote: Quote) -> None:
         name, account = self.identity.name, self.identity.account
-        if (balance := self.chain.token.balance_of(account)) < quote.budget:
+        balance = self.chain.token.balance_of(account)
+        if balance < quote.budget:
             way_out = (
                 f"run `sentinel network faucet {name}`" if self.chain.network.faucet else f"send more to {account}"
             )
@@ -612,26 +621,31 @@ class Client:
 
     def _restore_files(self, job: Job) -> None:
         """Upload the job's files again if the coordinator has lost them."""
-        if job.has_ended or (job_file := self._store.read(job.terms.job_file)) is None:
+        job_file = self._store.read(job.terms.job_file)
+        if job.has_ended or job_file is None:
             return
         spec = JobSpec.from_bytes(job_file)
         if self.coordinator.has_blob(job.id, spec.data.digest) and self.coordinator.get_job_file(job) is not None:
             return
         blobs = list(self._start_blobs.get(job.id, ()))
-        needs_start_checkpoint = bool(spec.start.checkpoint) and job.rounds <= 1  # The acceptance has none.
+        # The first record only accepts the job. From the second record on, the verifiers have a checkpoint.
+        needs_start_checkpoint = bool(spec.start.checkpoint) and job.rounds <= 1
         if needs_start_checkpoint and not blobs and not self.coordinator.has_blob(job.id, spec.start.checkpoint):
             # Only the process that posted the job has that checkpoint. The job file would mark the upload as complete.
             raise CoordinatorUnavailableError(
                 f"the upload of job {job.number} is not complete; run the command that posted it again"
             )
-        if data := self._store.read(spec.data.digest):
+        data = self._store.read(spec.data.digest)
+        if data:
             blobs.insert(0, data)
         transfers.upload_files(self.coordinator, job.id, blobs, job_file=job_file)
 
     def _upload_shards(self, job: Job, spec: JobSpec, *, seconds: float) -> None:
         """Spend some seconds on the upload of a job's shards, if it has any and was posted on this machine."""
-        if spec.data.shards and job.number not in self._shard_uploads and (data := self._store.read(spec.data.digest)):
-            self._shard_uploads[job.number] = transfers.ShardUpload(spec, data)
+        if spec.data.shards and job.number not in self._shard_uploads:
+            data = self._store.read(spec.data.digest)
+            if data:
+                self._shard_uploads[job.number] = transfers.ShardUpload(spec, data)
         if job.number in self._shard_uploads and job.submitter == self.identity.account:
             self._shard_uploads[job.number].advance(self.coordinator, self.chain.market, job, seconds=seconds)
 

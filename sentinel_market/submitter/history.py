@@ -1,8 +1,8 @@
 """A job's history, from the chain and its feed. `Client` reads progress and results from a `JobHistory`.
 
 Any party of a job can spam its feed, so a message is kept only if the right key signed it, it is consistent with the
-records on chain, and it is the first of its kind. That bounds the history's size. The open round is the one that has no
-record yet.
+records on chain, and it is the first of its kind. That bounds the history's size. The *open round* is the round that
+has no record yet.
 """
 
 from __future__ import annotations
@@ -122,7 +122,8 @@ class JobHistory:
         self._runs: dict[str, _RecordedRun] = {}
         self._open_plan: RoundPlan | None = None
         self._stated: dict[tuple[str, int], dict[int, StepMetrics]] = {}  # by (run, cursor), and by stage
-        self._round_metrics: list[dict[int, StepMetrics]] = []  # of the first rounds, until a late message changes them
+        # A cache with the metrics of each round. A late update clears it from the first round of the update's run on.
+        self._round_metrics: list[dict[int, StepMetrics]] = []
         self._held_out: dict[tuple[str, int], HeldOutLossMessage] = {}  # by (verifier, steps)
         self._findings: dict[tuple[str, LeaseId], FindingMessage] = {}  # by (verifier, accused)
         self._votes: dict[tuple[int, str], RecordedVote] = {}  # by (record number, verifier)
@@ -144,9 +145,10 @@ class JobHistory:
             self._read_chain()
             raise
         self.metrics = self.metrics_until(len(self.rounds))
-        if self.job.terms.rules.runs_ahead:
-            for replica, cursors in self._open_steps():
-                self.metrics |= read_metrics(replica, cursors, self._stated)
+        if self.job.terms.rules.merges_updates:  # Only the record says which updates of the open round are merged.
+            return
+        for replica, cursors in self._open_steps():
+            self.metrics |= read_metrics(replica, cursors, self._stated)
 
     def read_messages(self) -> Iterator[Signed[Message]]:
         """Read the whole feed again, without checking who signed. Raises CoordinatorUnavailableError."""
@@ -239,13 +241,20 @@ class JobHistory:
         """Return the metrics of the steps in the first `record` records."""
         for round_ in self.rounds[len(self._round_metrics) :]:
             self._round_metrics.append(read_recorded_metrics(round_, self._stated))
-        return dict(item for metrics in self._round_metrics[:record] for item in metrics.items())
+        metrics: dict[int, StepMetrics] = {}
+        for round_metrics in self._round_metrics[:record]:
+            metrics |= round_metrics
+        return metrics
+
+    def describe_unaudited(self) -> list[str]:
+        """Return a warning for each worker in `unaudited`."""
+        return [steps.describe(self.job.number, self.spec) for steps in self.unaudited]
 
     def unaudited_until(self, record: int) -> list[UnauditedSteps]:
         """Return the unaudited steps of workers that failed an audit, within the first `record` records."""
         accused = {finding.accused for finding in self.findings if finding.trigger is not Trigger.REWARD}
         failed = {worker: lease.worker for worker, lease in self.leases.items() if worker in accused or lease.slashed}
-        # A verifier can claim any audit, so one alone must not clear a step.
+        # A verifier can claim any audit, so a step counts as audited only if a threshold of verifiers say so.
         audits = Counter(step for vote in self._votes.values() for step in vote.audited)
         audited = {step for step, count in audits.items() if count >= self.job.terms.threshold}
         return find_unaudited(self.rounds[:record], audited, failed)
@@ -269,7 +278,8 @@ class JobHistory:
             return
         for replica in self._open_plan.replicas:
             cursor = replica.cursor
-            while len(replica.members) - 1 in self._stated.get((replica.run, cursor), ()):
+            last_stage = len(replica.members) - 1
+            while last_stage in self._stated.get((replica.run, cursor), ()):
                 cursor += replica.local_steps
             yield replica, range(replica.cursor, cursor, replica.local_steps)
 
@@ -288,15 +298,17 @@ class JobHistory:
         raise ChainUnavailableError(f"the chain has lost a record of job {self.job.number}, so it is read again")
 
     def _read_leases(self) -> None:
-        """Read the leases of each slot. An earlier one is read again while it may end or be slashed."""
-        suspects = {accused for _, accused in (*self._findings, *self._reports)}
+        """Read the leases of each slot. An earlier lease is read again while it may end or be slashed."""
+        accused = {worker for _, worker in (*self._findings, *self._reports)}
         for slot in self.job.slots:
             if slot.newest is None:
                 continue
             for number in range(1, slot.newest.id.lease):
                 worker = LeaseId(slot.newest.id.slot, number)
                 known = self.leases.get(worker)
-                if known is None or known.ends_at > self.job.time or (worker in suspects and not known.slashed):
+                has_ended = known is not None and known.ends_at <= self.job.time
+                may_be_slashed = known is not None and worker in accused and not known.slashed
+                if not has_ended or may_be_slashed:
                     self._read_lease(worker)
             self.leases[slot.newest.id] = slot.newest
 
@@ -381,7 +393,7 @@ class JobHistory:
         return [account for account, keys in self._verifier_keys.items() if key in keys]
 
     def _add_update(self, signer: str, update: UpdateMessage) -> None:
-        """Keep the metrics from the first message about a step by the worker of each of its stages."""
+        """Keep an update's metrics if a worker of that step has signed it. Each worker's first version counts."""
         lease, members = self.leases.get(update.worker), self._find_members(update.run, update.cursor)
         if lease is not None and lease.key == signer and update.worker in members:
             stages = self._stated.setdefault((update.run, update.cursor), {})
@@ -393,9 +405,11 @@ class JobHistory:
         """Return the worker of each stage of a step, or none if it is not recorded and cannot be recorded soon."""
         if run in self._runs and cursor in self._runs[run].cursors:
             return self._runs[run].members
-        for replica in self._open_plan.replicas if self._open_plan else ():
-            # A single replica runs up to `max_unrecorded_steps` ahead of its newest record. That record may be one that
-            # this history has not read yet, so twice as many steps are allowed.
+        if self._open_plan is None:
+            return ()
+        for replica in self._open_plan.replicas:
+            # A single replica runs up to `max_unrecorded_steps` ahead of its newest record. This history may not have
+            # read that record yet, so twice as many steps are allowed.
             max_ahead = 2 * max_unrecorded_steps(self.spec) if self.job.terms.rules.runs_ahead else 1
             if replica.run == run and 0 <= cursor - replica.cursor < max_ahead:
                 return replica.members

@@ -1,89 +1,60 @@
-"""Describes a job's incidents to the submitter, as the notes of `JobProgress`."""
+"""Selects the events that a submitter should know about, as the notes of `JobProgress`."""
 
 from __future__ import annotations
 
-from typing import Final
+import re
 
-from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.market import LeaseId, RoundRecord
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.records import describe_steps
-from sentinel_market.utils.amounts import show_amount
-from sentinel_market.utils.text import short_address
-from sentinel_market.verification.cases import Case
-
-# These say why the verifier checked the step.
-_CAUSES: Final = {
-    Trigger.QUALIFYING_STEP: "{worker} was audited in its qualifying step",
-    Trigger.SCREEN: "the EMA check flagged {worker}",
-    Trigger.RULE: "{worker} broke a rule",
-    Trigger.RANDOM_AUDIT: "{worker} was drawn for a random audit",
-    Trigger.FOLLOW_UP: "{worker} was audited as a follow-up",
-    Trigger.REWARD: "a reward function gave {worker} another result than a verifier",
-}
+from sentinel_market.utils.text import format_count, short_address
+from sentinel_market.verification.events import describe_case, describe_event, describe_finding
 
 
 def describe_incidents(history: JobHistory) -> list[str]:
-    """Return one line for each event so far. Their wording is stable, so a caller can skip old ones."""
+    """Return one line for each event so far. Their wording is stable, so a caller can skip the lines it has shown."""
     notes = []
     for finding in history.findings:
-        name = _name_worker(history, finding.accused)
         step = describe_steps([(finding.replica, finding.cursor)], history.spec).capitalize()
-        details = f" ({finding.details})" if finding.details else ""
-        notes.append(f"{step}: {_CAUSES[finding.trigger].format(worker=name)}{details}.")
-        notes.append(f"{step}: a verifier refused the result of {name} ({finding.reason}).")
-    for number, record in enumerate(history.records, start=1):
-        for worker in record.dropped:
-            reason = history.drop_reason(worker)
-            details = f" ({reason})" if reason else ""
-            notes.append(f"Record {number}: {_name_worker(history, worker)} was dropped{details}.")
-            if deposit := history.burnt_deposits.get(worker):
-                name = _name_worker(history, worker)
-                notes.append(f"Record {number}: {name} forfeited its deposit of {show_amount(deposit)}.")
-            if num_voided := _count_voided_steps(history, record, worker):
-                steps = "1 earlier step is" if num_voided == 1 else f"{num_voided} earlier steps are"
-                notes.append(f"Record {number}: {steps} discarded with the refused one, and not paid.")
+        notes += [f"{step}: {line}" for line in describe_finding(finding, history.leases[finding.accused].worker)]
+    for round_ in history.rounds:
+        for lease in round_.record.dropped:
+            notes.append(f"Record {round_.number}: {_describe_drop(history, round_.record, lease)}")
     notes += _describe_first_cut(history)
     for case in history.cases:
-        lines = _describe_case(case, _name_worker(history, case.report.accused))
-        notes += [f"Case {case.id[:8]}: {line}." for line in lines]
+        worker = history.leases[case.report.accused].worker
+        notes += [f"Case {case.id[:8]}: {line}" for line in describe_case(case, worker)]
     if not history.is_training:
-        notes += [steps.describe(history.job.number, history.spec) for steps in history.unaudited]
-    return list(dict.fromkeys(notes))
+        notes += history.describe_unaudited()
+    # Several verifiers can publish the same finding, so equal lines are shown once.
+    return [re.sub(r"0x\w{40}", lambda address: short_address(address[0]), note) for note in dict.fromkeys(notes)]
+
+
+def _describe_drop(history: JobHistory, record: RoundRecord, lease: LeaseId) -> str:
+    """Describe a record's drop of a lease, and the unrecorded steps that are lost with the worker's refused step."""
+    text = describe_event(
+        "dropped",
+        history.leases[lease].worker,
+        slot=lease.slot,
+        amount=history.burnt_deposits.get(lease, 0),
+        reason=history.drop_reason(lease) or "",
+    )
+    for finding in history.findings:
+        if finding.accused == lease and finding.replica < len(record.cursors):
+            num_discarded = finding.cursor - record.cursors[finding.replica]
+            if num_discarded > 0:
+                return f"{text} That discards {format_count(num_discarded, 'earlier step')} without pay."
+    return text
 
 
 def _describe_first_cut(history: JobHistory) -> list[str]:
-    """Return a line for the first round of a swarm that has not waited for all replicas. There may be thousands."""
-    for round_ in history.rounds if history.job.terms.is_swarm else ():
-        num_merged, num_planned = len(round_.record.work) // history.job.terms.stages, len(round_.plan.replicas)
+    """Return a line for the first round that has not waited for all replicas. A job may have thousands of them."""
+    for round_ in history.rounds:
+        num_merged = len(round_.record.work) // history.job.terms.stages
+        num_planned = len(round_.plan.replicas)
         if 0 < num_merged < num_planned and not round_.record.faulty:
             return [
-                f"Record {round_.number}: only {num_merged} of {num_planned} replicas delivered in time. A late update "
+                f"Record {round_.number}: Only {num_merged} of {num_planned} replicas delivered in time. A late update "
                 "is not paid, and its batches are read again. The job's page shows later cases."
             ]
     return []
-
-
-def _describe_case(case: Case, worker: str) -> list[str]:
-    lines = [f"verifier {short_address(case.report.reporter)} reported {worker}"]
-    for ruling in case.rulings:
-        if ruling.outcome != "upheld":
-            verdict = "refused the report" if ruling.outcome == "refused" else "could not decide"
-            lines.append(f"verifier {short_address(ruling.verifier)} {verdict} ({ruling.reason.rstrip('.')})")
-    if case.slash is not None:
-        signers = " and ".join(f"verifier {short_address(account)}" for account in case.slash.countersigners)
-        lines.append(f"{signers} countersigned, so {worker} is slashed and banned ({show_amount(case.slash.amount)})")
-    return lines
-
-
-def _count_voided_steps(history: JobHistory, record: RoundRecord, worker: LeaseId) -> int:
-    """Return the steps before a worker's refused one that the record which drops it leaves out."""
-    for finding in history.findings:
-        if finding.accused == worker and finding.replica < len(record.cursors):
-            return max(0, finding.cursor - record.cursors[finding.replica])
-    return 0
-
-
-def _name_worker(history: JobHistory, worker: LeaseId) -> str:
-    lease = history.leases.get(worker)
-    return f"worker {short_address(lease.worker)}" if lease else f"the worker of {worker}"

@@ -77,8 +77,8 @@ class Options(TrainOptions):
     )
     num_audits: job.NumAudits | None = option(
         None,
-        "Random audits per slot, up to a quarter of its steps. Each round has one more. Default: 20, or fewer "
-        "with a slow verifier. A swarm has neither rule, and by default the fewest that deter, about 4.",
+        "Random audits per slot. One replica gets at most a quarter of its steps, plus one audit per round. "
+        "Default: 20, or fewer with a slow verifier; in a swarm the fewest that deter cheating, about 4.",
         group=_PARTIES,
         inherit="given",
     )

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from time import monotonic
 from typing import Final
 
 from sentinel_market.protocol.job import JobSpec
@@ -22,6 +23,7 @@ from sentinel_market.train.evaluation.progress import TrainProgress, add_metrics
 from sentinel_market.utils.errors import MalformedError, RecoverableError, RewardError
 from sentinel_market.utils.text import short_address
 
+_TIME_LEFT_POLL_SECONDS: Final = 10
 _LAST_LOSS_SECONDS: Final = 120
 """The last held-out loss is measured after the job has ended. It is awaited this long."""
 
@@ -32,6 +34,7 @@ class JobProgress(TrainProgress):
 
     Attributes:
         step: The steps that workers have published.
+        seconds_left: The estimate on the job's web page. It is None during a wait, and until a round is paid.
         recorded: The steps that are verified, paid and in a checkpoint.
         paid: The earnings of workers and verifiers, in base units.
         failure: The verifiers' reason for ending the job early, or "". `Client.follow` then raises it.
@@ -62,8 +65,8 @@ def read_progress(history: JobHistory, statuses: Sequence[SeenStatus], wait: Wai
 def awaits_last_loss(job: Job, progress: JobProgress, spec: JobSpec) -> bool:
     """Return whether all steps are recorded, and the held-out loss of the last checkpoint may still arrive.
 
-    It follows the upload of the best checkpoint, which takes less time than the job allows a worker to catch up.
-    Each held-out batch may take as long as two audits.
+    A verifier first uploads the best checkpoint, which takes less than the job's `timeout_seconds`. It then evaluates
+    the held-out batches, and each batch may take as long as two audits.
     """
     if not spec.training.eval_sequences:
         return False
@@ -108,11 +111,32 @@ def find_absent_verifiers(job: Job, statuses: Sequence[SeenStatus], *, contact_s
 
 
 def _add_advice(wait: str | None, history: JobHistory, statuses: Sequence[SeenStatus]) -> str | None:
-    """Return a status line. If the verifiers are gone, it ends with the command that goes on."""
+    """Return a status line. If the verifiers are gone, it ends with the command that continues the job."""
     job, contact_seconds = history.job, history.chain.network.contact_seconds
-    if wait and job.is_accepted and not job.is_closed and verifier_silence(job, statuses) > contact_seconds:
+    is_running = job.is_accepted and not job.is_closed
+    if wait and is_running and verifier_silence(job, statuses) > contact_seconds:
         return f"{wait} Run `sentinel job continue {job.number}`."
     return wait
+
+
+class TimeLeftReader:
+    """Reads a job's time left from the coordinator, so that the terminal and the web page show the same estimate."""
+
+    def __init__(self) -> None:
+        self._seconds_left: int | None = None
+        self._next_read = 0.0
+
+    def read(self, history: JobHistory, progress: JobProgress) -> int | None:
+        """Return the seconds that are left, or None unless the job is training."""
+        if progress.wait or not history.is_training:
+            return None
+        if monotonic() >= self._next_read:
+            self._next_read = monotonic() + _TIME_LEFT_POLL_SECONDS
+            try:
+                self._seconds_left = history.coordinator.get_seconds_left(history.job.number)
+            except RecoverableError:  # A busy web page must not hide the rest of the progress.
+                self._seconds_left = None
+        return self._seconds_left
 
 
 class SampleReader:
@@ -133,7 +157,8 @@ class SampleReader:
         record = next((record for record in reversed(history.records) if record.work), None)
         if spec.training.sampling is None or record is None:
             return self._sample
-        if not is_sample_due(spec, step := sum(record.cursors), self._tried_step):
+        step = sum(record.cursors)
+        if not is_sample_due(spec, step, self._tried_step):
             return self._sample
         self._tried_step = step
         with suppress(RecoverableError, MalformedError, RewardError):  # A sample is not worth an interruption.
@@ -141,7 +166,11 @@ class SampleReader:
             update = None if signed is None else signed.message
             if not isinstance(update, UpdateMessage) or update.replica >= spec.parallelism.replicas:
                 return self._sample
-            if (data := self._read_data(spec.data.digest)) and (completions := download_completions(history, update)):
+            data = self._read_data(spec.data.digest)
+            if data is None:
+                return self._sample
+            completions = download_completions(history, update)
+            if completions:
                 prompts = train_batch(spec, read_corpus(spec, data), update.replica, update.cursor).prompts
                 assert prompts is not None
                 self._sample = choose_group(prompts, completions, spec.training.sampling, step=spec.start.steps + step)

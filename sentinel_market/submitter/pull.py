@@ -11,6 +11,7 @@ from shutil import rmtree
 
 from torch import Tensor
 
+from sentinel_market.network.transport.progress import show_transfer
 from sentinel_market.node.catch_up import BlobMissingError, CheckpointSource
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.messages import UpdateMessage
@@ -63,7 +64,8 @@ def pull_result(
     require_empty_folder(folder)
     number = _record_number(history, record)
     source, base_folder = prepare_base(history.spec, source, merge=merge)
-    if chat_template or (source.chat and not source.saved_template):
+    lacks_template = source.chat and not source.saved_template
+    if chat_template or lacks_template:
         tokenizer = load_tokenizer(base_folder)
         tokenizer.chat_template = read_template_option(chat_template, tokenizer) or tokenizer.chat_template
         source = replace(source, saved_template=make_saved_template(tokenizer, []))
@@ -112,6 +114,7 @@ def _make_run_record(history: JobHistory, receipt: Receipt, source: RunSources) 
     metrics, steps = history.metrics_until(len(receipt.records)), sum(receipt.records[-1].cursors)
     first_steps = next((sum(record.cursors) for record in receipt.records if record.work), 0)
     # If the coordinator has lost messages, the known steps may begin late or end early.
+    # A swarm has metrics only for the last step of each round.
     first = metrics.get(first_steps - 1 if receipt.spec.rules.merges_updates else 0, {})
     last = metrics.get(steps - 1, {})
     return RunRecord(
@@ -136,7 +139,7 @@ def _describe_provenance(receipt: Receipt) -> dict[str, str]:
     )
     rows = {
         "job": str(receipt.job_number),
-        # A listing has supplied the name, so it must not be read as Markdown.
+        # The class's name comes from a stranger's listing, so it must not be read as Markdown.
         "compute class": re.sub(r"[^\w .,()@+-]", " ", str(spec.compute_class)),
         "audits": f"{audited}, replayed bit for bit",
     }
@@ -154,7 +157,9 @@ def _write_best(history: JobHistory, folder: Path, last: RunRecord, *, base_fold
     has_ended_early = history.job.has_ended and history.job.recorded_steps < history.job.terms.steps
     is_comparable = has_ended_early or last.held_out_after in last.held_out
     best = find_best(last.held_out)
-    if best is None or best.steps == 0 or best.checkpoint == last.checkpoint or not is_comparable:
+    if best is None or not is_comparable:
+        return None
+    if best.steps == 0 or best.checkpoint == last.checkpoint:
         return None
     number = [record.checkpoint for record in history.records].index(best.checkpoint) + 1
     receipt = _make_receipt(history, number)
@@ -184,13 +189,14 @@ def download_checkpoint(history: JobHistory, record: int) -> Iterator[bytes]:
     require_valid_architecture(spec.model)
     source = CheckpointSource(history.coordinator, history.job.id, spec)
     checkpoint = history.records[record - 1].checkpoint if record else spec.start.checkpoint
-    # A swarm's manifest also names its merged updates, and so may the one from which any job starts.
-    has_updates = not record or (spec.rules.merges_updates and any(history.records[record - 1].cursors))
+    # After a swarm's first step, its manifests also name the merged updates. Any job can start from such a manifest.
+    has_updates = record == 0 or (spec.rules.merges_updates and any(history.records[record - 1].cursors))
     digests = []
     try:
         updates = source.read_manifest(checkpoint).updates if has_updates else ()
         for stage in range(num_stages):
-            blob = source.rebuild(_Layout(spec, stage), reversed(history.records[:record])).to_bytes()
+            with show_transfer(history.coordinator, f"Downloading the checkpoint of stage {stage}"):
+                blob = source.rebuild(_Layout(spec, stage), reversed(history.records[:record])).to_bytes()
             digests.append(digest_blob(blob))
             yield blob
     except BlobMissingError:

@@ -39,7 +39,7 @@ class Receipt(BaseModel):
         spec: The job file.
         verifiers: The accounts of the job's verifiers.
         allowed_workers: The only accounts that could read its data. It is empty if any worker could.
-        records: All round records, from the acceptance to the one whose checkpoint the folder holds.
+        records: All round records, from the acceptance to the record whose checkpoint the folder holds.
         signers: The workers that those records pay, with their keys.
         unaudited: Steps that too few verifiers audited, by workers that failed an audit.
     """
@@ -88,7 +88,7 @@ class Receipt(BaseModel):
 
 
 def read_receipt(folder: Path) -> Receipt | None:
-    """Return the receipt of a result, or None for that of a local run. Raises ConfigError, SpecError."""
+    """Return the receipt of a result, or None if a local run wrote the result. Raises ConfigError, SpecError."""
     path = folder / RECEIPT_FILE
     if not path.is_file():
         return None

@@ -58,12 +58,7 @@ class UnauditedSteps:
     record: int
 
     def describe(self, job_number: int, spec: JobSpec) -> str:
-        """Return the warning for the submitter. A swarm's is short, because few of its updates are ever audited."""
-        if spec.is_swarm:
-            return (
-                f"Worker {short_address(self.account)} failed an audit. Too few verifiers audited {len(self.steps)} of "
-                f"its merged updates, from record {self.record + 1} on, so the model may hold false ones."
-            )
+        """Return the warning for the submitter. It names the steps, and the last checkpoint without them."""
         return (
             f"Worker {short_address(self.account)} failed an audit, and too few verifiers audited its recorded "
             f"{describe_steps(self.steps, spec)}. So the model may hold false steps. To continue from the last "
@@ -85,11 +80,12 @@ def find_unaudited(
     last_clean_record: dict[LeaseId, int] = {}
     for round_ in rounds:
         for replica in round_.plan.replicas:
-            for worker in (member for member in replica.members if member in failed):
-                for cursor in round_.cursors(replica):
-                    if (replica.replica, cursor) not in audited:
-                        steps[worker].append((replica.replica, cursor))
-                        last_clean_record.setdefault(worker, round_.number - 1)
+            paid = [(replica.replica, cursor) for cursor in round_.cursors(replica)]
+            unaudited = [step for step in paid if step not in audited]
+            for worker in replica.members:
+                if worker in failed and unaudited:
+                    steps[worker] += unaudited
+                    last_clean_record.setdefault(worker, round_.number - 1)
     return [
         UnauditedSteps(worker=worker, account=failed[worker], steps=tuple(steps[worker]), record=record)
         for worker, record in last_clean_record.items()
@@ -112,11 +108,13 @@ def read_metrics(replica: ReplicaPlan, cursors: range, stated: StatedMetrics) ->
 
 
 def _join_stages(stages: Mapping[int, StepMetrics], num_stages: int) -> StepMetrics:
-    """Return the last stage's metrics. They get the whole model's `grad_norm` once every stage has stated its part."""
+    """Return the last stage's metrics. They include the model's `grad_norm` once all stages have stated theirs."""
     metrics = dict(stages.get(num_stages - 1, {}))
     metrics.pop("grad_norm", None)
     norms = [stage["grad_norm"] for stage in stages.values() if "grad_norm" in stage]
-    return metrics | {"grad_norm": math.hypot(*norms)} if len(norms) == num_stages else metrics
+    if len(norms) == num_stages:
+        metrics["grad_norm"] = math.hypot(*norms)
+    return metrics
 
 
 def paid_steps(records: Iterable[RoundRecord]) -> dict[LeaseId, int]:
@@ -132,8 +130,10 @@ def describe_steps(updates: Collection[StepId], spec: JobSpec) -> str:
     """Return words such as "steps 2-5, 8" for the steps of some updates."""
     ranges: list[range] = []
     for numbers in sorted((number_steps(spec, *update) for update in updates), key=lambda numbers: numbers.start):
-        start = ranges.pop().start if ranges and ranges[-1].stop == numbers.start else numbers.start
-        ranges.append(range(start, numbers.stop))
+        if ranges and ranges[-1].stop == numbers.start:
+            ranges[-1] = range(ranges[-1].start, numbers.stop)
+        else:
+            ranges.append(numbers)
     words = [f"{span[0]}-{span[-1]}" if len(span) > 1 else str(span[0]) for span in ranges[:_MAX_LISTED_RANGES]]
     num_steps = sum(map(len, ranges))
     more = f" and others, {num_steps} in all" if len(ranges) > _MAX_LISTED_RANGES else ""

@@ -13,7 +13,10 @@ from sentinel_market.utils.version import PROTOCOL_VERSION
 
 
 class JobStore(RunStore):
-    """A `RunStore` that also has job files. An empty `FINGERPRINT.DIGEST.request` ties each to `Quote.fingerprint`."""
+    """A `RunStore` that also has job files.
+
+    An empty file named `FINGERPRINT.DIGEST.request` links a `Quote.fingerprint` to the digest of its job file.
+    """
 
     def save_job(self, spec: JobSpec, source: RunSources, data: bytes, *, fingerprint: str) -> None:
         """Keep a job that is about to be posted."""

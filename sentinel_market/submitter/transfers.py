@@ -12,6 +12,7 @@ from tenacity import Retrying, retry_if_exception, stop_after_attempt, wait_fixe
 
 from sentinel_market.network.chain.market import Market
 from sentinel_market.network.transport.client import CoordinatorClient, RequestRefusedError
+from sentinel_market.network.transport.progress import show_transfer
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.submitter.history import JobHistory
@@ -32,8 +33,9 @@ _FINAL_REFUSALS: Final = (402, 410, 413, 422)
 
 def upload_files(coordinator: CoordinatorClient, job_id: str, blobs: Sequence[bytes], *, job_file: bytes) -> None:
     """Upload the missing blobs. The job file comes last, because verifiers begin when they see it."""
-    for blob in blobs:
-        if not coordinator.has_blob(job_id, digest_blob(blob)):
+    missing = [blob for blob in blobs if not coordinator.has_blob(job_id, digest_blob(blob))]
+    with show_transfer(coordinator, "Uploading the job", sum(map(len, missing))):
+        for blob in missing:
             coordinator.put_blob(job_id, blob)
     coordinator.put_job_file(job_id, job_file)
 
@@ -72,7 +74,7 @@ class ShardUpload:
         self._newest: str | None = None
 
     def advance(self, coordinator: CoordinatorClient, market: Market, job: Job, *, seconds: float) -> None:
-        """Upload at least one pending shard, and more for this long. Start over if the coordinator has lost some.
+        """Upload at least one pending shard, and go on for `seconds`. Start over if the coordinator has lost shards.
 
         Raises:
             RecoverableError: An upload has failed, or the chain does not answer. The next call repeats it.
@@ -89,8 +91,10 @@ class ShardUpload:
             self._pending = deque(first + list_shards(self._spec, self._corpus, batches))
         deadline = time.monotonic() + seconds
         while self._pending:
-            if not coordinator.has_blob(job.id, digest := self._pending[0]):
-                if (shard := self._fetch(digest)) is None:
+            digest = self._pending[0]
+            if not coordinator.has_blob(job.id, digest):
+                shard = self._fetch(digest)
+                if shard is None:
                     raise ShardError(digest, "is damaged on this machine; the same `tune` with --dry-run rewrites it")
                 coordinator.put_blob(job.id, shard)
             self._newest = self._pending.popleft()
@@ -104,15 +108,15 @@ def fetch_start(history: JobHistory) -> tuple[StartSection, tuple[bytes, ...]]:
 
     Returns:
         The `start` section of the new job file, and the checkpoint's blobs with the manifest last. After a job without
-        a recorded step, the new one starts where that job did.
+        a recorded step, the new job starts where that job did.
     """
     start, record = history.spec.start, 0
     if history.job.recorded_steps and history.checkpoint_records:
         record = history.checkpoint_records[-1]
-        start = history.spec.checkpoint_after(
-            history.records[record - 1].cursors, history.records[record - 1].checkpoint
-        )
-    return start, tuple(download_checkpoint(history, record)) if start.checkpoint else ()
+        newest = history.records[record - 1]
+        start = history.spec.checkpoint_after(newest.cursors, newest.checkpoint)
+    blobs = tuple(download_checkpoint(history, record)) if start.checkpoint else ()
+    return start, blobs
 
 
 def fetch_adapter(history: JobHistory) -> Adapter:
@@ -124,7 +128,7 @@ def fetch_adapter(history: JobHistory) -> Adapter:
         raise ConfigError(f"job {job.number} has no checkpoint yet; wait with `sentinel job watch {job.number}`")
     *blobs, _ = download_checkpoint(history, history.checkpoint_records[-1])
     weights = [checkpoint.weights for checkpoint in decode_checkpoints(model, blobs)]
-    warnings = [steps.describe(job.number, history.spec) for steps in history.unaudited]
+    warnings = history.describe_unaudited()
     if job.recorded_steps < job.terms.steps:
         warnings.append(f"Job {job.number} has completed only {job.recorded_steps} of its {job.terms.steps} steps.")
     return replace(

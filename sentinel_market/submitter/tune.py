@@ -102,7 +102,8 @@ def train_on_network(
         except SentinelError as error:
             terminal.print(f"\nIf job {number} has a checkpoint:\n{pull}")
             if not isinstance(error, DivergedError):
-                terminal.print(f"  resume it:      sentinel job continue {number} {f'{resume_flags} {key}'.strip()}")
+                flags = f"{resume_flags} {key}".strip()
+                terminal.print(f"  resume it:      sentinel job continue {number} {flags}")
             raise
         finally:
             with suppress(RecoverableError):
@@ -110,7 +111,7 @@ def train_on_network(
                     terminal.print_paragraph(sentence)
     try:
         cost = client.cost(number)
-    except RecoverableError:  # The result matters more.
+    except RecoverableError:  # The model is saved, so an unknown cost is no reason to fail.
         return number, None
     terminal.print(f"It cost {show_amount(cost)}.")
     return number, cost

@@ -77,9 +77,9 @@ def brief_amount(amount: int, *, is_needed: bool = False) -> str:
 def show_amount(amount: int, *, unit: bool = True) -> str:
     """Format an amount for display: `12.50 TEST`, or `12.50` under a heading that names the currency.
 
-    It is rounded to two decimals. Below 0.01 it has two significant digits, so that only zero looks like zero.
+    It is rounded to two decimals. Below 0.1 it has two significant digits, so that small amounts can be compared.
     """
     number = Decimal(format_amount(amount))
     # `adjusted()` is the exponent of the first significant digit: -3 for 0.0012, which then gets 4 places.
-    places = 1 - number.adjusted() if number.adjusted() < -2 else 2
+    places = max(2, 1 - number.adjusted())
     return f"{number:.{places}f} {_in_use.symbol}" if unit else f"{number:.{places}f}"

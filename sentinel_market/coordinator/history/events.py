@@ -28,7 +28,7 @@ JOB_LOGS: Final = {
 
 @dataclass
 class JobPast:
-    """The state that a job's earlier events leave: the worker and the price of each lease, and the newest round."""
+    """A job's state before the new logs: the worker and the price of each lease, and the newest round."""
 
     claims: dict[LeaseId, tuple[str, int]] = field(default_factory=dict)
     newest_round: Round | None = None
@@ -103,7 +103,7 @@ def _interpret_round(
     """Yield the round, and then its payments. The market pays workers, verifiers and the coordinator, in this order."""
     record, previous = decode_record(log.args["record"]), past.newest_round
     steps_before = 0 if previous is None else previous.steps
-    # The contract checks the work of a record, but not its cursors.
+    # The contract checks a record's work but not its cursors, so the work bounds the steps that are counted.
     steps = max(0, min(sum(record.cursors) - steps_before, sum(work.steps for work in record.work)))
     num_stages = max(1, len(record.roster) // max(1, len(record.cursors)))
     past.newest_round = Round(
@@ -128,7 +128,8 @@ def _interpret_round(
     for work in record.work:
         if work.steps and work.worker in past.claims:
             account, price = past.claims[work.worker]
-            paid_workers += price > 0  # An amount of zero is not credited.
+            if price > 0:  # The vault logs no credit for an amount of zero.
+                paid_workers += 1
             pay = {"account": account, "amount": price * work.steps, "steps": work.steps}
             yield {"kind": "worker", **pay, **vars(work.worker)}
     for number, (account, amount) in enumerate(credits[paid_workers:], start=paid_workers + 1):

@@ -31,7 +31,7 @@ _EVENT_LOGS: Final = frozenset({*JOB_LOGS, "RoundClosed", "StakeSlashed"})
 
 
 class Indexer:
-    """Copies the contracts' events into the index, in steps of bounded size. Several may share a database."""
+    """Copies the contracts' events into the index, in steps of bounded size. Indexers may share a database."""
 
     def __init__(self, chain: ChainClient, engine: DatabaseEngine) -> None:
         self.blocks = BlockClock(chain.network)
@@ -93,8 +93,8 @@ class Indexer:
         first = max(network.deployed_block, head.block + 1 - min(network.confirmations, self._blocks_per_request // 2))
         last = min(newest, first + self._blocks_per_request - 1)
         last_hash = self._find_hash(last, newest)
-        head_hash = head.block_hash and self._find_hash(head.block, newest)
-        if head_hash not in ("", head.block_hash):
+        head_hash = self._find_hash(head.block, newest) if head.block_hash else ""
+        if head_hash and head_hash != head.block_hash:  # A reorganization has replaced the last indexed block.
             self._store.roll_back(head)
             return
         if last <= head.block:  # The chain has changed since the step began.
@@ -106,9 +106,11 @@ class Indexer:
                 raise
             self._blocks_per_request = max(1, (last - first + 1) // 4)
             return
+        # After a success, grow the range by an eighth, to approach the node's limit slowly.
         self._blocks_per_request = min(MAX_BLOCKS, self._blocks_per_request * 9 // 8 + 1)
 
         read_again = {entry.transaction for entry in logs if entry.block <= head.block and entry.name in _EVENT_LOGS}
+        # If an earlier read has missed one of these transactions, index their blocks again.
         if read_again and not read_again <= self._store.list_transactions(first):
             self._store.roll_back(head)
             return
@@ -128,7 +130,7 @@ class Indexer:
             self._append(head, new_head, logs, block_times=block_times)
 
     def _find_hash(self, block: int, newest: int) -> str:
-        """Return a block's hash, or "" for an old one that the node lacks. The test chain deletes empty blocks."""
+        """Return a block's hash, or "" for an old block that the node lacks. The test chain deletes empty blocks."""
         try:
             return self._chain.block_hash(block)
         except ChainUnavailableError:

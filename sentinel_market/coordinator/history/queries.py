@@ -95,7 +95,8 @@ class History:
             .outerjoin_from(INDEX_JOBS, JOBS, JOBS.c.job == INDEX_JOBS.c.job)
             .where(is_running, INDEX_JOBS.c.state.is_not(None), is_claimed)
         )
-        if (head := self.get_head()) is None:
+        head = self.get_head()
+        if head is None:
             return []
         return [(_decode_job(state, head), JobSpec.from_archive(file or b"")) for state, file in self._fetch(query)]
 
@@ -110,6 +111,11 @@ class History:
             INDEX_EVENTS.c.job == job_id, INDEX_EVENTS.c.kind.in_(get_args(JobEventKind))
         )
         return [decode_event(row) for row in self._fetch(query.order_by(INDEX_EVENTS.c.id.desc()).limit(limit))]
+
+    def list_rewards(self, case_id: str) -> list[Event]:
+        """Return the payments of a slash, first to its reporter and then to its countersigners."""
+        query = select(INDEX_EVENTS).filter_by(case=case_id).order_by(INDEX_EVENTS.c.id)
+        return [decode_event(row) for row in self._fetch(query) if row.kind in _PAID_ROLES]
 
     def list_rounds(self, job_id: str, *, limit: int = 50) -> list[Round]:
         """Return a job's newest rounds."""
@@ -171,7 +177,7 @@ class History:
         return drops
 
     def list_daily_earnings(self, account: str, *, days: int = 30) -> dict[int, int]:
-        """Return an account's pay by day, counted from 1970 in UTC. The last day is that of the index's head."""
+        """Return an account's pay by day, counted from 1970 in UTC. The days end with the last indexed block."""
         head = self.get_head()
         today = 0 if head is None else head.time // DAY * DAY
         midnights = range(max(0, today - (days - 1) * DAY), today + 1, DAY)
@@ -198,11 +204,12 @@ class History:
         query = select(INDEX_EVENTS.c.details).filter_by(job=job_id, kind="slashed").order_by(INDEX_EVENTS.c.id)
         slashes = [_SLASH.validate_json(row.details) for row in self._fetch(query)]
         messages = self._database.progress.list_case_messages(job_id, _MAX_CASE_MESSAGES)
-        return [
-            JobCase(jobs[0], case, worker)
-            for case in collect_cases(messages, slashes, self._domain)
-            if jobs and (worker := self.get_worker(job_id, case.report.accused))
-        ]
+        cases = []
+        for case in collect_cases(messages, slashes, self._domain):
+            worker = self.get_worker(job_id, case.report.accused)
+            if jobs and worker:
+                cases.append(JobCase(jobs[0], case, worker))
+        return cases
 
     def find_case(self, case_id: str) -> JobCase | None:
         """Return the case with this id, or None."""

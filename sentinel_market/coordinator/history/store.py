@@ -38,7 +38,7 @@ class IndexStore:
     """The writer's side of the index. Each method is one transaction.
 
     Args:
-        deployment: The `ChainClient.label` of the chain and its contracts. An index of another one is deleted.
+        deployment: The `ChainClient.label` of the chain and its contracts. Another deployment's index is deleted.
         first_block: The block in which the contracts were deployed.
     """
 
@@ -51,7 +51,8 @@ class IndexStore:
         """Return the last indexed block. If there is none, begin an empty index."""
         new_head = self._engine.build_insert(INDEX_HEAD).values(deployment=self._deployment, **asdict(self._start))
         with self._engine.begin() as connection:
-            if (head := read_head(connection, self._deployment)) is not None:
+            head = read_head(connection, self._deployment)
+            if head is not None:
                 return head
             if connection.execute(new_head.on_conflict_do_nothing().returning(INDEX_HEAD.c.block)).first():
                 connection.execute(delete(INDEX_HEAD).where(INDEX_HEAD.c.deployment != self._deployment))
@@ -110,7 +111,8 @@ class IndexStore:
         earlier = select(INDEX_EVENTS).where(INDEX_EVENTS.c.block < head.block).order_by(INDEX_EVENTS.c.block.desc())
         with self._engine.begin() as connection:
             new_head = self._start
-            if row := connection.execute(earlier.limit(1)).first():
+            row = connection.execute(earlier.limit(1)).first()
+            if row:
                 new_head = IndexHead(block=row.block, block_hash=row.block_hash, time=row.time)
             if not self._move_head(connection, head, new_head):
                 return
@@ -181,7 +183,7 @@ def read_head(connection: Connection, deployment: str) -> IndexHead | None:
 
 
 def read_rounds(connection: Connection, job_id: str, limit: int) -> list[Round]:
-    """Return the newest rounds of a job, newest first. The oldest of all is its acceptance."""
+    """Return the newest rounds of a job, newest first. The acceptance counts as a job's first round."""
     is_round = (INDEX_EVENTS.c.job == job_id, INDEX_EVENTS.c.kind.in_(("accepted", "round")))
     query = select(INDEX_EVENTS.c.details).where(*is_round).order_by(INDEX_EVENTS.c.id.desc()).limit(limit)
     return [_ROUND.validate_json(details) for details in connection.scalars(query)]

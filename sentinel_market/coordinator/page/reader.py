@@ -92,7 +92,7 @@ class ViewReader:
         return JobListView(jobs=self._summarize_all(jobs), page=page, num_pages=num_pages, num_jobs=num_jobs)
 
     def read_job(self, number: int) -> JobDetailView:
-        """Return the view of a job. While the chain stands still, it comes from the index, which has no roster."""
+        """Return the view of a job. While the chain stands still, the job is read from the index, without a roster."""
         newest = self._history.list_jobs(before=number + 1, limit=1) if self._stalls.measure_halt() else []
         indexed = next((job for job in newest if job.number == number), None)
         job = indexed or self._get_job(number)
@@ -194,9 +194,8 @@ class ViewReader:
     def _build_case_view(self, accusation: Accusation, job: Job) -> CaseView:
         judges = [] if accusation.case is None else [ruling.verifier for ruling in accusation.case.rulings]
         names = self._find_names([accusation.worker, accusation.reporter, *judges])
-        return build_case_view(
-            accusation, job, self._chain.deployment, spec=self._history.get_spec(job.id), names=names
-        )
+        rewards = self._history.list_rewards(accusation.id)
+        return build_case_view(accusation, job, rewards, spec=self._history.get_spec(job.id), names=names)
 
     def _find_names(self, accounts: Iterable[str]) -> dict[str, str]:
         """Return the name in the newest listing of each account that has one."""

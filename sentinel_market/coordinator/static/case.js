@@ -1,7 +1,6 @@
-// A case, or a finding that has none: what the screen saw, the audit, the ruling, and the money.
+// A case, or a finding that has none: the audit with the plot of the EMA check, the ruling, and the money.
 
 import { element } from "./dom.js";
-import { toSentence } from "./format.js";
 import {
   accountLink,
   badge,
@@ -9,11 +8,9 @@ import {
   copyable,
   descriptionList,
   jobLink,
+  linkAccounts,
   pageHead,
   paragraph,
-  strong,
-  table,
-  twoLines,
 } from "./components.js";
 import { screenChart, tensorName } from "./screen.js";
 
@@ -31,72 +28,41 @@ export function renderCase([view]) {
       element(
         "div",
         { class: "columns" },
-        element(
-          "div",
-          { class: "stack numbered" },
-          screenCard(view),
-          auditCard(view),
-          rulingCard(view),
-          moneyCard(view),
-        ),
+        element("div", { class: "stack numbered" }, auditCard(view), rulingCard(view), moneyCard(view)),
         element("div", { class: "stack" }, partiesCard(view), view.case_id && caseIdCard(view)),
       ),
     ],
   };
 }
 
-const blockquote = (text) => text && element("blockquote", {}, toSentence(text));
+/** Return a paragraph for each sentence, or for `whenEmpty` if there is none. */
+const paragraphs = (sentences, whenEmpty) =>
+  sentences.length ? sentences.map((sentence) => paragraph(linkAccounts(sentence))) : paragraph(whenEmpty);
 
-function screenCard({ screening, screen, details }) {
+function auditCard({ audit, screen }) {
   const plot = screen?.points.length > 1 && [
     element("h3", {}, `${tensorName(screen)}, as the verifier reports it`),
     screenChart(screen, screen.points.slice(-1)),
   ];
-  return card("EMA check", {}, paragraph(screening), plot, blockquote(details));
+  return card("Audit", {}, paragraphs(audit, "The coordinator has no finding for this case."), plot);
 }
 
-const auditCard = (view) => card("Audit", {}, paragraph(view.audit), blockquote(view.reason));
-
-const trueDigest = (ruling) => ruling.result && ["Digest of the true result: ", element("code", {}, ruling.result)];
-
-function rulingCard(view) {
-  return card(
+const rulingCard = (view) =>
+  card(
     "Ruling",
-    {},
-    paragraph(view.ruling),
-    view.rulings.length > 0 &&
-      table(view.rulings, {
-        key: (ruling) => ruling.verifier,
-        columns: [
-          { title: "Verifier", cell: (ruling) => accountLink(ruling.verifier) },
-          { title: "Ruling", cell: (ruling) => badge(ruling.outcome) },
-          {
-            title: "Independent replay",
-            cell: (ruling) => twoLines(toSentence(ruling.reason), trueDigest(ruling)),
-          },
-        ],
-      }),
+    { hint: "Other admitted verifiers replay a reported step, and must get the reporter's result bit for bit." },
+    paragraphs(
+      view.ruling,
+      "This verifier has not reported the worker. A false step is reported only if its worker has passed an audit before, and on a GPU only if the operator has turned slashing on for its compute class.",
+    ),
   );
-}
 
-function moneyCard(view) {
-  const party = (transfer) =>
-    twoLines([strong(transfer.party), " ", transfer.account && accountLink(transfer.account)], transfer.purpose);
-  const amount = (transfer) =>
-    element(
-      "span",
-      { class: `amount ${transfer.is_loss ? "bad" : ""}` },
-      transfer.is_loss ? "−" : "+",
-      transfer.amount,
-    );
-  const row = (transfer) => element("li", {}, party(transfer), amount(transfer));
-  return card(
+const moneyCard = (view) =>
+  card(
     "Settlement",
-    {},
-    paragraph(view.money),
-    view.transfers.length > 0 && element("ul", { class: "transfers" }, view.transfers.map(row)),
+    { hint: "A slash takes half of the slot's stake. The signers share a fifth of that, and the rest is burnt." },
+    paragraphs(view.rewards, "No stake is slashed without a countersigned report."),
   );
-}
 
 function partiesCard(view) {
   return card(

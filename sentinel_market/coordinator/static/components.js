@@ -7,7 +7,7 @@ const TONES = {
   good: ["training", "finished", "available", "online"],
   accent: ["verifier", "owner", "busy", "joining"],
   warn: ["unaccepted", "waiting", "closing", "vacant", "open", "refused", "undecided"],
-  bad: ["stalled", "slashed", "upheld", "banned"],
+  bad: ["stalled", "slashed", "banned"],
 };
 const getTone = (state) => Object.keys(TONES).find((tone) => TONES[tone].includes(state)) ?? "";
 
@@ -24,6 +24,10 @@ let names = {};
 export function useNames(chosen = {}) {
   names = chosen;
 }
+
+/** Return the parts of a sentence, with a link in place of each address. The odd parts of the split are addresses. */
+export const linkAccounts = (sentence) =>
+  sentence.split(/\b(0x[0-9a-fA-F]{40})\b/).map((part, index) => (index % 2 === 1 ? accountLink(part) : part));
 
 /** Return a link to an account. Anybody can take any name, so the address always stands beside it. */
 export const accountLink = (address) =>

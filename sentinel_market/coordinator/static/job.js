@@ -24,6 +24,7 @@ import {
   keyFigures,
   formatSteps,
   jobTitle,
+  linkAccounts,
   note,
   notice,
   pageHead,
@@ -208,13 +209,7 @@ function eventsCard({ events }, choices) {
       "li",
       { class: event.kind },
       element("time", { title: formatTime(event.time) }, formatClock(event.time)),
-      element(
-        "p",
-        {},
-        event.account && [accountLink(event.account), " "],
-        event.text,
-        event.case_id && [" ", caseLink(event.case_id)],
-      ),
+      element("p", {}, linkAccounts(event.text), event.case_id && [" ", caseLink(event.case_id)]),
     );
   return card(
     "Event log",

@@ -31,7 +31,7 @@ from sentinel_market.network.transport.api import (
 )
 from sentinel_market.network.transport.http import HttpClient, Response
 from sentinel_market.network.transport.tls import client_context
-from sentinel_market.protocol.history import AccountDrops, Drop
+from sentinel_market.protocol.history import AccountDrops, Drop, TimeLeft
 from sentinel_market.protocol.job import MAX_JOB_FILE_BYTES, JobSpec
 from sentinel_market.protocol.limits import StorageCaps
 from sentinel_market.protocol.listing import (
@@ -59,6 +59,7 @@ _FAUCET_SECONDS: Final = 120
 """The faucet answers when its transactions are mined, and after the requests that came earlier."""
 _MAX_STEP_ENVELOPE_BYTES: Final = 8192
 _MAX_ACCOUNT_VIEW_BYTES: Final = 1 << 19
+_MAX_JOB_VIEW_BYTES: Final = 1 << 22
 _MAX_STATUSES_BYTES: Final = 2 * MAX_SLOTS * MAX_STATUS_BYTES
 _Model = TypeVar("_Model", bound=JsonModel)
 
@@ -141,6 +142,9 @@ class CoordinatorClient:
         account: The account for which the key acts, if that is not the key's own address.
         certificate: The coordinator's pinned TLS certificate (PEM). See `network.manifest.Manifest`.
         timeout: The idle timeout, in seconds.
+
+    Attributes:
+        on_transfer: A callback that gets the size of each chunk of a blob that is sent or received.
     """
 
     def __init__(
@@ -156,6 +160,7 @@ class CoordinatorClient:
         tls = None if certificate is None else client_context(certificate)
         self._http = HttpClient(url, timeout=timeout, tls=tls, is_coordinator=True)
         self.url = self._http.url
+        self.on_transfer: Callable[[int], None] | None = None
         self._uplink = self._downlink = Throttle()
         self._domain = domain
         self._key = key
@@ -187,7 +192,7 @@ class CoordinatorClient:
             if pause is not None and has_begun:
                 pause()
             has_begun = True
-            self._uplink.wait(num_bytes)
+            self._count_chunk(self._uplink, num_bytes)
 
         digest = digest_blob(data)
         self._require_success(self._request("PUT", f"/jobs/{job_id}/blobs/{digest}", body=data, pause=wait))
@@ -208,7 +213,7 @@ class CoordinatorClient:
             MalformedError: The coordinator sends more than `max_bytes`.
         """
         path = f"/jobs/{job_id}/blobs/{digest}"
-        response = self._request("GET", path, max_bytes=max_bytes, pause=self._downlink.wait)
+        response = self._request("GET", path, max_bytes=max_bytes, pause=partial(self._count_chunk, self._downlink))
         if response.status == 404:
             return None
         self._require_success(response)
@@ -307,6 +312,11 @@ class CoordinatorClient:
         response = self._request("GET", f"/api/accounts/{account}", max_bytes=_MAX_ACCOUNT_VIEW_BYTES)
         return self._parse_response(response, AccountDrops, "an account").drops
 
+    def get_seconds_left(self, job_number: int) -> int | None:
+        """Return a job's time left as the public page shows it, or None if the page has no estimate."""
+        response = self._request("GET", f"/api/jobs/{job_number}", max_bytes=_MAX_JOB_VIEW_BYTES)
+        return self._parse_response(response, TimeLeft, "a job").seconds_left
+
     def put_listing(self, listing: Listing) -> None:
         """Publish the listing of this account. It expires after LISTING_SECONDS."""
         path = f"/listings/{listing.role}?instance={self._instance}"
@@ -345,6 +355,11 @@ class CoordinatorClient:
         """Request test tokens for an account, and gas for both keys. Only a test network has a faucet."""
         body = FaucetRequest(account=account, hot_key=hot_key).to_bytes()
         self._require_success(self._request("POST", "/faucet", body=body, wait=_FAUCET_SECONDS))
+
+    def _count_chunk(self, throttle: Throttle, num_bytes: int) -> None:
+        throttle.wait(num_bytes)
+        if self.on_transfer is not None:
+            self.on_transfer(num_bytes)
 
     def _parse_response(self, response: Response, model: type[_Model], description: str) -> _Model:
         self._require_success(response)

@@ -183,7 +183,8 @@ def test_the_job_shows_the_audits_and_distances_of_recorded_rounds_and_its_event
 
     events = view["events"][::-1]
     assert [event["kind"] for event in events] == ["posted", "accepted", "claimed", "claimed", "round", "slashed"]
-    assert events[-1]["account"] == slashed.cheat.account
+    assert slashed.cheat.account in events[-1]["text"]
+    assert events[-1]["text"] in get_json(slashed.server, f"cases/{slashed.case_id}")["ruling"]
     assert events[-1]["case_id"] == slashed.case_id
     seconds = max(1, events[4]["time"] - events[1]["time"])
     assert view["tokens_per_second"] == 2 * spec.training.batch_size * spec.model.seq_len / seconds
@@ -214,19 +215,22 @@ def test_the_case_shows_the_screen_the_ruling_and_the_money_that_the_chain_moved
     view = get_json(slashed.server, f"cases/{slashed.case_id}")
     assert f"false result for step 4 of job {slashed.number}" in view["headline"]
     assert view["screen"]["points"] == [[3, 1.0, None, None], [4, 9.1, 0.5, 1.2]]
-    assert "9.1" in view["details"]
-    assert "80 %" in view["reason"]
-    ruling = {"verifier": parties.judge.account, "outcome": "upheld", "reason": "Replayed.", "result": TRUE_RESULT}
-    assert view["rulings"] == [ruling]
+    assert "9.1" in view["audit"][0]
+    assert "80 %" in view["audit"][1]
+    report, ruling, loss = view["ruling"]
+    assert slashed.cheat.account in report
+    assert ruling == f"Verifier {parties.judge.account} replayed the step, and countersigned (Replayed)."
     assert get_json(slashed.server, f"cases/{slashed.number}-1") == view
-    assert get_json(slashed.server, f"cases/{slashed.number}-2")["transfers"] == []
+    assert get_json(slashed.server, f"cases/{slashed.number}-2")["rewards"] == []
 
-    transfers = {transfer["party"]: transfer["amount"] for transfer in view["transfers"]}
     cheat = parties.net.reader.vault.get_account(slashed.cheat.account)
     stake = parties.net.reader.deployment.min_stake
-    assert transfers["Worker"] == show_amount(stake - cheat.stake)
+    assert show_amount(stake - cheat.stake) in loss
     jobs = get_json(slashed.server, f"accounts/{view['reporter']}")["jobs"]
-    assert transfers["Reporter"] == transfers["Countersigner"] == show_amount(stake // 20)
+    assert view["rewards"] == [
+        f"Verifier {view['reporter']} got {show_amount(stake // 20)} for its report.",
+        f"Verifier {parties.judge.account} got {show_amount(stake // 20)} for its countersignature.",
+    ]
     assert [job["earned"] for job in jobs if job["number"] == slashed.number] == [show_amount(2 * PRICE + stake // 20)]
 
 
@@ -241,8 +245,8 @@ def test_a_refused_report_is_shown_with_its_reporter_and_moves_no_money(parties:
     assert view["status"] == "refused"
     assert view["reporter"] == liar.account
     assert view["worker"] == worker.account
-    assert [(row["verifier"], row["outcome"]) for row in view["rulings"]] == [(parties.judge.account, "refused")]
-    assert view["transfers"] == []
+    assert f"{parties.judge.account} refused the report" in view["ruling"][-1]
+    assert view["rewards"] == []
     for path, name in ((f"jobs/{job.read().number}", "findings"), (f"accounts/{liar.account}", "reports")):
         assert (case_id, "refused") in [(row["id"], row["status"]) for row in get_json(server, path)[name]]
 
@@ -374,14 +378,18 @@ def test_the_page_has_one_count_of_audits_and_one_pace(parties: Parties, server:
     server.client(parties.submitter).put_job_file(job.id, job.spec.to_bytes())
     parties.net.advance_time(1000)
     roster = [job.claim(parties.workers[1], 0)]
-    for cursor in (0, 4):
-        job.close_round(cursor=cursor, roster=roster)
+    job.close_round(cursor=0, roster=roster)
+    parties.net.advance_time(60)
+    job.close_round(cursor=4, roster=roster)
+    parties.net.advance_time(20)
     for verifier in parties.verifiers:
         server.client(verifier).put_status(job.id, Status(role="verifier", account=verifier.account, state="working"))
 
     view = get_json(server, f"jobs/{job.read().number}")
     tokens_left = (job.spec.training.steps - 4) * job.spec.training.batch_size * job.spec.model.seq_len
-    assert view["seconds_left"] == round(tokens_left / view["tokens_per_second"])
+    seconds_since_record = view["deadline"] - view["seconds_to_deadline"] - view["events"][0]["time"]
+    assert view["seconds_left"] == round(tokens_left / view["tokens_per_second"]) - seconds_since_record
+    assert server.client(parties.submitter).get_seconds_left(job.read().number) == view["seconds_left"]
     assert [value for _, value in view["settings"] if "%" in value] == []
 
 

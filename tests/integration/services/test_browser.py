@@ -194,7 +194,7 @@ def test_all_views_follow_a_live_network(
     browser.run("clickLink", "support-chats")
     browser.run("waitForText", "40 of 40", "Finished")
     browser.run("clickLink", "Case ")
-    browser.run("waitForText", "false result for step 25 of job 1", "1.00 TEST", "flagged this step", "true result")
+    browser.run("waitForText", "false result for step 25 of job 1", "1.00 TEST", "EMA check flagged", "countersigned")
     browser.run("checkLayout", "case", 1)
     browser.run("clickLink", cheat.account[:6])
     browser.run("waitForText", "Banned", "0.20 TEST", "Slashed", "lists no machine")

@@ -24,9 +24,11 @@ from sentinel_market.protocol.messages import (
     to_micronats,
 )
 from sentinel_market.protocol.rounds import plan_round
+from sentinel_market.protocol.status import Status
 from sentinel_market.submitter import Client
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.incidents import describe_incidents
+from sentinel_market.submitter.progress import JobProgress, TimeLeftReader
 from sentinel_market.submitter.pull import pull_result
 from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.submitter.verify import verify_result
@@ -201,13 +203,12 @@ def test_audits_count_only_in_votes_for_the_record_on_the_chain(script: Scripted
     assert list(history.losses) == [0, 1, 2]
     assert history.steps_seen == 3
     assert not history.diverged
-    name = f"worker {short_address(history.leases[script.lease].worker)}"
-    assert describe_incidents(history)[:5] == [
-        f"Step 5: the EMA check flagged {name} (l2 is 9.1, and the threshold is 1.2).",
-        f"Step 5: a verifier refused the result of {name} (<script>).",
-        f"Record 5: {name} was dropped (it lied).",
-        f"Record 5: {name} forfeited its deposit of 0.01 TEST.",
-        "Record 5: 1 earlier step is discarded with the refused one, and not paid.",
+    name = short_address(history.leases[script.lease].worker)
+    assert describe_incidents(history)[:3] == [
+        f"Step 5: The EMA check flagged worker {name} (l2 is 9.1, and the threshold is 1.2).",
+        f"Step 5: A verifier refused the result of worker {name} (<script>).",
+        f"Record 5: Worker {name} was dropped from slot 0 (it lied), and lost its deposit of 0.010 TEST. "
+        "That discards 1 earlier step without pay.",
     ]
     write_report(history, tmp_path / "report.html")
     assert "&lt;script&gt;" in (tmp_path / "report.html").read_text()
@@ -258,6 +259,21 @@ def test_a_history_goes_on_when_the_coordinator_is_away_or_loses_its_storage(
     assert record.first_loss is None
     assert record.last_loss == 3.0
     assert record.held_out == ()
+
+
+def test_the_terminal_shows_the_time_left_of_the_web_page_unless_the_job_waits(script: ScriptedJob) -> None:
+    market = script.market
+    market.net.advance_time(100)
+    script.record(1)
+    for party in script.verifiers:
+        with market.connect(party) as client:
+            client.put_status(script.job_id, Status(role="verifier", account=party.account, state="working"))
+    script.history.refresh()
+    reader, progress = TimeLeftReader(), JobProgress(steps=10)
+    on_page = market.wait_until(lambda: market.client.get_seconds_left(1))
+
+    assert 0 < reader.read(script.history, progress) <= on_page
+    assert reader.read(script.history, replace(progress, wait="Waiting for a worker.")) is None
 
 
 def test_an_unfit_record_is_named_and_the_job_can_be_closed(script: ScriptedJob) -> None:

@@ -167,10 +167,10 @@ def test_the_unaudited_steps_of_a_refuted_worker_are_named(market: Market, base:
     assert history.steps_seen == 10
     notes = "\n".join(describe_incidents(history))
     for words in (
-        "Step 6: worker",
+        "Step 6: Worker",
         "broke a rule",
-        "1 earlier step is discarded",
-        "is slashed and banned",
+        "discards 1 earlier step",
+        "was slashed by",
         "pull 1 FOLDER --record 2",
     ):
         assert words in notes
@@ -202,7 +202,7 @@ def test_the_case_of_a_swarms_cheat_is_replayed_and_its_result_needs_no_history(
     spec = make_spec(base, steps=12, replicas=2, local_steps=2, audit="all", rounds=rounds)
     history = follow(market, market.post(spec, [verifier.party]))
     assert list(history.losses) == [3, 5, 7, 9, 11]
-    assert describe_incidents(history)[1].startswith(("Steps 5-6: a verifier refused", "Steps 7-8: a verifier refused"))
+    assert describe_incidents(history)[1].startswith(("Steps 5-6: A verifier refused", "Steps 7-8: A verifier refused"))
 
     (case,) = market.wait_until(lambda: market.cases(history.job.id))
     pull_evidence(market.chain, verifier.participant.coordinator, case.report, tmp_path / "evidence")

@@ -91,6 +91,13 @@ def test_a_worker_is_named_when_it_is_out_of_contact_or_slower_than_a_step() -> 
     assert not describe(job, awaiting(100, LeaseId(7, 1)), in_contact)
 
 
+def test_a_silent_workers_deadline_is_the_same_before_and_after_its_verifier_notices_the_silence() -> None:
+    job, silent = accepted_job([0]), worker_status("working", age=35)
+    unaware = verifier_status("working", awaited=(Awaited(worker=FIRST, seconds=35, seconds_left=280),))
+    assert describe(job, unaware, silent) == describe(job, awaiting(35), silent)
+    assert "within 5 minutes (sooner if it loses contact)" in describe(job, unaware, worker_status("working"))
+
+
 def test_the_line_changes_rarely() -> None:
     job = accepted_job()
     lines = {describe(replace(job, time=time), verifier_status("accepted")) for time in range(1000, 4600)}

@@ -97,7 +97,7 @@ class JobDetailView:
     Attributes:
         threshold: The number of verifiers that must sign a round record.
         waits_for: The reason for a wait, a stall or an early end, or "".
-        seconds_left: The remaining time, at the pace of `tokens_per_second`.
+        seconds_left: The remaining time, at the pace of `tokens_per_second`. The submitter's terminal shows it too.
         settings: Pairs of a title and a value, like `terms`.
         grid: The slots, with a row for each replica and a column for each stage.
         metric: The metric of both curves: the loss in nats, or in GRPO the mean reward.
@@ -145,7 +145,7 @@ class FeedProgress:
     """A job's progress, from its newest round record and its feed.
 
     Attributes:
-        cursors: For the key of a single replica's worker, the number of batches read before its newest step.
+        cursors: The cursor of each worker's newest step, by the worker's key. It is empty in a swarm.
         training_curve: Pairs of a step and the `metric` in millionths.
         rounds: The newest rounds, oldest first.
         events: The newest events, newest first.
@@ -168,8 +168,10 @@ def explain_end(job: Job, statuses: Sequence[Status]) -> str:
     """Return the reason for a job's early end, or "" after a normal one."""
     if job.lacks_verifiers and job.recorded_steps < job.terms.steps:
         return "The job has ended, because too few of its verifiers are still admitted."
-    refusals = [status.reason.rstrip(".") for status in statuses if status.state == "refused"]
-    return "" if job.is_accepted else " ".join(["The job was not accepted.", *(f"Refused: {r}." for r in refusals)])
+    if job.is_accepted:
+        return ""
+    refusals = [f"Refused: {status.reason.rstrip('.')}." for status in statuses if status.state == "refused"]
+    return " ".join(["The job was not accepted.", *refusals])
 
 
 def summarize_job(job: Job, spec: JobSpec | None, wait: Wait, *, fee_bps: int) -> JobSummary:
@@ -192,9 +194,14 @@ def build_job_view(job: Job, spec: JobSpec | None, progress: FeedProgress, *, fe
     voted = match_votes(progress.rounds, progress.votes)
     throughput, tokens_per_second = ([], None) if spec is None else measure_throughput(spec, progress.rounds)
     slashed = {accusation.accused for accusation in progress.accusations if accusation.status == "slashed"}
+    merges_updates = job.terms.rules.merges_updates
     seconds_left = None
     if summary.state == "training" and spec is not None and tokens_per_second:
-        seconds_left = round((job.terms.steps - job.recorded_steps) * count_step_tokens(spec) / tokens_per_second)
+        newest = progress.rounds[-1]
+        tokens_left = (job.terms.steps - newest.steps) * count_step_tokens(spec)
+        expected_end = newest.time + round(tokens_left / tokens_per_second)
+        if expected_end > job.time:
+            seconds_left = expected_end - job.time
     return JobDetailView(
         summary=summary,
         submitter=job.submitter,
@@ -216,8 +223,8 @@ def build_job_view(job: Job, spec: JobSpec | None, progress: FeedProgress, *, fe
         held_out_curve=list(progress.held_out_curve),
         tokens_per_second=tokens_per_second,
         throughput=throughput,
-        audits=[] if job.terms.is_swarm else list_audits(voted),
-        swarm_rounds=list_swarm_rounds(spec, voted, slashed) if spec is not None and spec.is_swarm else [],
+        audits=[] if merges_updates else list_audits(voted),
+        swarm_rounds=list_swarm_rounds(spec, voted, slashed) if spec and merges_updates else [],
         distances=list_distances(voted, progress.accusations, job.terms.replicas),
         events=describe_events(progress.events, voted),
         pull_command=f"sentinel job pull {job.number} {summary.name.replace(' ', '-') or 'my-model'}",
@@ -261,9 +268,7 @@ def _list_training_settings(spec: JobSpec) -> list[tuple[str, str]]:
         ("Compute class", str(spec.compute_class)),
         ("Precision", training.precision),
         ("Gradient quantization", f"{training.bits} bits"),
-        ("Local steps", f"{training.local_steps:,}")
-        if spec.is_swarm
-        else ("Steps per round", f"{spec.rounds.steps:,}"),
+        ("Steps per round", f"{spec.rules.round_steps():,} per replica"),
         ("Audits", "Every step" if spec.audits_every_step else "Drawn at random in each stage"),
     ]
 

@@ -20,6 +20,7 @@ from sentinel_market.protocol.history import Leader
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import Job
+from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.utils.amounts import show_amount
 
 _LISTINGS_PER_ROLE: Final = 25
@@ -185,7 +186,7 @@ def build_market_view(
         listings=[build_listing_view(listing) for listing in shown],
         num_jobs=recent_jobs[0].number if recent_jobs else 0,
         recent_jobs=recent_jobs,
-        classes=_count_classes(workers, verifiers),
+        classes=_count_classes(listings),
         leaderboard=[
             LeaderView(account=leader.account, steps=leader.steps, earned=show_amount(leader.earned))
             for leader in leaders
@@ -199,12 +200,13 @@ def build_market_view(
     )
 
 
-def _count_classes(workers: Sequence[Listing], verifiers: Sequence[Listing]) -> list[ClassView]:
+def _count_classes(listings: Sequence[Listing]) -> list[ClassView]:
     """Return the classes with the most verifiers, and then with the most workers. A machine counts once in each."""
-    num_workers, num_verifiers = (
-        Counter(compute_class for listing in listings for compute_class in set(listing.machine.classes))
-        for listings in (workers, verifiers)
-    )
+    num_workers: Counter[ComputeClass] = Counter()
+    num_verifiers: Counter[ComputeClass] = Counter()
+    for listing in listings:
+        counts = num_workers if listing.role == "worker" else num_verifiers
+        counts.update(set(listing.machine.classes))
     rows = [
         ClassView(name=str(compute_class), workers=num_workers[compute_class], verifiers=num_verifiers[compute_class])
         for compute_class in num_workers | num_verifiers

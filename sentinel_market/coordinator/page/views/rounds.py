@@ -17,26 +17,12 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import MAX_SCREEN_POINTS, VoteMessage, collect_drops
 from sentinel_market.protocol.rounds import choose_replicas
-from sentinel_market.utils.amounts import show_amount
+from sentinel_market.verification.events import describe_event
 
 _MAX_AUDIT_STEPS: Final = 200
 _MAX_SWARM_ROUNDS: Final = 24
 _MAX_DISTANCE_POINTS: Final = 300
 _THROUGHPUT_ROUNDS: Final = 5
-_ACCOUNT_EVENT_TEXTS: Final = {
-    "posted": "submitted the job with {amount} in escrow.",
-    "claimed": "claimed slot {slot} at {amount} per step.",
-    "left": "left slot {slot}.",
-    "dropped": "was dropped from slot {slot}.",
-    "slashed": "was slashed by {amount}, and banned.",
-}
-"""The page puts the event's account before these."""
-_EVENT_TEXTS: Final = _ACCOUNT_EVENT_TEXTS | {
-    "accepted": "The verifiers accepted the job.",
-    "round": "The round up to step {steps:,} was verified, and paid {amount}.",
-    "closed": "The job was closed.",
-    "refunded": "{amount} was refunded to the submitter.",
-}
 
 Outcome = Literal["merged", "audited", "flagged", "late", "voided", "rejected", "slashed"]
 """The fate of a worker's update in a swarm's round. The first three are merged.
@@ -57,7 +43,7 @@ class SwarmRoundView:
 
 @dataclass(frozen=True, kw_only=True)
 class VotedRound:
-    """A recorded round, with the record before it, its own, and the votes for that."""
+    """A recorded round: the records before and after it, and the votes for the record after it."""
 
     before: Round
     after: Round
@@ -74,11 +60,10 @@ class DistanceView:
 
 @dataclass(frozen=True, kw_only=True)
 class EventView:
-    """A line of the event log. With an `account`, `text` is a sentence without that subject."""
+    """A line of the event log. `text` is a sentence that names accounts by their full addresses."""
 
     time: int
     kind: str
-    account: str | None
     text: str
     case_id: str | None
 
@@ -144,7 +129,9 @@ def list_distances(
     points: defaultdict[tuple[int, str, str], dict[int, ScreenPoint]] = defaultdict(dict)
     screens = {}
     for voted in rounds:
-        for history in voted.votes[0].screen if voted.votes else ():
+        if not voted.votes:
+            continue
+        for history in voted.votes[0].screen:
             screen = build_screen_view(history, num_replicas)
             screens[screen.key] = screen
             points[screen.key] |= {point[0]: point for point in screen.points}
@@ -190,14 +177,12 @@ def describe_events(events: Sequence[Event], rounds: Sequence[VotedRound]) -> li
     reasons = collect_drops(voted.votes[0] for voted in rounds if voted.votes)
     views = []
     for event in events:
-        if event.kind == "round" and not event.amount:  # It has only changed the roster, which other events show.
+        if event.kind == "round" and not event.amount:  # Other events show how this record has changed the roster.
             continue
-        text = _EVENT_TEXTS[event.kind].format(amount=show_amount(event.amount), slot=event.slot, steps=event.steps)
-        worker = LeaseId(event.slot or 0, event.lease or 0)
-        if event.kind == "dropped" and event.amount:
-            text += f" Its deposit of {show_amount(event.amount)} is burnt."
-        if event.kind == "dropped" and worker in reasons:
-            text += f" Reason: {reasons[worker].describe()}."
-        account = event.account if event.kind in _ACCOUNT_EVENT_TEXTS else None
-        views.append(EventView(time=event.time, kind=event.kind, account=account, text=text, case_id=event.case))
+        lease = LeaseId(event.slot or 0, event.lease or 0)
+        reason = reasons[lease].describe() if event.kind == "dropped" and lease in reasons else ""
+        text = describe_event(
+            event.kind, event.account, amount=event.amount, reason=reason, slot=event.slot, steps=event.steps
+        )
+        views.append(EventView(time=event.time, kind=event.kind, text=text, case_id=event.case))
     return views

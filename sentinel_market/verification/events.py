@@ -1,0 +1,76 @@
+"""The sentences for a job's events. The submitter's terminal, `sentinel case` and the web page all show these.
+
+A sentence names an account by its full address, which the terminal shortens and the page turns into a link.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from sentinel_market.protocol.causes import Trigger
+from sentinel_market.protocol.messages import FindingMessage
+from sentinel_market.utils.amounts import show_amount
+from sentinel_market.verification.cases import Case
+
+_SENTENCES: Final[dict[str, str]] = {
+    # The contracts' events, by `protocol.history.Event.kind`
+    "posted": "{account} submitted the job with {amount} in escrow",
+    "accepted": "The verifiers accepted the job",
+    "claimed": "Worker {account} claimed slot {slot} at {amount} per step",
+    "round": "The round up to step {steps:,} was verified, and paid {amount}",
+    "left": "Worker {account} left slot {slot}",
+    "dropped": "Worker {account} was dropped from slot {slot}",
+    "slashed": "Worker {account} was slashed by {amount}, and banned",
+    "reporter": "Verifier {account} got {amount} for its report",
+    "countersigner": "Verifier {account} got {amount} for its countersignature",
+    "closed": "The job was closed",
+    "refunded": "{amount} was refunded to the submitter",
+    # A finding: why the verifier checked the step, and its result
+    Trigger.QUALIFYING_STEP: "Worker {account} was audited in its qualifying step",
+    Trigger.SCREEN: "The EMA check flagged worker {account}",
+    Trigger.RULE: "Worker {account} broke a rule",
+    Trigger.RANDOM_AUDIT: "Worker {account} was drawn for a random audit",
+    Trigger.FOLLOW_UP: "Worker {account} was audited to follow up on another check",
+    Trigger.REWARD: "A reward function gave worker {account} another result than a verifier",
+    "finding": "A verifier refused the result of worker {account}",
+    # A case: the report, and each outcome of a ruling
+    "report": "Verifier {account} reported worker {worker}",
+    "upheld": "Verifier {account} replayed the step, and countersigned",
+    "refused": "Verifier {account} refused the report",
+    "undecided": "Verifier {account} could not decide",
+}
+
+
+def describe_event(kind: str, account: str | None, *, amount: int = 0, reason: str = "", **fields: object) -> str:
+    """Return the sentence for one event of a job.
+
+    Args:
+        kind: The kind of a contract's event, a `Trigger`, "finding", "report", or the outcome of a ruling.
+        account: The address of the party that the event is about.
+        amount: The money that the event moves, in base units. For a drop, it is the burnt deposit.
+        reason: A verifier's own words. They are untrusted, so the caller must escape the sentence.
+        **fields: The `slot`, `steps` or `worker`, if the sentence names them.
+    """
+    sentence = _SENTENCES[kind].format(account=account, amount=show_amount(amount), **fields)
+    if reason:
+        sentence += f" ({reason.rstrip('.')})"
+    if kind == "dropped" and amount:
+        sentence += f", and lost its deposit of {show_amount(amount)}"
+    return sentence + "."
+
+
+def describe_finding(finding: FindingMessage, worker: str) -> list[str]:
+    """Return two sentences: why a verifier checked this worker's step, and what it found."""
+    return [
+        describe_event(finding.trigger, worker, reason=finding.details),
+        describe_event("finding", worker, reason=finding.reason),
+    ]
+
+
+def describe_case(case: Case, worker: str) -> list[str]:
+    """Return a sentence for the report against this worker, for each ruling, and for the slash if there is one."""
+    sentences = [describe_event("report", case.report.reporter, worker=worker)]
+    sentences += [describe_event(ruling.outcome, ruling.verifier, reason=ruling.reason) for ruling in case.rulings]
+    if case.slash is not None:
+        sentences.append(describe_event("slashed", case.slash.worker, amount=case.slash.amount))
+    return sentences

@@ -1,0 +1,40 @@
+"""Long uploads and downloads show their progress."""
+
+from __future__ import annotations
+
+from itertools import count
+
+import pytest
+
+from sentinel_market.network.transport import progress
+from sentinel_market.submitter.transfers import upload_files
+from sentinel_market.utils.blobs import digest_blob
+from tests.integration.coordinator.support import Parties, Server
+from tests.unit.coordinator.support import DATA
+
+pytestmark = pytest.mark.chain
+
+
+@pytest.mark.parametrize(("seconds_per_reading", "is_shown"), [(0, False), (10, True)], ids=["short", "long"])
+def test_only_a_long_transfer_shows_its_progress(
+    parties: Parties,
+    server: Server,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    *,
+    seconds_per_reading: int,
+    is_shown: bool,
+) -> None:
+    times = count(step=seconds_per_reading)
+    monkeypatch.setattr(progress, "monotonic", lambda: next(times))
+    job, client = parties.post_job(), server.client(parties.submitter)
+
+    upload_files(client, job.id, [DATA], job_file=job.spec.to_bytes())
+    assert ("Uploading the job: 100%" in capsys.readouterr().err) == is_shown
+
+    with progress.show_transfer(client, "Downloading", 2 * len(DATA)):
+        client.get_blob(job.id, digest_blob(DATA), max_bytes=len(DATA))
+    assert ("Downloading:  50%" in capsys.readouterr().err) == is_shown
+
+    client.get_blob(job.id, digest_blob(DATA), max_bytes=len(DATA))
+    assert "Downloading" not in capsys.readouterr().err
