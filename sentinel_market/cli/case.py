@@ -95,15 +95,13 @@ def _connect(context: CommandContext, name: str) -> CoordinatorClient:
 
 def read_cases(chain: ChainClient, coordinator: CoordinatorClient, job: Job) -> list[Case]:
     """Return a job's cases, from the reports and rulings in its feed and the slashes on the chain."""
-    from sentinel_market.protocol.messages import CASES_TOPIC, ReportMessage, RulingMessage
+    from sentinel_market.protocol.messages import CASES_TOPIC
+    from sentinel_market.submitter.history import read_pages
     from sentinel_market.verification.cases import collect_cases
 
     messages = []
-    position, has_more = 0, True
-    while has_more:
-        page = coordinator.read_feed(job.id, after=position, topic=CASES_TOPIC)
-        messages += [signed for signed in page.messages if isinstance(signed.message, ReportMessage | RulingMessage)]
-        position, has_more = page.position, page.more and page.position > position
+    for page in read_pages(coordinator, job, topic=CASES_TOPIC):
+        messages += page.messages
     return collect_cases(messages, chain.court.list_slashes(job), chain.domain)
 
 

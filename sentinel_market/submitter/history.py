@@ -136,7 +136,7 @@ class JobHistory:
             ChainUnavailableError, CoordinatorUnavailableError: Nothing is lost, and a later call goes on from there.
         """
         try:
-            for page in _read_pages(self.coordinator, self.job, self._feed_id, position=self._feed_position):
+            for page in read_pages(self.coordinator, self.job, self._feed_id, position=self._feed_position):
                 # The chain is read after the page, so it knows every lease and record that the page speaks of.
                 self._read_chain()
                 self._read_page(page)
@@ -152,7 +152,7 @@ class JobHistory:
 
     def read_messages(self) -> Iterator[Signed[Message]]:
         """Read the whole feed again, without checking who signed. Raises CoordinatorUnavailableError."""
-        for page in _read_pages(self.coordinator, self.job, "", position=0):
+        for page in read_pages(self.coordinator, self.job):
             yield from page.messages
 
     @property
@@ -449,11 +449,13 @@ class JobHistory:
             )
 
 
-def _read_pages(coordinator: CoordinatorClient, job: Job, feed_id: str, *, position: int) -> Iterator[FeedPage]:
-    """Read a feed from a position to its end. If the coordinator has another feed by now, read that from its start."""
+def read_pages(
+    coordinator: CoordinatorClient, job: Job, feed_id: str = "", *, position: int = 0, topic: str | None = None
+) -> Iterator[FeedPage]:
+    """Read a feed from a position to its end. If the coordinator has replaced the feed, start again from 0."""
     deadline = time.monotonic() + _MAX_READING_SECONDS
     while time.monotonic() < deadline:
-        page = coordinator.read_feed(job.id, after=position)
+        page = coordinator.read_feed(job.id, after=position, topic=topic)
         if page.feed_id != feed_id and position > 0:
             position = 0
             continue

@@ -183,13 +183,10 @@ class ViewReader:
     def read_finding(self, job_number: int, number: int) -> CaseView:
         """Return the view of a job's finding, with its case if it has one. Findings count from 1."""
         job = self._get_job(job_number)
-        findings = self._list_findings(job)
+        findings = [accusation for accusation in self._list_accusations(job) if accusation.finding]
         if number > len(findings):
             raise HTTPException(404, f"job {job_number} has no finding with this number")
-        verifier, finding = findings[number - 1]
-        cases = self._history.list_cases(job.id)
-        accusation = self._accusation_from_finding(job, finding, verifier, number=number, cases=cases)
-        return self._build_case_view(accusation, job)
+        return self._build_case_view(findings[number - 1], job)
 
     def _build_case_view(self, accusation: Accusation, job: Job) -> CaseView:
         judges = [] if accusation.case is None else [ruling.verifier for ruling in accusation.case.rulings]
