@@ -24,7 +24,7 @@ from sentinel_market.train.config.manifest import CheckpointManifest, with_manif
 from sentinel_market.train.config.metrics import HeldOutPoint, StepMetrics, average_metrics, find_best
 from sentinel_market.train.config.spec import TrainSpec
 from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.completions import grade_completions
+from sentinel_market.train.engine.completions import Completions, Prompts, grade_completions
 from sentinel_market.train.engine.inputs import held_out_batch, read_corpus, train_batch, training_config
 from sentinel_market.train.engine.metrics import step_metrics
 from sentinel_market.train.engine.model import StageModel
@@ -104,7 +104,7 @@ class SavedRun:
             return None
 
     def read_blobs(self, checkpoint: str) -> list[bytes]:
-        """Return the blobs of a checkpoint with the manifest last, or none if one is absent or damaged."""
+        """Return the blobs of a checkpoint with the manifest last, or [] if any blob is absent or damaged."""
         blobs = [read_verified_file(self.folder, digest) for digest in self._list_blobs(checkpoint)]
         return [] if None in blobs else [blob for blob in blobs if blob]
 
@@ -122,7 +122,9 @@ class SavedRun:
 
 @dataclass(frozen=True)
 class _Trained:
-    """The state of each stage, and the metrics of the steps that led to it. Ctrl-C cannot separate the two.
+    """The state of each stage, and the metrics of the steps that led to it.
+
+    One assignment replaces both, so Ctrl-C cannot leave them inconsistent.
 
     Attributes:
         merged: See `CheckpointManifest.updates`.
@@ -218,8 +220,12 @@ class LocalRun:
             yield self._pace.add_time_left(self._read_progress())
 
     def _is_evaluation_due(self) -> bool:
-        interval, before = self.spec.training.eval_steps, _count_steps(self.spec, len(self._trained.metrics) - 1)
-        is_planned = self.steps // interval > before // interval or self.is_finished
+        """Return whether the newest checkpoint is to be evaluated, and has not been yet."""
+        interval = self.spec.training.eval_steps
+        # A round can jump over a multiple of the interval. Before the first round, `previous_steps` is negative,
+        # so the untrained model is evaluated too.
+        previous_steps = _count_steps(self.spec, len(self._trained.metrics) - 1)
+        is_planned = self.steps // interval > previous_steps // interval or self.is_finished
         return is_planned and all(point.steps != self.steps for point in self.held_out)
 
     def write_result(self, folder: Path, *, merge: bool = False) -> RunRecord:
@@ -238,7 +244,8 @@ class LocalRun:
             changes = {"best_steps": best_steps, "merged": merge and self.spec.model.method == "lora"}
             record = _make_record(state, self.steps, state.checkpoint, source=source).model_copy(update=changes)
             _write_checkpoint(staging, record, state, blobs=blobs, base_folder=base_folder)
-        if (self.is_finished and not self._reward_failed) or self._has_diverged:
+        is_complete = self.is_finished and not self._reward_failed  # A reward can fail in the last evaluation.
+        if is_complete or self._has_diverged:
             self._saved.delete()
         return read_record(folder)
 
@@ -250,7 +257,7 @@ class LocalRun:
     def _free_model(self) -> None:
         if self._stages:
             self._stages = []
-            gc.collect()  # Their modules are reference cycles.
+            gc.collect()  # The stages' modules form reference cycles, so only a collection frees their memory.
 
     def _read_progress(self) -> TrainProgress:
         before = self.spec.start.steps
@@ -258,9 +265,10 @@ class LocalRun:
         return add_metrics(progress, self.spec, self.metrics, self.held_out)
 
     def _restore(self, start_blobs: Sequence[bytes]) -> tuple[_Trained, tuple[HeldOutPoint, ...]]:
-        """Return the state and the evaluations that an interrupted run has saved, or else those of the start."""
+        """Return the state and the evaluations that an interrupted run has saved, or else the initial state."""
         state = _read_own_state(self._saved, self.spec)
-        if state is not None and (blobs := self._saved.read_blobs(state.checkpoint)):
+        blobs = self._saved.read_blobs(state.checkpoint) if state else []
+        if state and blobs:
             if state.spec.compute_class.id != self.spec.compute_class.id:
                 log.warning(
                     "The run began with another device, library or number of threads, so its last bits will differ "
@@ -285,6 +293,7 @@ class LocalRun:
         """Train one step, or one round of a swarm."""
         spec, config, trained = self.spec, self._config, self._trained
         cursor = len(trained.metrics) * config.local_steps
+        # The last round may have too few steps left for all replicas.
         num_replicas = min(config.replicas, (config.steps - self.steps) // config.local_steps)
         batches = [train_batch(spec, self._corpus, replica, cursor) for replica in range(num_replicas)]
         settings: dict[str, Any] = {"config": config, "position": self.steps, "grade": self._grade}
@@ -300,12 +309,16 @@ class LocalRun:
         metrics = [step_metrics(update, config) | {"grad_norm": update.grad_norm} for update in updates]
         self._trained = _Trained(checkpoints, (*trained.metrics, average_metrics(metrics)), merged)
 
-        batch, update = batches[0], updates[0]
-        last_step = self._sample.step - self.spec.start.steps if self._sample else 0
-        sampling = self.spec.training.sampling
-        if sampling and batch.prompts and update.completions and is_sample_due(self.spec, self.steps, last_step):
-            step = self.spec.start.steps + self.steps
-            self._sample = choose_group(batch.prompts, update.completions, sampling, step=step)
+        self._update_sample(batches[0].prompts, updates[0].completions)
+
+    def _update_sample(self, prompts: Prompts | None, completions: Completions | None) -> None:
+        """In GRPO, choose a group of the newest step's completions to show, if a sample is due."""
+        sampling, steps_before = self._config.sampling, self._config.steps_before
+        if not (sampling and prompts and completions):
+            return
+        last_step = self._sample.step - steps_before if self._sample else 0
+        if is_sample_due(self.spec, self.steps, last_step):
+            self._sample = choose_group(prompts, completions, sampling, step=steps_before + self.steps)
 
     def _show_local_step(self, numbers: Iterator[int], loss: float) -> None:
         self._show(self._pace.add_time_left(replace(self._read_progress(), step=next(numbers), loss=loss)))
@@ -341,7 +354,10 @@ class LocalRun:
         best = state.best
         if best is None or best.steps == self.steps:
             return None
-        if state.held_out[0].merit > best.merit or not (blobs := self._saved.read_blobs(best.checkpoint)):
+        if state.held_out[0].merit > best.merit:
+            return None
+        blobs = self._saved.read_blobs(best.checkpoint)
+        if not blobs:
             return None
         record = _make_record(state, best.steps, best.checkpoint, source=source)
         _write_checkpoint(folder, record, state, blobs=blobs, base_folder=base_folder)
@@ -363,6 +379,7 @@ def _make_record(state: RunState, steps: int, checkpoint: str, *, source: RunSou
     spec = state.spec
     first, last = state.metrics[0], _index_metrics(spec, state.metrics)[steps - 1]
     local_steps, num_replicas = spec.training.local_steps, spec.parallelism.replicas
+    # The replicas take the updates in turn. A replica's cursor counts the steps in its own updates.
     cursors = [local_steps * len(range(replica, steps // local_steps, num_replicas)) for replica in range(num_replicas)]
     return RunRecord(
         spec=spec,
@@ -391,7 +408,7 @@ def _count_steps(spec: TrainSpec, num_rounds: int) -> int:
 
 
 def _index_metrics(spec: TrainSpec, metrics: Sequence[StepMetrics]) -> dict[int, StepMetrics]:
-    """Return the metrics of each round, by the number of steps before its last one."""
+    """Return the metrics of each round, by the zero-based index of the round's last step."""
     return {_count_steps(spec, number) - 1: values for number, values in enumerate(metrics, 1)}
 
 
@@ -399,7 +416,10 @@ def plan_or_resume(run: PreparedRun, runs_folder: Path) -> LocalPlan:
     """Plan a run. If it was interrupted, keep its hyperparameters, whose defaults can follow the machine's load."""
     plan = plan_locally(run)
     saved = _find_saved_run(plan, runs_folder)
-    if not saved.folder.exists() or (state := _read_own_state(saved, with_base_digest(plan.spec, plan.source))) is None:
+    if not saved.folder.exists():
+        return plan
+    state = _read_own_state(saved, with_base_digest(plan.spec, plan.source))
+    if state is None:
         return plan
     training = state.spec.training
     microbatch_size = run.request.options.microbatch_size or training.microbatch_size

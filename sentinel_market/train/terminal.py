@@ -148,9 +148,9 @@ class ProgressPrinter:
 
 def _describe_group(group: SampledGroup) -> str:
     answers = {"reference": group.reference} if group.reference else {}
-    answers |= {
-        "skipped" if reward is None else f"got {reward:.3g}": text for text, reward in (group.worst, group.best)
-    }
+    for completion, reward in (group.worst, group.best):
+        label = "skipped" if reward is None else f"got {reward:.3g}"
+        answers[label] = completion
     text = _format_sample(f"Step {group.step}", group.prompt, answers)
     if group.flat_groups:
         text += f"\n  {group.flat_groups} of {group.num_groups} groups had equal rewards, and so no gradient."
@@ -165,7 +165,8 @@ def _describe_outcome(record: RunRecord) -> list[str]:
     }
     lines = []
     for name, values in values_by_name.items():
-        if known := [f"{value:.3f} {when}" for when, value in values if value is not None]:
+        known = [f"{value:.3f} {when}" for when, value in values if value is not None]
+        if known:
             lines.append(f"{name} {record.spec.training.main_metric}: {', '.join(known)}.")
     if record.accuracy is not None:
         lines.append(f"Held-out pairs ranked correctly: {100 * record.accuracy:.0f} %. Chance is 50 %.")
@@ -187,7 +188,7 @@ def _format_sample(title: str, prompt: str, answers: Mapping[str, str]) -> str:
 
 
 def _shorten(text: str, max_characters: int) -> str:
-    """Return a text as one line. A long one loses its middle, because questions and results come at the end."""
+    """Return a text as one line. A long text loses its middle, because questions and results come at the end."""
     line = escape_controls(" ".join(text.split()))
     half = max_characters // 2
     return line if len(line) <= max_characters else f"{line[:half]} [...] {line[-half:]}"

@@ -139,12 +139,15 @@ def train(
         DivergedError: Training gave NaN or Inf.
         RewardError: A reward function has failed.
     """
+    terminal.print("Loading the model ...")
     printer = ProgressPrinter(terminal)
     with (
         closing(CurveReporter(report_to, plan.spec, run_name=folder.name)) as curves,
         closing(LocalRun(plan, settings.runs_dir, printer.show)) as run,
     ):
         RunStore(settings.data_dir).save(run.spec, plan.source, plan.data)
+        if run.spec.training.eval_sequences and not run.steps:
+            terminal.print("Evaluating the model on the held-out data ...")
         try:
             with printer:
                 reported = 0
@@ -174,10 +177,10 @@ def evaluate(plan: TrainPlan, folder: Path, terminal: Terminal) -> TuneResult:
     """Show a result with some of its answers and its metrics. Metrics that do not fit the device are skipped."""
     terminal.show_result(folder, read_record(folder))
     options = plan.request.options
-    if options.metrics:
-        terminal.print("Measuring the metrics ...")
     try:
-        answers = evaluate_result(folder, plan.samples, options, start_blobs=plan.start_blobs, graders=plan.graders)
+        answers = evaluate_result(
+            folder, plan.samples, options, start_blobs=plan.start_blobs, graders=plan.graders, announce=terminal.print
+        )
     except InsufficientMemoryError as error:
         terminal.print_paragraph(f"The metrics are skipped, because {error}.")
         answers = []

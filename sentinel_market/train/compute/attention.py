@@ -3,7 +3,8 @@
 It works on *tiles* of queries and at most `MAX_TOKENS` keys, skips those that the mask hides, and merges their results
 in order, like FlashAttention (Dao et al., https://arxiv.org/abs/2205.14135). Queries, keys and values are each rounded
 on their own, so neither a later token nor another document changes a bit of a token's output. The backward pass sums
-over the queries of a tile, so there it has at most `MAX_TERMS`. The forward pass takes twice as many, to save calls.
+over the queries of a tile, so its tiles have at most `MAX_TERMS` queries. The forward pass takes twice as many, to save
+calls.
 
 In shapes, N counts the key heads of all sequences, and R the queries of each: all query heads that share that key head,
 token by token. K counts the keys, and D is the width of a head.
@@ -38,7 +39,7 @@ _TILE_GRID: Final = kernels.grid_factor(MAX_TOKENS)
 
 @dataclass(frozen=True)
 class CausalMask:
-    """The keys that each of Q queries sees: a range that ends at itself. The queries are the last Q of the K keys.
+    """The range of keys that each query sees, up to its own position. The Q queries are the last Q of the K tokens.
 
     Attributes:
         document_starts: The index of the first key of each key's document: int64, shape [B, K], on the CPU.
@@ -102,7 +103,7 @@ class _Tile(NamedTuple):
 
     Attributes:
         first_keys: The first key that each query sees: fp32, shape [N, R].
-        last_keys: The last one: fp32, shape [R].
+        last_keys: The last key that each query sees: fp32, shape [R].
         key_indices: The indices of the keys: fp32, shape [K].
         selected: The tile of `CausalMask.selected`: bool, shape [N, R, K].
         offsets: A bias on each query's scores before the soft cap: shape [N, R].
@@ -131,7 +132,8 @@ def _list_tiles(
     max_rows: int,
 ) -> Iterator[tuple[slice, slice, _Tile]]:
     """Yield the queries and the keys of each tile that the mask does not hide, and its inputs."""
-    (num_heads, num_rows, _), num_keys, device = query.shape, key.shape[1], query.device
+    num_heads, num_rows, _ = query.shape
+    num_keys, device = key.shape[1], query.device
     batch_size, num_queries = mask.first_keys.shape
     group_size, num_earlier_keys = num_rows // num_queries, num_keys - num_queries
     tokens = torch.arange(num_rows, device=device) // group_size  # [R]
@@ -144,6 +146,7 @@ def _list_tiles(
     earliest_keys = mask.first_keys.amin(0).numpy()
     for keys in split(num_keys, MAX_TOKENS):
         own_key, own_value = _cut(key, keys), _cut(value, keys)
+        # Only the queries from `start` to `stop` can see any of these keys.
         start = max(0, keys.start - num_earlier_keys) * group_size
         stop = int(earliest_keys.searchsorted(keys.stop)) * group_size
         for part in split(stop - start, max_rows):
@@ -214,7 +217,7 @@ class _Attention(torch.autograd.Function):
 
 
 def _or_zero(maxima: Tensor) -> Tensor:
-    """Replace the maximum of no scores, so that subtracting it gives no NaN."""
+    """Replace -Inf, the maximum of a query that sees no key, with 0. Subtracting -Inf would give NaN."""
     return maxima.masked_fill(maxima == -math.inf, 0)
 
 
@@ -254,8 +257,8 @@ def _attend_tile(maxima: Tensor, *inputs: Any) -> tuple[Tensor, Tensor, Tensor, 
     """Compute a `_Tile`, given the largest scores of the earlier tiles: shape [N, R].
 
     Returns:
-        The numerators [N, R, D] and the denominators [N, R] of its softmax, the factor [N, R] for those of the earlier
-        tiles, and the new largest scores, to which all three are relative.
+        The numerators [N, R, D] and the denominators [N, R] of its softmax, the factor [N, R] that rescales the sums of
+        the earlier tiles, and the new largest scores. The first three are relative to those scores.
     """
     tile = _Tile(*inputs)
     scores, _ = _compute_scores(tile)
@@ -289,7 +292,7 @@ def _differentiate_tile(
     scores, slopes = _compute_scores(tile)
     weights = kernels.exp(scores.sub_(maxima.unsqueeze(-1)))
 
-    # `means` comes from the values as the forward pass has rounded them, and must cancel against the same ones.
+    # `means` comes from the forward pass, which rounded the values. Round them alike here, so that the terms cancel.
     codes, scales = to_token_codes(tile.value)
     score_gradient = multiply.function(gradient, codes.mul_(scales).mT).sub_(means.unsqueeze(-1)).mul_(weights)
     offset_gradient = None

@@ -7,7 +7,7 @@ from typing import Final
 MAX_LOGITS: Final = 1 << 25
 """The most logits that are in memory at once. A long sequence's logits would be larger than a small model."""
 
-# For a larger copy, glibc would map fresh pages each time.
+# For a larger chunk, glibc would map fresh pages at each allocation, which is slow.
 _CPU_DECODED_ELEMENTS: Final = 1 << 22
 # Python launches several kernels for each chunk. This size holds any matrix in a layer of an 8B model.
 _GPU_DECODED_ELEMENTS: Final = 1 << 26

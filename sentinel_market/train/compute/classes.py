@@ -4,7 +4,7 @@ A native class is the device, the versions of the libraries, and the settings of
 fields with the result of a short probe. Neither is enough alone: the fields miss what we have not thought of, and a
 probe misses what shows only in some models, such as the number of threads.
 
-The portable class's id hashes the versions and the known digests, so no device has a say in it. A device belongs to
+The portable class's id hashes the versions and the known digests, so it depends on no device. A device belongs to
 the class if it reproduces those digests (see `engine.self_test`).
 
 For GPUs this rests on the documentation of cuBLAS and of PyTorch's deterministic mode. It has never run on one.
@@ -64,7 +64,7 @@ def class_settings(threads: int) -> Iterator[None]:
     uses_cudnn = torch.backends.cudnn.enabled
     loaded = sys.modules.keys() & _SELF_TUNING_PACKAGES
     own_modules = {name: sys.modules[name] for name in loaded}
-    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # Deterministic mode on CUDA refuses to work without.
+    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # Deterministic mode on CUDA requires this.
     apply_settings(threads)
     try:
         yield

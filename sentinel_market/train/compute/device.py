@@ -62,7 +62,10 @@ class Backend(ABC):
 
     @abstractmethod
     def class_fields(self, device: str) -> dict[str, str]:
-        """Return the facts about the hardware and its driver that decide a step's bits. `device` names the model."""
+        """Return the facts about the hardware and its driver that decide a step's bits.
+
+        The key "device" holds the name of the hardware model.
+        """
 
     @abstractmethod
     def free_memory(self, device: str) -> int | None:
@@ -123,7 +126,8 @@ class _Cuda(Backend):
     def is_available(self) -> bool:
         import torch
 
-        return torch.cuda.is_available() and (torch.version.hip is not None) == (self.kind == "rocm")
+        built_for = "cuda" if torch.version.hip is None else "rocm"
+        return torch.cuda.is_available() and built_for == self.kind
 
     def class_fields(self, device: str) -> dict[str, str]:
         import torch
@@ -246,15 +250,20 @@ def _require_no_unusable_card() -> None:
     """Raise ConfigError if the NVIDIA driver offers a GPU that torch does not see."""
     import torch
 
-    if torch.cuda.is_available() or (supported := _read_driver_version()) is None:
+    if torch.cuda.is_available():
         return
+    supported = _read_driver_version()
+    if supported is None:
+        return
+    needed = int((torch.version.cuda or "0").partition(".")[0])
     if torch.version.cuda is None:
         problem = f"torch {torch.__version__} is built without CUDA; install the CUDA build of torch"
-    elif supported[0] < (needed := int(torch.version.cuda.partition(".")[0])):
-        driver = _DRIVER_BY_CUDA_VERSION.get(needed)
+    elif supported[0] < needed:
+        oldest = _DRIVER_BY_CUDA_VERSION.get(needed)
+        driver = f"driver {oldest} or later" if oldest else "a newer driver"
         problem = (
             f"its driver supports only CUDA {supported[0]}.{supported[1]}, and torch needs {torch.version.cuda}; "
-            f"install {f'driver {driver} or later' if driver else 'a newer driver'}"
+            f"install {driver}"
         )
     else:
         problem = "torch cannot initialize CUDA; check the driver with `nvidia-smi`"

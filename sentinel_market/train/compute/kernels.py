@@ -40,7 +40,7 @@ _NORMAL_TAIL_SERIES: Final = (0.319381530, -0.356563782, 1.781477937, -1.8212559
 _GELU_LINEAR: Final = 2 * math.sqrt(2 / math.pi)
 _GELU_CUBIC: Final = 0.044715 * _GELU_LINEAR
 
-# Its `ln` and `exp` are correctly rounded, unlike those of libm. Outside their domain they return NaN.
+# Unlike libm, `decimal` rounds `ln` and `exp` correctly. Outside their domain they return NaN.
 _DECIMAL: Final = decimal.Context(prec=30, rounding=decimal.ROUND_HALF_EVEN, traps=[])
 
 
@@ -66,14 +66,15 @@ def grid_factor(num_terms: int) -> float:
 
 def _round_to_grid(x: Tensor, largest: Tensor, factor: Tensor | float) -> Tensor:
     """Return x in fp64, rounded to the multiples of a power of two that `largest` and `grid_factor` decide."""
-    # This is Inf for NaN or Inf.
+    # Clearing the mantissa leaves the power of two at or below `largest`. For NaN or Inf it leaves Inf.
     leading_bit = (largest.double().view(torch.int64) & _FP64_EXPONENT_MASK).view(torch.float64)
-    shifter = leading_bit * factor  # Its last digit is the grid's spacing, so adding it rounds away all that is finer.
+    # The shifter's last digit is the grid's spacing, so adding and subtracting it rounds away all finer digits.
+    shifter = leading_bit * factor
     return x.double().add_(shifter).sub_(shifter)
 
 
 def _to_fp32(exact: Tensor) -> Tensor:
-    """Round an exact sum. Adding 0 turns -0 into 0, because libraries start their sums with either."""
+    """Round an exact sum. Adding 0 turns -0 into +0, because libraries differ in the sign of a zero sum."""
     return exact.float().add_(0.0)
 
 
@@ -91,7 +92,8 @@ def total(x: Tensor, dims: Sequence[int] | None = None, keepdim: bool = False) -
     count = _count(x, summed)
     rows = x.movedim(summed, list(range(-len(summed), 0))).contiguous().view(-1, count)
     sums = total_of_rows(rows, constant(grid_factor(count), x, torch.float64))
-    return sums.view([1 if dim in summed else size for dim, size in enumerate(x.shape) if keepdim or dim not in summed])
+    sums = sums.view([1 if dim in summed else size for dim, size in enumerate(x.shape)])
+    return sums if keepdim else sums.squeeze(summed)
 
 
 def mean(x: Tensor, dims: Sequence[int] | None = None, keepdim: bool = False) -> Tensor:
@@ -136,7 +138,8 @@ def cumsum(x: Tensor, dim: int) -> Tensor:
 
 def topk(x: Tensor, k: int, dim: int = -1) -> tuple[Tensor, Tensor]:
     """Return the k largest elements along `dim`, and their indices. Among equal ones, the lowest index comes first."""
-    keys = x.masked_fill(x.isnan(), math.inf).add_(0.0)  # A radix sort might order these by their sign bits.
+    # NaN and -0 are replaced, because a radix sort might order them by their sign bits.
+    keys = x.masked_fill(x.isnan(), math.inf).add_(0.0)
     indices = keys.sort(dim=dim, descending=True, stable=True).indices.narrow(dim, 0, k).contiguous()
     return x.gather(dim, indices), indices
 
@@ -174,14 +177,17 @@ def divide(x: Tensor, divisor: Tensor | float) -> Tensor:
 
 
 def clamp(x: Tensor, low: float | None = None, high: float | None = None) -> Tensor:
-    """Return `x.clamp(low, high)`. Between 0 and -0, torch's own kernel chooses by the width of its vectors."""
+    """Return `x.clamp(low, high)`. With torch's own kernel, the sign of a zero would depend on the SIMD width."""
     if low is not None:
         x = x.masked_fill(x < low, low)
     return x if high is None else x.masked_fill(x > high, high)
 
 
 def sqrt(x: Tensor) -> Tensor:
-    """Return the correctly rounded root. torch's can be off by one bit, which in fp64 is too little to reach fp32."""
+    """Return the correctly rounded square root.
+
+    `torch.sqrt` can be off in its last bit. In fp64 that error is too small to survive the rounding to fp32.
+    """
     return x.double().sqrt().float()
 
 
@@ -213,7 +219,7 @@ def _polynomial(x: Tensor, coefficients: Sequence[float]) -> Tensor:
 
 def _split_exp(x: Tensor) -> tuple[Tensor, Tensor]:
     """Return `fraction` and `scale`, a power of two, with exp(x) = (1 + fraction) * scale."""
-    x = x.clamp(-88, 89)  # At these two ends, the bits of `scale` are those of 0 and of Inf.
+    x = x.clamp(-88, 89)  # At these two ends, `scale` becomes exactly 0 and Inf.
     shifted = (x * (1 / _LN_2)).add_(_EXPONENT_SHIFTER)
     scale = (shifted.view(torch.int32) << 23).view(torch.float32)
     exponent = shifted.sub_(_EXPONENT_SHIFTER)
@@ -236,7 +242,7 @@ def _log_ratio(z: Tensor) -> Tensor:
 def log(x: Tensor) -> Tensor:
     """Return the natural logarithm."""
     bits = x.double().view(torch.int64)  # In fp64, no fp32 number is subnormal.
-    exponent = (bits - (0x3FE8 << 48)) >> 52  # These are the bits of 0.75, so the mantissa lies from 0.75 to 1.5.
+    exponent = (bits - (0x3FE8 << 48)) >> 52  # The constant encodes 0.75, so the mantissa lies from 0.75 to 1.5.
     mantissa = (bits - (exponent << 52)).view(torch.float64)
     result = (_log_ratio((mantissa - 1) / (mantissa + 1)) + exponent.double() * _LN_2).float()
     return torch.where(x.isfinite(), result, x).masked_fill_(x == 0, -math.inf).masked_fill_(x < 0, math.nan)

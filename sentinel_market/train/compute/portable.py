@@ -75,8 +75,8 @@ def _addmm(bias: Tensor, a: Tensor, b: Tensor, *, beta: float = 1, alpha: float 
 def _bmm(a: Tensor, b: Tensor) -> Tensor:
     """Multiply batches, and keep a causal sum causal.
 
-    A recurrent layer sums the tokens of a chunk with a lower triangular matrix, and nothing but its values tells that
-    product from others. They are equal on all machines, so all choose the same rounding.
+    A recurrent layer sums the tokens of a chunk with a lower triangular matrix. That product can only be recognized
+    by the matrix's values. The values are equal on all machines, so all machines choose the same rounding.
     """
     if a.shape[1:] == (_RECURRENT_CHUNK, _RECURRENT_CHUNK) and not a.triu(1).any():
         return products.multiply_tokens(a.contiguous(), b.contiguous())
@@ -206,7 +206,7 @@ _MOVES: Final = frozenset(
         *("zeros", "zeros_like", "new_zeros", "ones", "ones_like", "new_ones", "full", "full_like", "new_full"),
     }
 )
-# In fp32, each of these is one operation of IEEE 754. Sums are that only without `alpha`.
+# In fp32, each of these is one operation of IEEE 754. The same holds for `_SUMS` without `alpha`.
 _IEEE_OPERATIONS: Final = frozenset({"mul", "mul_", "neg", "abs", "reciprocal", "floor"})
 _SUMS: Final = frozenset({"add", "add_", "sub", "sub_", "rsub"})
 _CASTS: Final = frozenset({"_to_copy", "copy_"})
@@ -283,7 +283,8 @@ def _choose_handler(func: Any) -> Callable[..., Any]:
 
 
 def _run_cast(func: Any, name: str, *args: Any, **kwargs: Any) -> Any:
-    source, result = args[1 if name == "copy_" else 0], func(*args, **kwargs)
+    source = args[1] if name == "copy_" else args[0]
+    result = func(*args, **kwargs)
     # Processors differ in how they convert NaN to an integer, and subnormal numbers to 16 bits.
     if result.dtype not in (source.dtype, torch.float32, torch.float64, torch.bool):
         _require(not _float_types(args), f"a cast from {source.dtype} to {result.dtype}")
@@ -294,11 +295,13 @@ def _run_arithmetic(func: Any, name: str, *args: Any, **kwargs: Any) -> Any:
     dtypes = _float_types([*args, *kwargs.values()])
     if dtypes - {torch.float32}:
         _refuse(f"{func} in another type than fp32")
-    if name in _IEEE_OPERATIONS or (name in _SUMS and len(args) == 2 and kwargs.get("alpha", 1) == 1):
+    is_plain_sum = name in _SUMS and len(args) == 2 and kwargs.get("alpha", 1) == 1
+    if name in _IEEE_OPERATIONS or is_plain_sum:
         return func(*args, **kwargs)
-    if not dtypes and func.__name__ != "div.Tensor":  # The quotient of integers is a float.
+    # An operator on integers runs as it is. Division needs a rule, because its result is a float.
+    if not dtypes and func.__name__ != "div.Tensor":
         result = func(*args, **kwargs)
-        _require(not _float_types([result]), func)  # Such as `rand` or `linspace`.
+        _require(not _float_types([result]), func)  # This refuses factories of floats, such as `rand` or `linspace`.
         return result
 
     base_name = name.removesuffix("_")

@@ -55,7 +55,8 @@ def to_codes(x: Tensor, dim: int) -> tuple[Tensor, Tensor]:
 def to_token_codes(x: Tensor) -> tuple[Tensor, Tensor]:
     """Return codes of at most 255 for the rows of [B, K, N], and the scale of each row: [B, K, 1].
 
-    With at most `MAX_TOKENS` rows, the columns of the codes have a norm below 2^12. So do the rows if N is that small.
+    With at most `MAX_TOKENS` rows, the columns of the codes have a norm below 2^12.
+    The same holds for the rows if N is at most `MAX_TOKENS`.
     """
     scales = x.abs().amax(-1, keepdim=True).clamp(min=_MIN_SIZE) * (1 / _MAX_TOKEN_CODE)
     return (x / scales).round_(), scales
@@ -74,7 +75,7 @@ def multiply_codes(a: Tensor, b_codes: Tensor, b_scales: Tensor | None) -> Tenso
     result = integer_matmul(a_codes, b_codes).mul_(a_scales)
     if b_scales is not None:
         result.mul_(b_scales)
-    return result.add_(0.0)  # This turns -0 into 0. Libraries start their sums with either.
+    return result.add_(0.0)  # This turns -0 into +0, because libraries differ in the sign of a zero sum.
 
 
 def _operands(device: str | torch.device) -> list[tuple[Any, ...]]:
@@ -128,7 +129,7 @@ def matmul(a: Tensor, b: Tensor) -> Tensor:
     if a.shape[-1] == 1:
         return (a * b).add_(0.0)  # The angles of rotary embeddings are such a product, and need all their digits.
     if b.stride(-1) != 1 and a.stride(-1) != 1:
-        b = b.contiguous()  # There is no graph for two transposed operands.
+        b = b.contiguous()  # No compiled graph takes two transposed operands.
     if a.shape[-1] <= MAX_TERMS:
         return multiply(_dense(a), _dense(b))
     return _add_in_order(
@@ -149,16 +150,18 @@ def matmul_stored(
     Args:
         decode: Returns the block of these rows and columns, in bf16 or fp32.
         center: fp32, shape [N].
-        known_scales: The scales of the matrix, which the first call adds. Pass the same dictionary with the same
+        known_scales: A cache of the matrix's scales, which the first call fills. Reuse it only with the same
             matrix, `center` and `chunk_size`.
         chunk_size: The columns of a block. It changes no bit.
     """
-    if len(a) == 1:  # No graph has a single row, and decoding costs far more than a second one.
+    if len(a) == 1:
+        # No compiled graph takes a single row, so the row is doubled. That costs little next to decoding the matrix.
         return matmul_stored(a.repeat(2, 1), decode, center, known_scales=known_scales, chunk_size=chunk_size)[:1]
 
     def multiply_block(terms: slice, columns: slice) -> Tensor:
         block, own_center = _dense(decode(terms, columns)), center[columns]
-        if (key := (terms.start, columns.start)) not in known_scales:
+        key = (terms.start, columns.start)
+        if key not in known_scales:
             known_scales[key] = find_scales(block - own_center, 0).squeeze(0)
         return _multiply_frozen(a[:, terms].contiguous(), block, own_center, known_scales[key])
 
@@ -177,7 +180,8 @@ def _dense(x: Tensor) -> Tensor:
     """Return a contiguous or transposed-contiguous tensor, the two layouts that kernels accept."""
     if x.stride(-1) != 1:
         return x.mT.contiguous().view(x.mT.shape).mT
-    return x.contiguous().view(x.shape)  # The view resets the strides of dimensions of size 1, which guards compare.
+    # The view resets the strides of dimensions of size 1, because the guards of `torch.compile` compare them.
+    return x.contiguous().view(x.shape)
 
 
 def _add_in_order(parts: Iterator[Tensor]) -> Tensor:

@@ -34,8 +34,10 @@ GROUPS: Final = (COMMON, DATA, MODEL, OPTIMIZER, GRPO, EVALUATION, COMPUTE)
 Inheritance = Literal["fixed", "resolved", "given", "never"]
 """How a run that continues another gets an option.
 
-With `resolved` it inherits the value in the earlier spec, and with `fixed` it cannot even override that. With `given`
-it inherits only a value that the user gave, because the default depends on the steps or on the machine.
+- `resolved`: It inherits the value in the earlier spec, unless the user overrides it.
+- `fixed`: It inherits the value in the earlier spec, and the user cannot override it.
+- `given`: It inherits only a value that the user gave, because the default depends on the steps or on the machine.
+- `never`: It inherits nothing.
 """
 
 _MAX_FILE_BYTES: Final = 1 << 20
@@ -150,7 +152,8 @@ def validate_values(options_class: type, values: Mapping[str, Any]) -> dict[str,
     for name in values:
         if name not in options:
             shown = escape_controls(name[:80])
-            if similar := difflib.get_close_matches(name, options, n=1, cutoff=0.85):
+            similar = difflib.get_close_matches(name, options, n=1, cutoff=0.85)
+            if similar:
                 raise ConfigError(f"there is no option {shown}; did you mean {similar[0]}?")
             raise ConfigError(f"{shown} is not an option of this run; remove it, or see `sentinel tune --help`")
     return {name: options[name].validate(value) for name, value in values.items()}

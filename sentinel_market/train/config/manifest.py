@@ -14,7 +14,7 @@ from sentinel_market.utils.errors import MalformedError
 
 
 def with_manifest(stage_blobs: list[bytes], updates: Sequence[str] = ()) -> list[bytes]:
-    """Return all blobs of a checkpoint: those of its stages, and then their manifest."""
+    """Return all blobs of a checkpoint: one for each stage, and then the manifest."""
     manifest = CheckpointManifest(stages=tuple(map(digest_blob, stage_blobs)), updates=tuple(updates))
     return [*stage_blobs, manifest.to_bytes()]
 
@@ -24,7 +24,8 @@ class CheckpointManifest(JsonModel):
 
     Attributes:
         stages: The digest of each stage's `engine.checkpoint.Checkpoint`.
-        updates: In a swarm, the digest of each stage's merged update, which leads from the previous checkpoint to this.
+        updates: In a swarm, the digest of each stage's merged update. Applying these updates to the previous
+            checkpoint gives this checkpoint.
     """
 
     stages: Annotated[tuple[Digest, ...], Field(min_length=1, max_length=128)]

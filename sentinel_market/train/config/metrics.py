@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from statistics import fmean
 
 StepMetrics = Mapping[str, float]
-"""The metrics of one step under TRL's names, such as `loss`, `reward` and `grad_norm`. An undefined one is absent."""
+"""The metrics of one step under TRL's names, such as `loss`, `reward` and `grad_norm`. Undefined metrics are absent."""
 
 
 @dataclass(frozen=True)
@@ -21,7 +21,7 @@ class HeldOutPoint:
         loss: The held-out loss in nats. GRPO has none.
         accuracy: In DPO, the share of the held-out pairs that are ranked correctly.
         reward: In GRPO, the mean reward of greedy decoding, unless the rewards have skipped every completion.
-        error: The failure of a reward that has left a job's last checkpoint without a value.
+        error: The error message, if a reward failed while a job's last checkpoint was evaluated.
     """
 
     steps: int
@@ -45,12 +45,15 @@ class HeldOutPoint:
 
 
 def find_best(points: Iterable[HeldOutPoint]) -> HeldOutPoint | None:
-    """Return the point with the lowest loss or the highest reward, if any has one. The later one wins a tie."""
+    """Return the point with the lowest loss or the highest reward, or None. The later point wins a tie."""
     measured = (point for point in points if point.value is not None)
     return max(measured, key=lambda point: (point.merit, point.steps), default=None)
 
 
 def average_metrics(replicas: Sequence[StepMetrics]) -> StepMetrics:
     """Return the mean of each metric over the replicas of a round that have it."""
-    names = dict.fromkeys(name for metrics in replicas for name in metrics)
-    return {name: fmean([metrics[name] for metrics in replicas if name in metrics]) for name in names}
+    values: dict[str, list[float]] = {}
+    for metrics in replicas:
+        for name, value in metrics.items():
+            values.setdefault(name, []).append(value)
+    return {name: fmean(values[name]) for name in values}

@@ -29,9 +29,10 @@ from sentinel_market.utils.errors import ConfigError
 NATIVE: Final = "native"
 PORTABLE: Final = "portable"
 
-# The digest of the tokenized data covers the first five, and the others concern the machine or the metrics.
 _NOT_IN_RESULT: Final = (
+    # The digest of the tokenized data already covers these options.
     *("held_out", "map", "prompt", "completion", "chat_template"),
+    # These options concern only the machine or the metrics.
     *("microbatch_size", "compute_class", "device", "metrics", "metric_examples"),
 )
 
@@ -267,8 +268,9 @@ class TrainOptions(spec.Hyperparameters):
 
     def non_defaults(self) -> dict[str, Any]:
         """Return the values that differ from their defaults."""
-        options = get_options(type(self)).values()
-        return {item.name: value for item in options if _differs(value := getattr(self, item.name), item.default)}
+        options = get_options(type(self))
+        values = {name: getattr(self, name) for name in options}
+        return {name: value for name, value in values.items() if _differs(value, options[name].default)}
 
     def result_values(self) -> dict[str, Any]:
         """Return the trainer's options that identify a request, together with its model and its tokenized data."""
@@ -280,13 +282,16 @@ class TrainOptions(spec.Hyperparameters):
         request = self.compute_class
         if request is None:
             return True
-        if request in (NATIVE, PORTABLE):
-            return (compute_class.kind == "portable") == (request == PORTABLE)
+        if request == PORTABLE:
+            return compute_class.kind == "portable"
+        if request == NATIVE:
+            return compute_class.kind != "portable"
         return compute_class.id.startswith(request.lower()) or request in (compute_class.name, str(compute_class))
 
     def _check_objective(self) -> None:
         objective = OBJECTIVES[self.objective]
-        if problems := check_args(self.objective, self.objective_args):
+        problems = check_args(self.objective, self.objective_args)
+        if problems:
             raise ConfigError(problems[0])
         if objective.needs_whole_model and self.method == "full":
             raise ConfigError(f"method is full, and the objective {self.objective} trains adapters; use --method lora")
@@ -296,10 +301,9 @@ class TrainOptions(spec.Hyperparameters):
             raise ConfigError(
                 f"the objective {self.objective} needs a reward; add --reward FILE.py:FUNCTION, or e.g. --reward number"
             )
-        if not objective.uses_sampling and (
-            names := self.non_defaults().keys() & {"rewards", "group_size", "temperature"}
-        ):
-            flag = get_options(type(self))[min(names)].flag
+        grpo_options = self.non_defaults().keys() & {"rewards", "group_size", "temperature"}
+        if grpo_options and not objective.uses_sampling:
+            flag = get_options(type(self))[min(grpo_options)].flag
             raise ConfigError(
                 f"{flag} is for GRPO; add --objective grpo, or use --metric to evaluate another objective"
             )

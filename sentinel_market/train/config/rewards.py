@@ -21,7 +21,7 @@ MAX_SOURCE_BYTES: Final = 32 * 1024
 MAX_ROW_BYTES: Final = 128 * 1024
 """The largest row of the data that rewards can read, as JSON."""
 MAX_STEP_ROW_BYTES: Final = 32 << 20
-"""The most bytes of a stranger's rows in a step, with a copy for each completion. Parsing can take 25 times as many."""
+"""The most bytes of untrusted rows in a step, counted once per completion. Parsed rows can be 25 times as large."""
 MAX_REFERENCES: Final = 64
 """The most reference answers of a prompt. A built-in reward compares each completion with all of them."""
 MAX_REFERENCE_BYTES: Final = 4096
@@ -29,7 +29,7 @@ MAX_REFERENCE_BYTES: Final = 4096
 MAX_TOKEN_BYTES: Final = 256
 """The longest text of one token, in a run that samples."""
 MEAN_TOKEN_BYTES: Final = 32
-"""The bound on the mean length of those texts. Rewards see this many characters for each of `max_tokens`."""
+"""The limit on the mean length of a token's text. Rewards see this many characters for each of `max_tokens`."""
 
 BuiltinKind = Literal["exact", "number", "math", "contains", "json", "format", "length"]
 _Text = Annotated[str, Field(max_length=100)]
@@ -76,11 +76,12 @@ class Reward:
     def __str__(self) -> str:
         """Return the reward as it is written on the command line."""
         words = [_quote(f"{self.file}:{self.function}") if self.is_python else self.kind]
+        if self.weight != 1:
+            words.append(f"weight={self.weight}".removesuffix(".0"))
         for name in _SETTINGS:
             value = getattr(self, name)
-            if value != 1 if name == "weight" else value:
-                text = str(value).removesuffix(".0") if name == "weight" else str(value)
-                words.append(f"{name}={_quote(text)}")
+            if value and name != "weight":
+                words.append(f"{name}={_quote(str(value))}")
         return " ".join(words)
 
     @property
@@ -117,9 +118,11 @@ def as_reward(entry: object) -> Reward:
         case str():
             return parse_reward(entry)
         case (inner, int() | float() as weight) if isinstance(inner, str) or callable(inner):
+            # The weight goes through the parser, which checks its range.
             return replace(as_reward(inner), weight=parse_reward(f"exact weight={weight}").weight)
         case _ if callable(entry):
-            name = getattr(getattr(entry, "func", entry), "__name__", type(entry).__name__)  # `func` is a partial's.
+            function = getattr(entry, "func", entry)  # This unwraps a `functools.partial`.
+            name = getattr(function, "__name__", type(entry).__name__)
             return Reward(kind="python", function=name[:100])
     raise ConfigError(
         f"the reward {entry!r:.80} is not valid; give a name, a function, or a pair of a function and its weight"
@@ -165,7 +168,7 @@ def _parse_setting(word: str) -> tuple[str, Any]:
     try:
         return name, {"weight": float, "max_chars": int}.get(name, str)(value)
     except ValueError:
-        return name, value  # The validation names the type.
+        return name, value  # pydantic refuses the text later, with a message that names the expected type.
 
 
 def _quote(text: str) -> str:

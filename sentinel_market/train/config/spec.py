@@ -7,6 +7,7 @@ every bit of the result. It holds no examples and no local paths, so it can be p
 from __future__ import annotations
 
 import json
+import math
 import operator
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -35,7 +36,7 @@ MAX_STEPS: Final = 1_000_000
 MAX_WEIGHT_FILES: Final = 256
 WEIGHT_FILE_NAME: Final = r"^[^/\\\x00-\x1f\x7f-\x9f]{1,200}\.safetensors$"
 SHARD_TOKENS: Final = 1 << 16
-"""The positions in a shard of the data. A job cannot choose them, so it cannot make a step's download slow."""
+"""The token positions in a shard of the data. The size is fixed, so that a job cannot make a step's download slow."""
 MAX_SHARDS: Final = 1 << 18
 PPM: Final = 1_000_000
 """Shares of the data are given in parts per million."""
@@ -119,11 +120,11 @@ class ModelSection:
         quantization: The format in which the frozen matrices are held.
         quantized_files: Whether the files have that format. Otherwise each machine quantizes them.
         architecture: The config.json of the text model in one line.
-        tensor_prefix: What the files have before the names of the model's body, if not the usual such as `model.`.
+        tensor_prefix: The prefix of the decoder's tensor names in the files, or None for the usual one (`model.`).
         fused_experts: Whether the files stack the experts of a layer. Otherwise each expert has its own tensors.
         dim: The width of the activations (the hidden size).
         layer_weights: The number of elements in the matrices of an average transformer block, with its adapters.
-        layer_active_weights: Those of them that one token uses. With experts they are fewer, and decide the compute.
+        layer_active_weights: The part of `layer_weights` that one token uses. It is smaller in a mixture of experts.
         layer_trained: The most trained parameters in one transformer block.
     """
 
@@ -287,7 +288,7 @@ class TrainingSection(Hyperparameters):
         bits: Bits for each element of the quantized gradient. With 32 it is not quantized.
         activation_bits: Bits for each element of the activations and their gradients between pipeline stages. With
             None they are sent in `precision`.
-        sampling: It is set exactly if the objective has `uses_sampling`.
+        sampling: The settings of GRPO, or None if the objective does not sample.
         min_learning_rate: The cosine schedule ends here.
         eval_steps: The held-out loss is measured at the first checkpoint after each multiple of this many steps.
         eval_sequences: The most held-out sequences on which it is measured. With 0 it is never measured.
@@ -318,7 +319,7 @@ class TrainingSection(Hyperparameters):
     @property
     def num_microbatches(self) -> int:
         """The microbatches in a step that does not sample."""
-        return -(-self.batch_size // self.microbatch_size)
+        return math.ceil(self.batch_size / self.microbatch_size)
 
     @property
     def merged_bits(self) -> GradientBits:
@@ -391,7 +392,7 @@ class ComputeClass:
 @with_config(STRICT)
 @dataclass(frozen=True, kw_only=True, slots=True)
 class StartSection:
-    """The checkpoint from which a run starts: that of an earlier run, or an adapter. Each run counts its steps from 0.
+    """The starting point of a run: an earlier run's checkpoint, or an adapter. Each run counts its steps from 0.
 
     Attributes:
         checkpoint: The digest of the checkpoint's manifest. It is empty for a run that starts from the base model.
@@ -423,6 +424,13 @@ class TrainSpec:
         """Whether several replicas share the model."""
         return self.parallelism.replicas > 1
 
+    @property
+    def num_merges(self) -> int:
+        """How often the replicas' updates are merged if all replicas deliver. A single replica merges nothing."""
+        if not self.is_swarm:
+            return 0
+        return math.ceil(self.training.steps / (self.training.local_steps * self.parallelism.replicas))
+
     def to_bytes(self) -> bytes:
         """Return the spec as JSON. Equal specs give equal bytes."""
         return _json_adapter(type(self)).dump_json(self, indent=1, warnings=False)
@@ -433,7 +441,7 @@ class TrainSpec:
 
     def checkpoint_after(self, cursors: Sequence[int], checkpoint: str) -> StartSection:
         """Return the `start` of a run that continues this one, after each replica has read `cursors` batches."""
-        # It starts after the last batch that any replica has read, so that no batch comes twice in an epoch.
+        # The new run starts after the last batch that any replica has read, so no batch comes twice in an epoch.
         batches = max(cursors, default=0) * self.parallelism.replicas
         return StartSection(
             checkpoint=checkpoint,
@@ -451,7 +459,8 @@ class TrainSpec:
             spec: TrainSpec = _json_adapter(type(self)).validate_json(self.to_bytes())
         except ValidationError as error:
             raise SpecError(describe_errors(error)) from None
-        if problems := spec.find_contradictions():
+        problems = spec.find_contradictions()
+        if problems:
             raise SpecError(problems)
         return spec
 
@@ -486,7 +495,8 @@ class TrainSpec:
 
     def _local_steps_contradictions(self) -> list[str]:
         training = self.training
-        if (local_steps := training.local_steps) == 1:
+        local_steps = training.local_steps
+        if local_steps == 1:
             return []
         most = MAX_UPDATE_TOKENS // (training.batch_size * max(1, self.model.seq_len))
         needs = {
@@ -548,7 +558,7 @@ def describe_errors(error: ValidationError) -> list[str]:
 
 
 def merged_bits(bits: GradientBits) -> GradientBits:
-    """Return the bit width of the mean of such updates. It has finer steps than its terms, so 2 bits are too few."""
+    """Return the bit width of a merged update. A mean has more distinct values than its terms, so it gets 4 or more."""
     return 4 if bits == 2 else bits
 
 

@@ -1,7 +1,7 @@
 """Attention over packed documents without a dense mask, registered with `transformers`.
 
-The native one calls `sdpa` once for each packed document, which can then use FlashAttention. Only a document that is
-longer than a sliding window gets a mask. The portable one is `train.compute.attention`.
+Native attention calls `sdpa` once for each packed document, which can then use FlashAttention. Only a document that is
+longer than a sliding window gets a mask. Portable attention is in `train.compute.attention`.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ _PORTABLE: Final = "sentinel_portable"
 
 
 def use_own_attention(transformer: Any, *, portable: bool, is_recurrent: bool) -> None:
-    """Replace the attention of a model. A native one keeps its own if it cannot use `sdpa`."""
+    """Replace the attention of a model. In a native class, a model that cannot use `sdpa` is left as it is."""
     config = transformer.config
     if portable:
         config._attn_implementation = _PORTABLE
     elif config._attn_implementation == "sdpa":
         config._attn_implementation = _UNPACKED if is_recurrent else _NATIVE
     if hasattr(transformer.base_model, "_maybe_slice_kv_shared_inputs"):
-        # Gemma 4 slices its masks to the tokens whose logits are needed. In a stage, those are all.
+        # Gemma 4 slices its masks to the tokens whose logits are needed. A stage needs all tokens.
         transformer.base_model._maybe_slice_kv_shared_inputs = lambda *inputs, **_: inputs[:4]
 
 
@@ -51,7 +51,7 @@ def _make_causal_mask(
     """Build a `CausalMask` for `transformers`. A document starts at each token that cannot see the one before.
 
     Args:
-        attention_mask: bool, shape [B, tokens so far]. It is false for padding, of which each token is a document.
+        attention_mask: bool, shape [B, tokens so far]. It is false for padding. Each padding token becomes a document.
         local_size: The size of a sliding window.
     """
     rows = torch.arange(batch_size, device=device).unsqueeze(1)

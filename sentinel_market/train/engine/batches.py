@@ -23,14 +23,14 @@ from sentinel_market.train.engine.completions import Prompts
 from sentinel_market.train.engine.config import TrainingConfig
 
 _RAMP_STEPS: Final = 4
-"""A fresh AdamW moves every weight by the whole learning rate, so the rate of local steps rises over this many."""
+"""The warm-up steps of each update. They are needed because a fresh AdamW moves every weight by the whole rate."""
 
 
 @dataclass(frozen=True)
 class Microbatch:
     """The inputs of one forward and backward pass of a pipeline stage.
 
-    `activation` and `output_gradient` are fp32 where a `Stage` gets them, and codes in a step's batch.
+    `activation` and `output_gradient` are encoded in a step's batch, and decoded to fp32 before a `Stage` gets them.
 
     Attributes:
         tokens: int64, shape [B, T], where a negative id marks the start of a packed document (see `data.corpus`).
@@ -134,7 +134,7 @@ def order_rows(
 def make_batch(
     sequences: Sequences, rows: list[int], microbatch_size: int, *, objective: ObjectiveName = DEFAULT_OBJECTIVE
 ) -> Batch:
-    """Split these rows into microbatches. Each ends at its last target, so a long row lengthens only its own."""
+    """Split these rows into microbatches. Each is cut after its last target, which removes needless padding."""
     microbatches = []
     num_targets = 0
     for start in range(0, len(rows), microbatch_size):

@@ -42,8 +42,10 @@ def require_trainable_spec(spec: TrainSpec) -> None:
     is_portable = spec.compute_class.kind == "portable"
     if is_portable:
         require_portable(model)
-    if spec.training.sampling is not None and (failure := _try_sampling(shrink_model(model), portable=is_portable)):
-        raise ConfigError(f"{model.name} cannot sample with its config.json ({failure}); choose another model")
+    if spec.training.sampling is not None:
+        failure = _try_sampling(shrink_model(model), portable=is_portable)
+        if failure:
+            raise ConfigError(f"{model.name} cannot sample with its config.json ({failure}); choose another model")
     if OBJECTIVES[objective].uses_pairs and get_family(model).is_recurrent:
         raise ConfigError(
             f"the objective {objective} puts a pair into one row, and the recurrent layers of {model.name} would mix "
@@ -54,14 +56,15 @@ def require_trainable_spec(spec: TrainSpec) -> None:
 def require_trainable(model: ModelSection, stages: int) -> None:
     """Raise ConfigError unless the model can be built, computed and cut into this many pipeline stages."""
     require_valid_architecture(model)
-    if problem := _try_step(shrink_model(model), portable=False, trains_vectors=True):
+    problem = _try_step(shrink_model(model), portable=False, trains_vectors=True)
+    if problem:
         raise ConfigError(f"{model.name} cannot compute {problem} in its config.json; choose another model")
     if model.quantization != "none" and model.method == "full":
         raise ConfigError(
             f"weights in {model.quantization} are frozen, so only adapters can be trained on them; "
             "use --method lora with a pretrained model, or train without quantization"
         )
-    get_quantized_parameters(model)
+    get_quantized_parameters(model)  # This raises if the model's matrices cannot be quantized.
     if model.method == "full":
         if model.target_modules or model.trainable_tokens:
             raise ConfigError("target modules and trainable tokens are settings of LoRA; use --method lora")
@@ -69,13 +72,15 @@ def require_trainable(model: ModelSection, stages: int) -> None:
         layers = get_layers(get_meta_model(model))
         if get_experts(layers) or hasattr(layers[0], "layer_scalar"):
             raise ConfigError(f"{model.name} trains only adapters on its published weights; use --method lora")
-    if problem := _find_partition_problem(model, stages):
+    problem = _find_partition_problem(model, stages)
+    if problem:
         raise ConfigError(problem)
 
 
 def require_portable(model: ModelSection) -> None:
     """Raise ConfigError unless the portable class can compute a trainable model."""
-    if feature := find_unportable_feature(model):
+    feature = find_unportable_feature(model)
+    if feature:
         raise ConfigError(f"the portable class cannot compute {feature} in {model.name}; use --compute-class native")
 
 
@@ -121,7 +126,8 @@ def _try_step(model: ModelSection, *, portable: bool, trains_vectors: bool) -> s
     try:
         stage = StageModel(model, portable=portable)
         stage.load_weights(stage.initial_weights(0))
-        # The tiny copy trains all weights. Some that LoRA freezes have no portable gradient: Gemma 4's expert scales.
+        # The tiny copy trains all weights. For LoRA its vectors are frozen again, because some of them have no
+        # portable gradient, such as Gemma 4's expert scales.
         for parameter in stage.trained_parameters:
             parameter.requires_grad_(trains_vectors or parameter.ndim > 1)
         stage.compute_outputs([Microbatch(tokens, tokens)], _CONFIG, tokens.numel())
@@ -138,7 +144,7 @@ def _try_sampling(model: ModelSection, *, portable: bool) -> str:
     """Run a trial generation, with a KV cache and a chunked prefill of padded prompts. Return the error, or ""."""
     stage = StageModel(replace(model, seq_len=1), portable=portable)
     stage.load_weights(stage.initial_weights(0))
-    never = (model.vocab_size,)
+    never = (model.vocab_size,)  # No token has this id, so sampling never stops early.
     sampling = SamplingSection(group_size=2, max_tokens=3, stop_tokens=never, rewards=(Reward(kind="length"),))
     try:
         stage.sample([[1], [0, 1, 1, 0]], replace(_CONFIG, sampling=sampling), None)

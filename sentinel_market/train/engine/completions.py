@@ -1,6 +1,6 @@
 """The prompts of a step that samples, and its completions with their scores.
 
-In shapes, P is the number of prompts, C that of completions, R that of rewards, and L the most tokens of a completion.
+In shapes, P counts the prompts, C the completions and R the rewards. L is the most tokens of a completion.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.utils.errors import MalformedError, RewardError
 
 PADDING: Final = -1
-"""It fills a row after the last token of a prompt or a completion."""
+"""The token id that fills a row after the last token of a prompt or a completion."""
 
 
 @dataclass(frozen=True)
@@ -73,7 +73,7 @@ class Prompts:
 
 @dataclass(frozen=True)
 class Completions:
-    """The sampled completions of a step. Those of one prompt, its *group*, are consecutive rows.
+    """The sampled completions of a step. The completions of one prompt are its *group*, in consecutive rows.
 
     Attributes:
         tokens: int32, shape [C, L]. `PADDING` follows the stop token.
@@ -118,6 +118,7 @@ class Completions:
         shape = (training.batch_size, training.sampling.max_tokens)
         _require_rows(self.tokens, "the completions", shape, model)
         require_tensor(self.probabilities, "the probabilities", shape, dtype=torch.float32)
+        # NaN marks a skipped score, so it is masked before the check for finite values.
         present = self.scores.masked_fill(self.scores.isnan(), 0) if self.scores.dtype == torch.float32 else None
         require_tensor(present, "the scores", (shape[0], len(training.sampling.rewards)), dtype=torch.float32)
 
@@ -148,7 +149,9 @@ def grade_completions(
         for index, ids in enumerate(_unpad(tokens))
     ]
     columns = [grader.score(rows, completions) for grader in graders or map(Grader, sampling.rewards)]
-    scores = [[math.nan if score is None else score for score in row] for row in zip(*columns, strict=True)]
+    scores = []
+    for row_scores in zip(*columns, strict=True):
+        scores.append([math.nan if score is None else score for score in row_scores])
     return torch.tensor(scores, dtype=torch.float32)
 
 

@@ -32,7 +32,7 @@ def read_corpus(spec: TrainSpec, data: bytes, fetch: Fetch | None = None) -> Cor
     """Parse the run's corpus, and validate it against the spec. A shard is checked only when it is read.
 
     Args:
-        fetch: The source of the shards. By default they are those that this machine has prepared.
+        fetch: The source of the shards. By default it reads the shards that this machine has prepared.
 
     Raises:
         ConfigError: The bytes are not the data that the spec describes.
@@ -41,7 +41,8 @@ def read_corpus(spec: TrainSpec, data: bytes, fetch: Fetch | None = None) -> Cor
         raise ConfigError(f"this is not the data {spec.data.digest[:16]} that the spec names")
     seq_len, vocab_size = spec.model.seq_len, spec.model.vocab_size
     corpus = Corpus.from_bytes(data, seq_len=seq_len, vocab_size=vocab_size, num_shards=spec.data.shards)
-    if problem := TRAINING_OBJECTIVES[spec.training.objective].find_data_problem(corpus, spec):
+    problem = TRAINING_OBJECTIVES[spec.training.objective].find_data_problem(corpus, spec)
+    if problem:
         raise ConfigError(f"the run's data {problem}; prepare it again")
     if spec.training.eval_sequences and not len(corpus.validation):
         raise ConfigError("it asks for a held-out loss, and its data has no held-out part")
@@ -53,7 +54,8 @@ def read_corpus(spec: TrainSpec, data: bytes, fetch: Fetch | None = None) -> Cor
 
 def require_valid_reference(spec: TrainSpec, corpus: Corpus) -> None:
     """Raise ConfigError if the data has a reference adapter that does not fit the spec. This builds the meta model."""
-    if (weights := corpus.reference_adapter) is None:
+    weights = corpus.reference_adapter
+    if weights is None:
         return
     if not OBJECTIVES[spec.training.objective].uses_reference_model:
         raise ConfigError(f"its data has a reference adapter, and the objective {spec.training.objective} uses none")
@@ -88,7 +90,8 @@ def list_shards(spec: TrainSpec, corpus: Corpus, batches: range) -> list[str]:
         return []
     size = shard_rows(corpus.seq_len)
     start = (_first_batch(spec) + batches.start) * spec.training.rows_per_step
-    # Two epochs' worth of positions include a whole epoch. A shard's positions are consecutive, so none is skipped.
+    # Two epochs' worth of positions include a whole epoch, and so every shard. A shard's positions are consecutive,
+    # so looking at one position in `size`, and at the last position, misses no shard.
     positions = range(start, start + min(len(batches) * spec.training.rows_per_step, 2 * corpus.num_rows))
     indices = (row // size for row in _order_rows(spec, corpus, [*positions[::size], *positions[-1:]]))
     return list(dict.fromkeys(corpus.shards[index] for index in indices if index < len(corpus.shards)))

@@ -32,7 +32,7 @@ class Contribution:
     """One replica's part in the merge of a stage.
 
     Attributes:
-        load: Returns its update. The merge holds one at a time, and may call this twice.
+        load: Returns the replica's update. The merge holds one update at a time, so it may call this twice.
         weight: Its weight in the mean.
         limit: The bound on each element of a change of weights. A gradient has none.
     """
@@ -47,7 +47,8 @@ class Contribution:
 
         A gradient is weighted by its targets, so that the mean is the gradient of all batches as one.
         """
-        if (steps := batch.local_steps) is not None:
+        steps = batch.local_steps
+        if steps is not None:
             return cls(load, limit=math.fsum(steps.learning_rates(config)))
         return cls(load, weight=max(1, batch.num_targets))
 
@@ -61,7 +62,7 @@ def merge_updates(contributions: Sequence[Contribution], config: TrainingConfig)
     """Return the mean of a stage's updates, in `config.merged_bits`. Pass them in the order of the replicas.
 
     A change of weights is first clamped element by element, and then scaled down to the upper median of the norms.
-    That bounds the harm of a false one. Gradients are clipped already.
+    That bounds the harm of a false update. Gradients are clipped already.
 
     Raises:
         NonFiniteError: The sum overflows.
@@ -86,7 +87,7 @@ def apply_merged(
     """Return the state after a round. Without a swarm, `merged` is the gradient of a single step.
 
     Args:
-        steps: From the steps of all replicas before the round, to those after it.
+        steps: The steps that the round covers, counted over all replicas.
 
     Raises:
         NonFiniteError: The state overflows.
@@ -96,7 +97,8 @@ def apply_merged(
     change = merged.dequantize()
     velocity = (checkpoint.first_moment * OUTER_MOMENTUM).add_(change)
     weights = checkpoint.weights - change
-    # Nesterov's look-ahead serves the next round. So a run of one round gives the plain mean, as in lo-fi.
+    # Nesterov's look-ahead only helps the next round, so the last round leaves it out.
+    # A run of one round then gives the plain mean of the replicas.
     if steps.stop < config.steps:
         weights -= velocity * OUTER_MOMENTUM
     if not (is_finite(weights) and is_finite(velocity)):

@@ -50,8 +50,8 @@ class StageModel(nn.Module, Stage):
         checkpoint_activations: Whether to use activation checkpointing on each layer. It changes no bit.
         precision: With bf16, a GPU holds the frozen linear layers in that type. Otherwise they keep their stored type.
         portable: Compute with `compute.portable`, which gives the same bits on every machine.
-        max_kept: The most forward passes of a pipeline stage whose graphs wait for their backward passes. Further ones
-            are repeated then, which changes no bit. With `checkpoint_activations`, a GPU's graphs wait on the host.
+        max_kept: How many autograd graphs a pipeline stage keeps until their backward passes. Any further forward pass
+            is recomputed, which changes no bit. With `checkpoint_activations`, a GPU offloads the graphs to the host.
 
     Attributes:
         trained_parameters: The parameters of `specs`, in the same order.
@@ -200,7 +200,7 @@ class StageModel(nn.Module, Stage):
 
     @contextmanager
     def as_reference(self) -> Iterator[None]:
-        """Compute as the reference model, with no graph: with the adapter of `load_reference`, or else with none."""
+        """Compute as the reference model, without gradients. It has the adapter of `load_reference`, or no adapter."""
         self._toggle_reference()
         try:
             with torch.no_grad():
@@ -218,7 +218,7 @@ class StageModel(nn.Module, Stage):
             return
         for index, parameter in enumerate(self.trained_parameters):
             parameter.data, self._reference[index] = self._reference[index], parameter.data
-        torch.clear_autocast_cache()  # It has the 16-bit copies of the other values.
+        torch.clear_autocast_cache()  # The cache still has 16-bit copies of the weights that were swapped out.
 
     def run_microbatches(
         self, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
@@ -233,10 +233,12 @@ class StageModel(nn.Module, Stage):
             is_forward_only = not self.is_last and microbatch.output_gradient is None
             if is_forward_only and num_targets is not None and self.max_kept:
                 return self._run_forward_and_keep(microbatch, config, num_targets)
-            if microbatch.output_gradient is not None and self._pending and (kept := self._pending.popleft()):
-                inputs, result = kept
-                torch.autograd.backward(result, self._copy_input(microbatch.output_gradient))
-                return self._make_output(inputs, result)
+            if microbatch.output_gradient is not None and self._pending:
+                kept = self._pending.popleft()
+                if kept is not None:  # Otherwise there was no room for the graph, and the forward pass runs again.
+                    inputs, result = kept
+                    torch.autograd.backward(result, self._copy_input(microbatch.output_gradient))
+                    return self._make_output(inputs, result)
 
             inputs, start_gradient = self._prepare(microbatch, num_targets)
             # A training pass always builds its graph, because torch may choose other kernels without one.
@@ -272,7 +274,7 @@ class StageModel(nn.Module, Stage):
         return replace(microbatch, tokens=tokens, activation=activation, output_gradient=None), start_gradient
 
     def _compute_result(self, inputs: Microbatch, config: TrainingConfig) -> Tensor:
-        """Return the losses [n] of the last stage, or the activation [B, T, D] of another."""
+        """Return the losses [n] of the last stage, or the activation [B, T, D] of an earlier stage."""
         if self.is_last:
             return TRAINING_OBJECTIVES[config.objective].compute_losses(self, inputs, config)
         activation: Tensor = self(inputs.tokens, inputs.activation)
@@ -298,7 +300,7 @@ class StageModel(nn.Module, Stage):
         return flat
 
     def _copy_input(self, tensor: Tensor) -> Tensor:
-        """Copy a tensor to fresh memory on the device, because kernels may round by its strides and its alignment."""
+        """Copy a tensor to fresh memory on the device, because strides and alignment can change a kernel's rounding."""
         return tensor.detach().to(self.device, copy=True, memory_format=torch.contiguous_format)
 
 
@@ -317,7 +319,7 @@ def _has_adapter(module: nn.Module) -> bool:
 
 
 def _run_layer(forward: Callable[..., Tensor], *args: object, **kwargs: object) -> Tensor:
-    """Run a checkpointed layer, after returning the freed activations of the previous one to the system."""
+    """Run a checkpointed layer, after returning the freed activations of the previous layer to the system."""
     if isinstance(args[0], Tensor) and args[0].is_cpu:
         release_free_memory()
     return forward(*args, **kwargs)

@@ -13,7 +13,7 @@ With t = checkpoint.step + 1 and lr = learning_rate_at(position), a step is:
 
 Powers are taken by repeated squaring, and the learning rate is rounded to 12 decimals, so that libm cannot differ.
 
-`InnerAdamW` takes the same steps on the device, for a swarm's local steps. Its bits are those of a compute class.
+`InnerAdamW` takes the same steps on the device, for a swarm's local steps. Its bits depend on the compute class.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def adamw_step_(
     values, gradient, first, second, mask = (tensor.detach().numpy() for tensor in (weights, grad, m, v, decay_mask))
     fp32 = np.float32
     with np.errstate(all="ignore"):
-        # The numbers are those of the formulas in the module's docstring. `term` is the only temporary array.
+        # The numbers refer to the formulas in the module's docstring. `term` is the only temporary array.
         # 1. Update the first moment, m.
         term = gradient * fp32(1.0 - config.beta1)
         first *= fp32(config.beta1)
@@ -90,7 +90,7 @@ def adamw_step_(
 
 
 class InnerAdamW:
-    """A fresh AdamW with gradient clipping, whose moments lie beside the parameters.
+    """A fresh AdamW with gradient clipping, whose moments are on the device of the parameters.
 
     `torch.optim.AdamW` would use operations that the portable class lacks, and the system's `pow`.
 
@@ -107,14 +107,16 @@ class InnerAdamW:
     @torch.no_grad()
     def step(self, lr: float, config: TrainingConfig) -> float:
         """Apply the gradients and clear them. Return their norm before clipping, or raise NonFiniteError."""
-        squares = [(grad * grad).sum() for parameter in self._parameters if (grad := parameter.grad) is not None]
+        gradients = (parameter.grad for parameter in self._parameters)
+        squares = [(grad * grad).sum() for grad in gradients if grad is not None]
         norm = math.sqrt(math.fsum(map(float, squares)))
         factor = clipping_factor(norm, config.max_grad_norm)
         self._num_steps += 1
         correction1 = 1.0 - _power(config.beta1, self._num_steps)
         correction2 = 1.0 - _power(config.beta2, self._num_steps)
         for parameter, decays, (m, v) in zip(self._parameters, self._decays, self._moments, strict=True):
-            if (grad := parameter.grad) is None:  # No token has reached this expert.
+            grad = parameter.grad
+            if grad is None:  # No token has reached this expert.
                 continue
             parameter.grad = None
             grad = grad * factor

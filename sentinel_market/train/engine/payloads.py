@@ -70,7 +70,10 @@ def decode_gradient(data: bytes, model: StageLayout, config: TrainingConfig) -> 
 
 
 def encode_merged(merged: QuantizedGradient) -> bytes:
-    """Return the blob of a swarm's merged update. Its names differ from those of a worker's, even of the only one."""
+    """Return the blob of a swarm's merged update.
+
+    The tensor names have a prefix, so that the blob differs from a worker's update even if only one worker delivered.
+    """
     return save_tensors(with_prefix("merged", merged.to_tensors()))
 
 
@@ -98,7 +101,7 @@ def _pop_completions(tensors: dict[str, Tensor], model: StageLayout, config: Tra
 
 
 def save_output(output: MicrobatchOutput) -> bytes:
-    """Return the blob of a tensor message, from an output that is coded."""
+    """Return the blob of a tensor message, from an encoded output."""
     return save_tensors(present_tensors(output))
 
 
@@ -133,11 +136,10 @@ def _max_update_tensors(config: TrainingConfig) -> int:
 
 
 def _update_payload_bytes(model: StageLayout, config: TrainingConfig) -> int:
-    """Return the most bytes of an update's tensors: the codes, an fp32 scale per block, and those of the tokens."""
+    """Return the most bytes of an update's tensors: the codes, an fp32 scale per block, and losses or completions."""
     gradient_bytes = model.size * config.bits // 8 + 4 * model.size // BLOCK_SIZE
-    return gradient_bytes + max(
-        config.batch_size * config.published_bytes(model.section.seq_len), 4 * config.local_steps
-    )
+    sequence_bytes = config.batch_size * config.published_bytes(model.section.seq_len)
+    return gradient_bytes + max(sequence_bytes, 4 * config.local_steps)  # Local steps publish one fp32 loss each.
 
 
 def _output_payload_bytes(model: StageLayout, config: TrainingConfig) -> int:

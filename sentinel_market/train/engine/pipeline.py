@@ -3,7 +3,7 @@
 The schedule is 1F1B (one forward, one backward; Narayanan et al., "PipeDream", SOSP 2019) with a warm-up that adapts to
 the links: a stage runs a backward pass whenever its gradient has arrived, and otherwise a forward pass. Since a forward
 pass never waits for a backward pass, stages with any sizes of groups cannot deadlock. Gradients are added in the order
-of the microbatches, so the schedule changes no bit, and a replay needs none.
+of the microbatches, so the schedule changes no bit, and a replay needs no schedule.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class PipelineLink(ABC):
 
     @abstractmethod
     def send(self, direction: Direction, index: int, output: MicrobatchOutput) -> None:
-        """Apply `encode_output` to the result of a pass, and hand it on. This need not wait for either."""
+        """Apply `encode_output` to the result of a pass, and send it. Both may happen in the background."""
 
     @abstractmethod
     def wait(self) -> None:
@@ -44,7 +44,7 @@ class PipelineLink(ABC):
 
     @abstractmethod
     def flush(self) -> tuple[MicrobatchOutput, ...]:
-        """Wait until all outputs so far are coded, and return those of each microbatch. Raises NonFiniteError."""
+        """Wait until all outputs so far are encoded, and return them by microbatch. Raises NonFiniteError."""
 
 
 def run_schedule(model: Stage, batch: Batch, config: TrainingConfig, link: PipelineLink) -> None:
@@ -63,7 +63,8 @@ def run_schedule(model: Stage, batch: Batch, config: TrainingConfig, link: Pipel
         if direction == "forward" and model.is_first:
             return True
         for index in group:
-            if (tensor := link.receive(direction, index)) is None:
+            tensor = link.receive(direction, index)
+            if tensor is None:
                 return False
             field = "activation" if direction == "forward" else "output_gradient"
             microbatches[index] = replace(microbatches[index], **{field: tensor})
@@ -74,6 +75,7 @@ def run_schedule(model: Stage, batch: Batch, config: TrainingConfig, link: Pipel
         for index, output in zip(group, outputs, strict=True):
             link.send(direction, index, output if direction == "forward" else replace(output, activation=None))
 
+    # After a failure, only the forward passes go on.
     while forward or (backward and failure is None):
         if backward and failure is None and has_arrived("backward", backward[0]):
             try:
@@ -84,26 +86,28 @@ def run_schedule(model: Stage, batch: Batch, config: TrainingConfig, link: Pipel
                 failure = error
         elif forward and has_arrived("forward", forward[0]):
             group = forward.popleft()
-            run("backward" if model.is_last else "forward", group)
-            if not model.is_last:
+            if model.is_last:
+                run("backward", group)
+            else:
+                run("forward", group)
                 backward.append(group)
         else:
             if not forward:
-                link.flush()  # No gradient will come for an activation that could not be coded.
+                link.flush()  # This raises if an activation could not be encoded, since its gradient would never come.
             link.wait()
     if failure is not None:
         raise failure
 
 
 def group_microbatches(model: Stage, batch: Batch) -> list[range]:
-    """Return the indices of the microbatches that run together. A group has one, unless the stage streams or shards."""
+    """Return the indices of the microbatches that run together. Only a streamed or sharded stage runs several."""
     indices = range(len(batch.microbatches))
     size = model.parallel_microbatches
     return [indices[start : start + size] for start in indices[::size]]
 
 
 def boundary_shape(model: Stage, microbatch: Microbatch) -> Shape:
-    """Return the shape of a microbatch's activation, which is also that of its gradient."""
+    """Return the shape of a microbatch's activation and of its gradient."""
     sequences, length = microbatch.tokens.shape
     return sequences, length, model.section.dim
 

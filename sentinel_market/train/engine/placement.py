@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 
 from sentinel_market.train.compute.device import free_device_memory
 from sentinel_market.train.config.spec import TrainSpec
@@ -21,7 +22,8 @@ def require_free_memory(plans: Sequence[MemoryPlan], device: str, *, max_device_
     # The estimates include the libraries and the CUDA context, which this process has loaded already.
     device_bytes = min(free_on_gpu + memory.GPU_RUNTIME_BYTES, max_device_bytes)
     plan = choose_memory_plan(plans, host_bytes=free + memory.PROGRAM_BYTES, device_bytes=device_bytes)
-    if (needed := plan.host_bytes - memory.PROGRAM_BYTES) > free:
+    needed = plan.host_bytes - memory.PROGRAM_BYTES
+    if needed > free:
         raise InsufficientMemoryError(
             f"the model needs {needed / 1e9:.1f} GB of memory, and {free / 1e9:.1f} GB are free"
         )
@@ -33,24 +35,18 @@ def require_free_memory(plans: Sequence[MemoryPlan], device: str, *, max_device_
 
 
 def make_stage(spec: TrainSpec, stage: int, device: str, *, group: int, max_kept: int = 0) -> StageModel:
-    """Return a stage on one device. `group` is that of the `MemoryPlan`, and `max_kept` that of `StageModel`."""
-    if group != memory.RESIDENT:
-        return StreamedStage(
-            spec.model,
-            stage,
-            spec.parallelism.stages,
-            group_size=group,
-            device=device,
-            precision=spec.training.precision,
-            portable=spec.compute_class.kind == "portable",
-        )
-    return StageModel(
+    """Return a stage on one device. See `MemoryPlan` for `group`, and `StageModel` for `max_kept`."""
+    build: Callable[..., StageModel]
+    if group == memory.RESIDENT:
+        checkpoints = memory.needs_activation_checkpointing(spec, stage)
+        build = partial(StageModel, checkpoint_activations=checkpoints, max_kept=max_kept)
+    else:
+        build = partial(StreamedStage, group_size=group)
+    return build(
         spec.model,
         stage,
         spec.parallelism.stages,
         device=device,
-        checkpoint_activations=memory.needs_activation_checkpointing(spec, stage),
-        max_kept=max_kept,
         precision=spec.training.precision,
         portable=spec.compute_class.kind == "portable",
     )

@@ -43,7 +43,7 @@ class _ShardingStyle(NamedTuple):
 
     Attributes:
         dim: 0 divides the output features, and 1 the input features.
-        is_local: Whether each rank has only its own part of those features in the activation too.
+        is_local: Whether the activation is sharded along those features too.
     """
 
     dim: int
@@ -70,9 +70,8 @@ def require_shardable(model: ModelSection, num_ranks: int, *, tensor_parallel: b
     styles = _tensor_parallel_styles(config)
     # The plans of the newer families also divide experts, recurrent layers, or layers that differ from the first.
     has_plain_layers = not (get_experts(transformer) or get_family(model).is_recurrent or config.is_heterogeneous)
-    if not has_plain_layers or styles.keys() != {
-        name for name, module in layer.named_modules() if hasattr(module, "base_layer")
-    }:
+    adapted = {name for name, module in layer.named_modules() if hasattr(module, "base_layer")}
+    if not has_plain_layers or styles.keys() != adapted:
         raise ConfigError(f"{config.model_type} has no plan for tensor parallelism; leave out --tensor-parallel")
     if any(weight.ndim > 1 for name, weight in layer.named_parameters() if name.endswith("norm.weight")):
         raise ConfigError("the model has a norm for each head, which cannot be divided; leave out --tensor-parallel")
@@ -158,9 +157,10 @@ class ShardedStage(StageModel):
             outputs = super().run_microbatches(microbatches, config, num_targets)
             return outputs if rank == 0 else []
 
-        # A rank without a microbatch repeats another one, because the other ranks need its shards.
+        # A rank without a microbatch repeats the last microbatch, because the other ranks need its shards.
         output = self.run_microbatch(microbatches[min(rank, len(microbatches) - 1)], config, num_targets)
-        if num_targets is not None and (self.is_last or microbatches[0].output_gradient is not None):
+        can_run_backward = self.is_last or microbatches[0].output_gradient is not None
+        if num_targets is not None and can_run_backward:
             for gradient in _gather(self._flatten_gradients())[: len(microbatches)]:
                 self._gradient += gradient
             self.zero_grad()

@@ -72,8 +72,8 @@ class Stage(StageLayout, ABC):
     ) -> list[MicrobatchOutput]:
         """Run microbatches forward and backward, and accumulate the gradient of the weights.
 
-        A stage before the last runs only forward while the microbatches lack their output gradients. They may come
-        again with those, in the same order and the same groups. The stage then reuses the graphs that it has kept.
+        A stage before the last runs only forward while the microbatches lack their output gradients. The caller
+        may pass them again with gradients, in the same order and groups. The stage then reuses the graphs that it kept.
 
         Args:
             num_targets: The number of losses (target tokens or preference pairs) in the whole step. With None only the
@@ -108,7 +108,7 @@ class Stage(StageLayout, ABC):
         return gradient
 
     def compute_change(self, weights: Tensor) -> Tensor:
-        """Return the loaded `weights` minus those after the local steps since: fp32, shape [N]."""
+        """Return `weights`, from before the local steps, minus the current weights: fp32, shape [N]."""
         return weights - self.read_weights()
 
     @abstractmethod

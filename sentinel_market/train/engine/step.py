@@ -1,7 +1,7 @@
 """One training step from top to bottom, and the evaluation on held-out data.
 
-A step is `compute_update` followed by the optimizer. That applies the quantized gradient, so everybody who reads the
-update reaches the same state. A replay on another machine calls `compute_update` too, so both run the same operations.
+A step is `compute_update` followed by the optimizer. The optimizer applies the quantized gradient, so everybody who
+reads the update reaches the same state. A replay calls `compute_update` too, and so runs the same operations.
 The batches and outputs of these functions hold the tensors between pipeline stages as codes; see `codecs.boundaries`.
 """
 
@@ -41,12 +41,13 @@ StepCallback = Callable[[float], None]
 class Update:
     """The result of a step: the outputs of each microbatch, and the quantized gradient.
 
-    The gradient is None where a pipeline stage hands on the outputs of a microbatch before its step is complete.
-    A step that samples has `completions` in place of outputs. `grad_norm` is the gradient's norm before clipping.
-    It is only for logging, so a blob or a claim does not hold it.
-
-    After H local steps, `gradient` is the change of the weights. In place of outputs there are `step_losses`, the mean
-    loss of each step: fp32, shape [H].
+    Attributes:
+        outputs: The outputs of each microbatch. A step that samples has none, and neither do local steps.
+        gradient: After local steps, this is the change of the weights. It is None if a pipeline stage has sent
+            outputs, but has not completed its step.
+        completions: The completions of a step that samples.
+        grad_norm: The gradient's norm before clipping. It is only for logging, so no blob or claim holds it.
+        step_losses: The mean loss of each of H local steps: fp32, shape [H].
     """
 
     outputs: tuple[MicrobatchOutput, ...]
@@ -60,7 +61,7 @@ class Update:
 class HeldOutMetrics:
     """The mean loss on a batch in nats, and the accuracy from 0 to 1 if the objective defines one.
 
-    An objective that samples has only the mean reward, and not even that if the rewards skip every completion.
+    An objective that samples has only the mean reward, which is None if the rewards skip every completion.
     """
 
     loss: float | None = None
@@ -279,7 +280,7 @@ def measure_batch(
 
 def summarize_measurements(values: Tensor, config: TrainingConfig) -> HeldOutMetrics:
     """Return the metrics of the results of `measure_batch`. The sums are exact."""
+    mean = math.fsum(values.tolist()) / len(values) if len(values) else None
     if config.sampling is not None:
-        return HeldOutMetrics(reward=math.fsum(values.tolist()) / len(values) if len(values) else None)
-    accuracy = TRAINING_OBJECTIVES[config.objective].compute_accuracy(values)
-    return HeldOutMetrics(math.fsum(values.tolist()) / len(values), accuracy)
+        return HeldOutMetrics(reward=mean)
+    return HeldOutMetrics(mean, TRAINING_OBJECTIVES[config.objective].compute_accuracy(values))

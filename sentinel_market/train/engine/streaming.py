@@ -64,7 +64,7 @@ class StreamedStage(StageModel):
     """A stage with adapters that loads each frozen layer while the one before it computes.
 
     The adapters, the embedding and the head stay on the device. The model's own forward pass runs with stand-ins for
-    the layers: once to learn their arguments, and once more to turn the last layer's output into the stage's.
+    the layers: once to learn their arguments, and once more to run the final norm and the head.
 
     Args:
         group_size: The most microbatches that share one load of the layers. `StageModel` has the other arguments.
@@ -101,7 +101,7 @@ class StreamedStage(StageModel):
             layer.forward = partial(self._call_stand_in, index)
 
     def _load_frozen(self, name: str, precision: Precision) -> Tensor:
-        """Return an empty tensor for a parameter of a layer. Its file is mapped now, so a missing one shows early."""
+        """Return an empty tensor for a parameter of a layer. Mapping its file now finds a missing file early."""
         weight = super()._load_frozen(name, precision)
         return torch.empty(0) if name.startswith(self._layers_prefix) else weight
 
@@ -148,7 +148,7 @@ class StreamedStage(StageModel):
     def _run_group(
         self, group: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
     ) -> list[MicrobatchOutput]:
-        """Run microbatches of which all or none have a backward pass.
+        """Run a group of microbatches. Either all of them have a backward pass, or none has.
 
         A pipeline stage gets a group first without the gradients of its outputs. The host has room for one group's
         layer inputs, so one such group is kept, and any other runs forward again.
@@ -162,7 +162,8 @@ class StreamedStage(StageModel):
             with self.as_reference():
                 references = [state.hidden for state in self._forward_layers(inputs, config, saves_inputs=False)]
         passes = self._pop_kept_passes(inputs) if runs_backward else []
-        passes = passes or self._forward_layers(inputs, config, saves_inputs=runs_backward or keeps)
+        if not passes:
+            passes = self._forward_layers(inputs, config, saves_inputs=runs_backward or keeps)
         results = [
             self._run_head(state, reference, start_gradient, config=config)
             for state, reference, start_gradient in zip(passes, references, start_gradients, strict=True)
@@ -174,7 +175,7 @@ class StreamedStage(StageModel):
         return [self._make_output(state.microbatch, result) for state, result in zip(passes, results, strict=True)]
 
     def _pop_kept_passes(self, microbatches: Sequence[Microbatch]) -> list[_Pass]:
-        """Return the kept passes if they are those of these microbatches. Otherwise drop them, to make room."""
+        """Return the kept passes if they belong to these microbatches. Otherwise drop them, to make room."""
         kept, self._kept = self._kept, []
         is_same = len(kept) == len(microbatches) and all(map(_has_inputs, kept, microbatches))
         return kept if is_same else []
@@ -201,7 +202,8 @@ class StreamedStage(StageModel):
         """Return a layer's input [B, T, ...] as a leaf on the host. A GPU copies it without making Python wait."""
         if self._copy_stream is None:
             return _move(hidden, "cpu")
-        # torch never frees pinned memory, and reuses a block only for the same size. So all inputs get the largest.
+        # torch never frees pinned memory, and reuses a block only for the same size.
+        # So every input gets a block of the largest size.
         num_tokens = min(config.microbatch_size, config.batch_size) * self.section.seq_len
         size = max(hidden.numel(), num_tokens * hidden[0, 0].numel())
         pinned = torch.empty(size, dtype=hidden.dtype, pin_memory=True)[: hidden.numel()].view(hidden.shape)
@@ -232,14 +234,15 @@ class StreamedStage(StageModel):
 
         result = self._call_with(recall, partial(self._compute_result, state.microbatch, config), config)
         if start_gradient is not None:
-            # A tied embedding gets the head's gradient and its own as one sum for each microbatch. So this one waits.
+            # A resident model sums the two gradients of a tied embedding before it accumulates them. To keep that
+            # order, the head's gradient waits in `state.gradients` until the backward pass reaches the embedding.
             in_layers = set(get_layers(self.transformer).parameters())
             sources = [state.hidden, *(weight for weight in self.trained_parameters if weight not in in_layers)]
             state.gradients = _differentiate({result: start_gradient.expand_as(result)}, sources)
         return result.detach()
 
     def _backward_layers(self, passes: Sequence[_Pass], config: TrainingConfig) -> None:
-        """Run all microbatches backward through each layer in turn, and then through all that comes before."""
+        """Run all microbatches backward through each layer in turn, and then through the embedding."""
         with closing(self._stream(self._own_layers[::-1])) as layers:
             for index in layers:
                 for state in passes:
@@ -251,7 +254,7 @@ class StreamedStage(StageModel):
                 torch.autograd.backward(list(state.gradients), list(state.gradients.values()))
 
     def _backward_layer(self, index: int, state: _Pass, config: TrainingConfig) -> None:
-        """Compute a layer again, and turn the gradients of its outputs into those of its inputs and adapters."""
+        """Recompute a layer, and backpropagate from its outputs to its inputs and adapters."""
         hidden = _move(state.inputs.pop(index), self.device, non_blocking=self._copy_stream is not None)
         shared = state.shared_states(index)
         earlier = dict(shared)
@@ -259,6 +262,7 @@ class StreamedStage(StageModel):
         outputs = {}
         if output.requires_grad:
             outputs[output] = state.gradients.pop(state.hidden)
+        # Keys and values that this layer shares with later layers are outputs too.
         for name, leaves in earlier.items():
             for leaf, tensor in zip(leaves, shared[name], strict=True):
                 if tensor is not leaf and leaf in state.gradients:
@@ -269,7 +273,8 @@ class StreamedStage(StageModel):
         others = [value for value in tree_leaves((state.arguments[index], earlier)) if isinstance(value, Tensor)]
         gradients = _differentiate(outputs, [hidden, *others, *weights])
         for weight in weights:
-            if (gradient := gradients.pop(weight, None)) is not None:
+            gradient = gradients.pop(weight, None)
+            if gradient is not None:
                 weight.grad = gradient if weight.grad is None else weight.grad + gradient
         for tensor, gradient in gradients.items():
             state.gradients[tensor] = state.gradients[tensor] + gradient if tensor in state.gradients else gradient
@@ -278,7 +283,8 @@ class StreamedStage(StageModel):
     def _run_layer(self, index: int, state: _Pass, hidden: Tensor, config: TrainingConfig) -> Tensor:
         args, kwargs = state.arguments[index]
         with autocast(self.device, config.precision):
-            # Autocast shares one cast among the uses of a leaf, and a resident layer never gets a leaf.
+            # Autocast shares one cast among the uses of a leaf tensor, which changes the gradient's rounding.
+            # A resident layer never gets a leaf, so this layer gets a clone.
             return self._layer_forwards[index](hidden.clone(), *args, **kwargs)
 
     def _call_with(

@@ -1,4 +1,4 @@
-"""A swarm's round in one process. It has the bits of a network on which the same replicas deliver."""
+"""A swarm's round in one process. It gives the same bits as a network on which the same replicas deliver."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Trainable tokens: a few trained rows that replace those of the frozen embedding and head.
+"""Trainable tokens: trained replacements for a few rows of the frozen embedding and head.
 
 It computes what `trainable_token_indices` of `peft` computes, without a copy of the table.
 """

@@ -47,7 +47,7 @@ from sentinel_market.train.models.base_model import require_base_model
 from sentinel_market.train.models.initialization import make_initial_weights, seeded_normals
 from sentinel_market.train.models.store import add_base_model
 
-# torch gives a tensor of this shape to several threads, and no width of a vector divides its rows.
+# This shape is large enough for torch to use several threads, and its rows are no multiple of any SIMD width.
 _OPERAND_SHAPE: Final = (263, 263)
 _EDGE_VALUES: Final = (0.0, -0.0, 1e-45, -1e-45, 1e-39, 88.5, -87.5, 1e20, 3e38, -3e38, math.inf, -math.inf, math.nan)
 _CONFIG: Final = TrainingConfig(learning_rate=0.01, min_learning_rate=0.001, warmup_steps=2, steps=9)
@@ -210,7 +210,9 @@ class StepCase:
         results: list[Tensor] = []
         for model in reversed(stages):
             outputs, gradient = compute_gradient(model, weights[model.stage], batches.pop(), config=config)
-            results += [*(tensor for output in outputs for tensor in present_tensors(output).values()), gradient]
+            for output in outputs:
+                results += present_tensors(output).values()
+            results.append(gradient)
             if batches:
                 batches[-1] = with_output_gradients(batches[-1], outputs)
         if self.samples:
@@ -246,7 +248,7 @@ def _quantization(bits: int) -> Iterator[Tensor]:
 
 
 def _boundaries(bits: Literal[4, 8]) -> Iterator[Tensor]:
-    """Code tensors with outlier channels and tokens, and with sizes down to subnormal. No block divides their width."""
+    """Encode tensors with outlier channels and tokens, with subnormal values, and with a partial last block."""
     shape = (3, 131, 200)
     activation = normals("activation", *shape) * normals("channels", 200).square() + normals("means", 200)
     activation[:, ::50] *= 512

@@ -39,7 +39,7 @@ def plan_batches(
 ) -> list[list[int]]:
     """Group the indices of prompts of similar length, because a batch is padded to its longest prompt.
 
-    Near the model's `max_length` each prompt runs alone, because a long one would cut the answers of the others.
+    Near the model's `max_length` each prompt runs alone, because a long prompt would cut short the other answers.
     """
     batches: list[list[int]] = []
     for index in sorted(range(len(lengths)), key=lengths.__getitem__):
@@ -54,7 +54,7 @@ def plan_batches(
 
 
 def choose_precision(spec: TrainSpec, device: str) -> Precision:
-    """Return the precision in which a device generates: that of a run that was trained on a GPU, or else its own."""
+    """Return the precision of generation. A CPU uses fp32. A GPU uses bf16, unless the run trained on a GPU in fp32."""
     if is_cpu(device):
         return "fp32"
     return spec.training.precision if spec.compute_class.is_gpu else "bf16"
@@ -106,7 +106,7 @@ class TextGenerator:
 
     Args:
         weights: All trained parameters as one flat vector, with the whole model as a single pipeline stage.
-        source: Whether the data were chats.
+        source: The run's sources, which tell whether its data were chats.
         stop_ids: More tokens that end an answer, besides the tokenizer's own.
         precision: See `choose_precision`.
     """
@@ -185,7 +185,7 @@ class TextGenerator:
             generated = self._answer_batch(model, [prompts[index] for index in batch], max_tokens, temperature)
             answers.update(zip(batch, generated, strict=True))
         del model
-        gc.collect()  # Its modules are reference cycles.
+        gc.collect()  # The model's modules form reference cycles, so only a collection frees its memory.
         return [answers[index] for index in range(len(prompts))]
 
     def _answer_batch(

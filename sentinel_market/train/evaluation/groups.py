@@ -40,13 +40,16 @@ class SampledGroup:
 
 def is_sample_due(spec: TrainSpec, step: int, last_step: int) -> bool:
     """Return whether a step gets a sample. Steps count within the run, and `last_step` had the last sample, or is 0."""
-    return step > last_step and (last_step == 0 or (step - last_step) * _NUM_SAMPLES >= spec.training.steps)
+    if last_step == 0:
+        return step > 0
+    return (step - last_step) * _NUM_SAMPLES >= spec.training.steps
 
 
 def choose_group(prompts: Prompts, completions: Completions, sampling: SamplingSection, *, step: int) -> SampledGroup:
     """Return the group of a step whose rewards differ most. Raises RewardError if its row is malformed."""
     rewards, size = completions.rewards(sampling), sampling.group_size
     scored = {row: reward for row, reward in enumerate(rewards) if reward is not None}
+    # Each group's rows are ranked from worst to best. A group without any reward is represented by its first row.
     ranked = [
         sorted(scored.keys() & range(start, start + size), key=scored.__getitem__) or [start]
         for start in range(0, len(rewards), size)

@@ -51,10 +51,16 @@ class TrainProgress:
         return self.loss if self.reward is None else self.reward
 
     def __str__(self) -> str:
-        value = "" if self.value is None else f"  {_describe_value(self)}"
-        time_left = f"  {format_duration(self.seconds_left)} left" if self.seconds_left else ""
-        state = self.wait or ("stalled" if self.is_stalled else "")
-        return f"step {self.step}/{self.steps}{value}{f'  {state}' if state else time_left}"
+        line = f"step {self.step}/{self.steps}"
+        if self.value is not None:
+            line += f"  {_describe_value(self)}"
+        if self.wait:
+            line += f"  {self.wait}"
+        elif self.is_stalled:
+            line += "  stalled"
+        elif self.seconds_left:
+            line += f"  {format_duration(self.seconds_left)} left"
+        return line
 
 
 def add_metrics(
@@ -65,7 +71,8 @@ def add_metrics(
     Args:
         metrics: The metrics of each step, by the number of this run's steps before it.
     """
-    before, newest = spec.start.steps, metrics[max(metrics)] if metrics else {}
+    before = spec.start.steps
+    newest = metrics[max(metrics)] if metrics else {}
     points = sorted(held_out, key=lambda point: point.steps)
     progress = replace(progress, held_out=tuple(replace(point, steps=before + point.steps) for point in points))
     if spec.training.sampling is None:

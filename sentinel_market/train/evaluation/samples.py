@@ -19,7 +19,7 @@ from sentinel_market.utils.errors import ConfigError
 SAMPLES_SHOWN: Final = 3
 """How many prompts are shown with their answers before and after training."""
 _MAX_TEXT_TOKENS: Final = 64
-"""A plain text has no end that a sample should reach."""
+"""The length of a sample of plain text, which has no natural end."""
 _MAX_WEIGHTS_ON_CPU: Final = 10**9
 """With a larger model, even a few answers keep the user waiting for many minutes."""
 
@@ -52,17 +52,23 @@ def choose_answered(model: ModelSection, samples: Sequence[Sample], options: Tra
 
 def choose_varied(references: Sequence[str], count: int) -> list[int]:
     """Return the indices of `count` reference answers. An answer is repeated only if there are too few others."""
-    first = {reference: index for index, reference in reversed(list(enumerate(references)))}
-    return sorted(range(len(references)), key=lambda index: first[references[index]] != index)[:count]
+
+    def is_repeat(index: int) -> bool:
+        return references.index(references[index]) < index
+
+    return sorted(range(len(references)), key=is_repeat)[:count]
 
 
 def max_answer_tokens(spec: TrainSpec, samples: Sequence[Sample], options: TrainOptions) -> int:
     """Return the limit on an answer. An untrained model does not stop, so the default follows from the references."""
     if spec.training.sampling is not None:
         return spec.training.sampling.max_tokens
+    if options.max_tokens:
+        return options.max_tokens
+    if not any(sample.has_prompt for sample in samples):
+        return _MAX_TEXT_TOKENS
     longest = max(sample.num_answer_tokens for sample in samples)
-    default = longest + longest // 2 + 8 if any(sample.has_prompt for sample in samples) else _MAX_TEXT_TOKENS
-    return options.max_tokens or default
+    return longest + longest // 2 + 8
 
 
 def require_answer_memory(spec: TrainSpec, samples: Sequence[Sample], options: TrainOptions) -> int:
@@ -76,7 +82,8 @@ def require_answer_memory(spec: TrainSpec, samples: Sequence[Sample], options: T
 
 def can_score(grader: Grader, sample: Sample) -> bool:
     """Return whether a metric can read one of a sample's reference answers, or needs none."""
-    return not all(check_reference(grader.reward, reference) for reference in sample.row.references or [""])
+    problems = (check_reference(grader.reward, reference) for reference in sample.row.references or [""])
+    return not all(problems)
 
 
 def check_metrics(model: ModelSection, samples: Sequence[Sample], options: TrainOptions) -> list[str]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import logging
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from statistics import fmean
@@ -36,6 +36,7 @@ from sentinel_market.train.output.weights import flatten_tensors, trained_tensor
 from sentinel_market.train.rewards.grading import Grader, load_graders
 from sentinel_market.train.rewards.inputs import Completion
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.text import format_count
 
 log = logging.getLogger(__name__)
 
@@ -66,6 +67,7 @@ def evaluate_result(
     *,
     start_blobs: Sequence[bytes] = (),
     graders: Sequence[Grader] = (),
+    announce: Callable[[str], None] = log.info,
 ) -> list[AnswerComparison]:
     """Answer held-out prompts with the model before and after a run, and score the answers with `options.metrics`.
 
@@ -76,6 +78,7 @@ def evaluate_result(
         samples: The held-out examples of its plan.
         start_blobs: The checkpoint from which it started, if that is not the base model.
         graders: Its rewards, which score the answers too.
+        announce: It gets a line for the user before the answers are generated, which can take minutes.
 
     Returns:
         The answers. Without metrics there are only a few, and none if they would take long, need a download of the
@@ -95,8 +98,11 @@ def evaluate_result(
             raise
         log.info("The sample answers are skipped, because %s.", error)
         return []
-    if not samples or (not options.metrics and missing_disk_bytes(record.model)):
+    if not samples:
         return []
+    if not options.metrics and missing_disk_bytes(record.model):
+        return []  # A few sample answers are not worth downloading the base model.
+    announce(f"Answering {format_count(len(samples), 'held-out prompt')} before and after training ...")
 
     device, max_tokens = answer_device(options), max_answer_tokens(record.spec, samples, options)
     prompts = [sample.prompt_tokens for sample in samples]
@@ -108,9 +114,12 @@ def evaluate_result(
     try:
         for name, grader in (_by_name(graders) | metric_graders).items():
             indices = [index for index, sample in enumerate(samples) if can_score(grader, sample)]
+            if not indices:
+                continue
             rows = [samples[index].row for index in indices]
-            scores = [grader.score(rows, [answers[index] for index in indices]) for answers in (before, after) if rows]
-            for index, first, second in zip(indices, *scores, strict=True):
+            scores_before = grader.score(rows, [before[index] for index in indices])
+            scores_after = grader.score(rows, [after[index] for index in indices])
+            for index, first, second in zip(indices, scores_before, scores_after, strict=True):
                 if first is not None and second is not None:
                     comparisons[index].scores[name] = first, second
         metrics = tuple(_average(name, grader.reward, comparisons) for name, grader in metric_graders.items())
@@ -131,7 +140,8 @@ def _starting_model(record: RunRecord, start_blobs: Sequence[bytes], device: str
     model = record.spec.model
     tokenizer = load_tokenizer(resolve_model(record.model)[1], record.source.chat_template)
     require_base_model(model)
-    if blobs := start_blobs[:-1]:  # The last one is the manifest.
+    blobs = start_blobs[:-1]  # The last blob is the manifest.
+    if blobs:
         stages = [checkpoint.weights for checkpoint in decode_checkpoints(model, blobs)]
         weights = flatten_tensors(model, trained_tensors(model, stages))
     else:
@@ -147,7 +157,9 @@ def _by_name(graders: Sequence[Grader]) -> dict[str, Grader]:
     named: dict[str, Grader] = {}
     for number, grader in enumerate(graders, 1):
         name = grader.reward.name if grader.reward.is_python else str(replace(grader.reward, weight=1.0))
-        named[name if named.get(name, grader) == grader else f"{name} {number}"] = grader
+        if name in named and named[name] != grader:
+            name = f"{name} {number}"
+        named[name] = grader
     return named
 
 
@@ -167,6 +179,7 @@ def _average(name: str, metric: Reward, comparisons: Sequence[AnswerComparison])
     if not scored:
         return TaskMetric(name=name, examples=0, before=0.0, after=0.0)
     before, after = zip(*(item.scores[name] for item in scored), strict=True)
+    # The majority baseline is the score of a model that always gives the most common reference answer.
     most_common = max(Counter(item.expected for item in scored).values())
     majority = most_common / len(scored) if most_common > 1 and metric.needs_reference else 0.0
     return TaskMetric(name=name, examples=len(scored), before=fmean(before), after=fmean(after), majority=majority)

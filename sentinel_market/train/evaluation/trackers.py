@@ -96,7 +96,8 @@ def _open_wandb(spec: TrainSpec, run_name: str) -> _Tracker:
     # By default wandb uploads the terminal's output, which shows samples of the data.
     settings = wandb.Settings(console="off", x_disable_stats=True, x_disable_meta=True)
     config: dict[str, Any] = {"model": spec.model.name, **asdict(spec.training)}
-    if sampling := spec.training.sampling:  # A function's source can hold a secret.
+    sampling = spec.training.sampling
+    if sampling:  # A function's source can hold a secret.
         config["sampling"]["rewards"] = list(map(str, sampling.rewards))
     run = wandb.init(name=run_name, config=config, settings=settings)
     run.define_metric("*", step_metric="step")  # Held-out losses arrive late, and wandb's own step cannot go back.

@@ -19,7 +19,7 @@ from sentinel_market.utils.text import escape_controls
 
 
 def inherit_options(options: TrainOptions, adapter: Adapter, model_name: str, store: RunStore | None) -> TrainOptions:
-    """Return the options with the revision and the form of the adapter's base model, unless they give others.
+    """Fill in the revision and the quantization of the adapter's base model, where the options leave them open.
 
     Only the user's own runs pass on a revision, because anybody can add one to a repository with a pull request.
     """
@@ -27,7 +27,8 @@ def inherit_options(options: TrainOptions, adapter: Adapter, model_name: str, st
         return options
     base = adapter.spec.model
     is_own = store is not None and store.read_source(adapter.spec) is not None
-    if options.revision is None and is_own and base.is_on_hub and base.name == model_name:
+    is_same_repository = base.is_on_hub and base.name == model_name
+    if options.revision is None and is_own and is_same_repository:
         options = replace(options, revision=base.revision)
     if options.quantization is None and base.quantization == "nf4":
         options = replace(options, quantization="nf4")
@@ -35,7 +36,7 @@ def inherit_options(options: TrainOptions, adapter: Adapter, model_name: str, st
 
 
 def require_same_settings(asked: ModelSection, fitted: ModelSection, options: TrainOptions) -> None:
-    """Raise ConfigError if the options ask for a model that differs from the one that the adapter fits."""
+    """Raise ConfigError if an option contradicts the adapter's LoRA settings, which `fitted` has."""
     for name in ("method", "lora_rank", "lora_alpha", "target_modules", "trainable_tokens"):
         if getattr(options, name) is not None and getattr(asked, name) != getattr(fitted, name):
             raise ConfigError(f"{name} is set by the adapter and cannot be {getattr(options, name)}; remove it")
@@ -60,12 +61,14 @@ def list_warnings(
             f"The adapter was trained on other weights ({escape_controls(base[:200])}), and may not work with this "
             "base model."
         )
-    if options.revision is None and base == fitted.name and revision and revision != fitted.revision:
+    names_other_revision = base == fitted.name and revision not in (None, "", fitted.revision)
+    if names_other_revision and options.revision is None:
         warnings.append(
             f"The adapter names the revision {revision!a:.100} of its base model, which this run does not use. If "
             "you trust that revision, pass it with --revision."
         )
-    if missing := set(untrained_tokens) - set(fitted.trainable_tokens):
+    missing = set(untrained_tokens) - set(fitted.trainable_tokens)
+    if missing:
         warnings.append(
             f"Neither the model nor the adapter has learned the end-of-turn token {min(missing)}, so answers may not "
             "stop. Merge the adapter first, and pass the merged folder as the model."

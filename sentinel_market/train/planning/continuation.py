@@ -88,7 +88,9 @@ def prepare_continuation(
     inherited = _inherit_values(earlier, measure_shape(corpus, spec.training.objective), options_class)
     for name, value in changes.items():
         is_fixed = get_options(options_class)[name].inherit == "fixed" or (sampling and name == "max_tokens")
-        if is_fixed and _as_list(value) not in (_as_list(inherited.get(name)), earlier.source.options.get(name)):
+        # The user may repeat a fixed option, either as it was resolved or as it was first given.
+        earlier_values = (_as_list(inherited.get(name)), earlier.source.options.get(name))
+        if is_fixed and _as_list(value) not in earlier_values:
             raise ConfigError(
                 escape_controls(f"{name} cannot become {value!r:.80} in a continued run; remove it, ")
                 + "or start a new run with --adapter"
@@ -98,7 +100,7 @@ def prepare_continuation(
     if "objective_args" in changes:
         changes["objective_args"] = spec.training.objective_args | changes["objective_args"]
     if changes.get("learning_rate") is not None:
-        del inherited["min_learning_rate"]
+        del inherited["min_learning_rate"]  # Its default follows the new peak.
     options = options_class(**inherited | _plan_schedule(earlier, changes) | changes)
 
     graders = load_graders(options.rewards)
@@ -108,6 +110,7 @@ def prepare_continuation(
     if options.metrics or not has_local_shards(corpus):
         samples = prepare_again(spec, earlier.source, reference_adapter=corpus.reference_adapter).held_out
     request = make_request(spec.model, corpus, earlier.data, options=options, sampling=sampling)
+    uses_saved_code = any(grader.reward.is_python and not grader.function for grader in graders)
     return PreparedRun(
         request=replace(request, start=earlier.start),
         source=replace(earlier.source, options=get_inheritable(options) | _fixed_values(earlier, options_class)),
@@ -115,7 +118,7 @@ def prepare_continuation(
         start_blobs=earlier.blobs,
         samples=tuple(samples),
         graders=graders,
-        warnings=(_SAVED_CODE,) if any(grader.reward.is_python and not grader.function for grader in graders) else (),
+        warnings=(_SAVED_CODE,) if uses_saved_code else (),
     )
 
 
@@ -160,8 +163,11 @@ def _fixed_values(earlier: EarlierRun, options_class: type[TrainOptions]) -> dic
 def _flatten(section: Any) -> dict[str, Any]:
     """Return the fields of a spec and of its sections by name. In a conflict, the outer field wins."""
     own = {item.name: getattr(section, item.name) for item in fields(section)}
-    nested = [_flatten(value) for value in own.values() if is_dataclass(value)]
-    return {name: value for values in (*nested, own) for name, value in values.items()}
+    nested: dict[str, Any] = {}
+    for value in own.values():
+        if is_dataclass(value):
+            nested |= _flatten(value)
+    return nested | own
 
 
 def _as_list(value: Any) -> Any:
@@ -171,7 +177,8 @@ def _as_list(value: Any) -> Any:
 def _plan_schedule(earlier: EarlierRun, changes: Mapping[str, Any]) -> dict[str, int]:
     """Return the steps and the warmup, which must fit into the steps of both runs."""
     training, steps_done = earlier.spec.training, earlier.start.steps
-    if "epochs" in changes and "steps" not in changes:  # It is only known that the new run has a step.
+    if "epochs" in changes and "steps" not in changes:
+        # The planner turns the epochs into steps later. Here it is only certain that there will be at least one.
         return {"warmup_steps": min(training.warmup_steps, steps_done + 1)}
     steps = changes.get("steps") or earlier.spec.start.steps + training.steps - steps_done
     if steps == 0:

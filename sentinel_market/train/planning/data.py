@@ -1,4 +1,4 @@
-"""Tokenizes a dataset for a model, and tokenizes that of an earlier run again if no copy was kept."""
+"""Tokenizes a dataset for a model, and tokenizes an earlier run's dataset again if no copy was kept."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ def rebuild_data(spec: TrainSpec, source: RunSources) -> bytes:
 
 
 def prepare_again(spec: TrainSpec, source: RunSources, *, reference_adapter: Tensor | None) -> PreparedData:
-    """Like `rebuild_data`, but also return the held-out samples. `reference_adapter` is that of the run's corpus."""
+    """Like `rebuild_data`, but also return the held-out samples. `reference_adapter` comes from the run's corpus."""
     model, folder = resolve_model(spec.model if spec.model.is_on_hub else replace(spec.model, name=source.model))
     try:
         prepared = prepare_data(

@@ -22,9 +22,9 @@ _MIN_STEPS: Final = 24
 """A model learns little from fewer updates, so a small data set gets small steps."""
 _MIN_STEPS_WHEN_ENLARGED: Final = 50
 _MIN_STEPS_WHEN_BUSY: Final = 200
-"""Over this many steps a GPU idles for a few minutes at most, which is not worth giving up updates for."""
+"""A batch that grows to keep a GPU busy leaves at least this many steps. A shorter run idles only for minutes."""
 _MAX_SWARM_GROWTH: Final = 8
-"""A swarm's batch is that of all replicas together, so a model soon learns less from a larger one."""
+"""The largest factor by which a replica's batch grows. The batches add up, and a huge global batch learns less."""
 _MICROBATCH_TOKENS: Final = 1024
 """On a CPU a larger microbatch needs more memory, and is hardly faster."""
 _PORTABLE_MICROBATCH_TOKENS: Final = 2048
@@ -34,7 +34,7 @@ OVERHEAD_SHARE: Final = 0.1
 _MAX_EVALUATIONS: Final = 10
 _MAX_EVAL_SEQUENCES: Final = 64
 _MIN_EVAL_PROMPTS: Final = 32
-"""A reward is often only 0 or 1, so the mean of fewer says little."""
+"""A reward is often only 0 or 1, so a mean over fewer prompts says little."""
 
 
 def choose_microbatch_size(workload: Workload) -> int:
@@ -56,7 +56,8 @@ def choose_batch_size(workload: Workload, data: DataShape, options: TrainOptions
         ConfigError: The examples of `options.batch_size` fill more sequences than a step may have.
     """
     if options.batch_size is not None:
-        if (given := data.sequences_for(options.batch_size)) > MAX_BATCH_SIZE:
+        given = data.sequences_for(options.batch_size)
+        if given > MAX_BATCH_SIZE:
             most = data.examples_in(MAX_BATCH_SIZE)
             raise ConfigError(f"--batch-size {options.batch_size} is too large for one step; use at most {most}")
         return given

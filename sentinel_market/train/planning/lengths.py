@@ -38,10 +38,15 @@ def measure_lengths(spec: TrainSpec, train: Tensor, validation: Tensor) -> DataS
     flops = np.array([float(forward_flops(spec.model, length)) for length in range(spec.model.seq_len + 1)])
 
     def measure(batches: NDArray[np.int64], microbatch_size: int, window: int) -> int:
-        """Pad the microbatches of these lengths [n, B], and return the mean length of the dearest `window` rows."""
+        """Pad the microbatches of these lengths [n, B], and return the mean length in the costliest window.
+
+        A window is `window` consecutive rows.
+        """
         columns = np.arange(batches.shape[1])
+        # Each row gets the length of the longest row in its microbatch.
         padded = np.maximum.reduceat(batches, columns[::microbatch_size], axis=1)[:, columns // microbatch_size]
-        totals, window = np.cumsum(np.append(0.0, flops[padded])), min(window, padded.size)
+        totals = np.cumsum(np.append(0.0, flops[padded]))
+        window = min(window, padded.size)
         highest = (totals[window:] - totals[:-window]).max() / window
         return int(np.searchsorted(flops, highest * (1 - 1e-6)))  # The margin is for rounding errors.
 
@@ -60,5 +65,6 @@ def require_true_lengths(spec: TrainSpec, corpus: Corpus) -> None:
     """Raise ConfigError if the run reads longer sequences than its spec states."""
     measured = measure_lengths(spec, corpus.train.lengths(), corpus.validation.lengths())
     for name in ("mean_length", "held_out_length"):
-        if 0 < (stated := getattr(spec.data, name)) < (length := getattr(measured, name)):
+        stated, length = getattr(spec.data, name), getattr(measured, name)
+        if 0 < stated < length:  # A stated length of 0 means full sequences.
             raise ConfigError(f"the {name} of the sequences that it reads is {length}, and it states {stated}")

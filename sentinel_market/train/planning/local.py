@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, replace
 from functools import cache, partial
-from itertools import product
+from itertools import tee
 
 import torch
 
@@ -166,12 +166,17 @@ def _choose_spec(
         )
 
     drafts = draft_specs(workload, options, write=write, fit=partial(_fit, hardware=hardware))
-    specs = list(drafts) if training is None else [write(workload)]
-    for may_stream, spec in product((False, True), specs):
-        plans = list_local_plans(spec, on_gpu=hardware.has_gpu)[: None if may_stream else 1]
-        memory = choose_memory_plan(plans, host_bytes=hardware.host_bytes, device_bytes=hardware.gpu_bytes)
-        if (shortage := find_memory_shortage(spec, memory, hardware)) is None:
-            return spec, memory
+    # Drafts are made on demand, because each one measures the data's lengths, and the first usually fits.
+    resident_specs, streamed_specs = tee(drafts if training is None else [write(workload)])
+    for may_stream, specs in ((False, resident_specs), (True, streamed_specs)):
+        for spec in specs:
+            plans = list_local_plans(spec, on_gpu=hardware.has_gpu)
+            if not may_stream:
+                plans = plans[:1]
+            memory = choose_memory_plan(plans, host_bytes=hardware.host_bytes, device_bytes=hardware.gpu_bytes)
+            shortage = find_memory_shortage(spec, memory, hardware)
+            if shortage is None:
+                return spec, memory
     assert shortage is not None
     raise ConfigError(f"this machine has {shortage.reason}; {shortage.way_out}")
 
@@ -184,9 +189,10 @@ def _fit(spec: TrainSpec, hardware: Hardware) -> Workload:
 def _estimate_seconds(workload: Workload, spec: TrainSpec) -> float:
     training = spec.training
     stage_seconds = max(workload.compute_seconds(training.batch_size), disk_seconds(workload.streaming))
-    # The CPU quantizes and merges each of a swarm's updates, and takes one more optimizer step in each round.
-    host_seconds = workload.optimizer_seconds() * (1 + spec.is_swarm / spec.parallelism.replicas) / training.local_steps
-    step_seconds = stage_seconds + workload.inner_seconds(workload.hardware) + host_seconds
-    stepping = spec.parallelism.stages * training.steps * step_seconds
+    step_seconds = stage_seconds + workload.inner_seconds(workload.hardware)
+    # Each update costs the CPU about one optimizer step, and so does each merge.
+    num_updates = training.steps // training.local_steps
+    host_seconds = (num_updates + spec.num_merges) * workload.optimizer_seconds()
+    stepping = spec.parallelism.stages * (training.steps * step_seconds + host_seconds)
     evaluation = workload.evaluation_seconds(training, workload.hardware, stage_seconds=stage_seconds)
     return stepping + count_evaluations(training) * evaluation

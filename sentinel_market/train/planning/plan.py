@@ -101,7 +101,7 @@ class PreparedRun:
         data: The tokenized data, as a `Corpus` file.
         start_blobs: The checkpoint from which the run starts, with its manifest last.
         adapter: The adapter from which the run starts, if any.
-        report: The report on the data. It is None if the data is that of an earlier run.
+        report: The report on the data. It is None if the data comes from an earlier run.
         samples: Held-out prompts with their answers. A continued run has them only for its metrics.
         graders: The rewards with the user's own functions, which a local run calls.
     """

@@ -61,7 +61,8 @@ def prepare_run(
     model, folder = resolve_model(ModelSection(name=model_name, revision=options.revision or "", method="full"))
     pretrained = has_weights(model)
     model = _apply_model_options(model, options, name=model_name, pretrained=pretrained)
-    model = replace(model, digest=model.digest or (PENDING_DIGEST if pretrained else ""))
+    if pretrained and not model.digest:
+        model = replace(model, digest=PENDING_DIGEST)
     require_trainable(model, given_or(options.stages, 1))
 
     tokenizer = load_tokenizer(folder)
@@ -152,7 +153,7 @@ def complete_plan(run: PreparedRun, spec: TrainSpec) -> TrainPlan:
     require_trainable_spec(spec)
     _require_callable_rewards(run, spec)
     options = run.request.options
-    if run.adapter is not None:  # Its files depend on the number of stages.
+    if run.adapter is not None:  # The first checkpoint is made only now, because it depends on the number of stages.
         run = replace(run, start_blobs=adapters.make_start_blobs(spec, run.adapter))
         spec = replace(spec, start=StartSection(checkpoint=digest_blob(run.start_blobs[-1])))
     warnings = [*run.warnings, *check_metrics(spec.model, run.samples, options)]
@@ -198,7 +199,10 @@ def _apply_model_options(model: ModelSection, options: TrainOptions, *, name: st
 
 def _require_callable_rewards(run: PreparedRun, spec: TrainSpec) -> None:
     functions = [grader.function for grader in run.graders if grader.function is not None]
-    if functions and (rows := read_corpus(spec, run.data).train.reward_rows) is not None:
+    if not functions:
+        return
+    rows = read_corpus(spec, run.data).train.reward_rows
+    if rows is not None:
         row = RewardRow.from_bytes(*rows.take([0]))  # Each row has all columns.
         for function in functions:
             require_parameters(function, row, description=read_source(function).describe())

@@ -28,7 +28,9 @@ def plan_sampling(
     folder: Path,
     graders: Sequence[Grader],
 ) -> SamplingSection | None:
-    """Return how a run samples, or None if its objective does not. It stops at the tokens at which its result will.
+    """Return how a run samples, or None if its objective does not.
+
+    Sampling uses the same stop tokens as generation with the trained model.
 
     Args:
         folder: The folder of the model's tokenizer.

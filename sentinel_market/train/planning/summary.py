@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import textwrap
 from collections.abc import Mapping, Sequence
 from typing import Final
@@ -52,11 +51,11 @@ def _describe_model(plan: TrainPlan) -> list[str]:
     parameters = get_meta_model(model).named_parameters()
     num_parameters = sum(weight.numel() for key, weight in parameters if ".lora_" not in key)
     trained = f"LoRA adapters of rank {model.lora_rank}" if model.method == "lora" else "all weights"
+    if not model.is_pretrained and not spec.start.steps:
+        trained += ", from a random initialization"
     sentences = [
         f"{plan.source.model or model.name}, {num_parameters / 1e6:,.1f} million parameters",
-        f"Trains {trained}."
-        if model.is_pretrained or spec.start.steps
-        else f"Trains {trained}, from a random initialization.",
+        f"Trains {trained}.",
     ]
     if model.target_modules:
         sentences.append(f"Target modules: {', '.join(model.target_modules)}.")
@@ -77,13 +76,14 @@ def _describe_training(spec: TrainSpec, shape: DataShape) -> list[str]:
     examples = format_count(shape.examples_in(training.batch_size), "example")
     if shape.examples_in(training.batch_size) > training.batch_size:
         examples = f"about {examples}, packed into {format_count(training.batch_size, 'sequence')}"
-    if sampling := training.sampling:
+    sampling = training.sampling
+    if sampling:
         examples = f"{format_count(training.rows_per_step, 'prompt')} with {sampling.group_size} completions each"
     epochs = training.steps * training.rows_per_step / shape.sequences
     read = f"{epochs:.1f} epochs" if epochs >= 0.995 else f"{100 * epochs:.2g} % of an epoch"
     sentences = [f"{format_count(training.steps, 'step')} of {examples} ({read})."]
-    if spec.is_swarm:
-        sentences.append(_describe_swarm(spec))
+    if spec.num_merges:
+        sentences.append(_describe_merges(spec))
     if training.objective != DEFAULT_OBJECTIVE:
         sentences.append(f"The objective is {training.describe_objective()}.")
     if sampling:
@@ -96,12 +96,12 @@ def _describe_training(spec: TrainSpec, shape: DataShape) -> list[str]:
     return sentences
 
 
-def _describe_swarm(spec: TrainSpec) -> str:
+def _describe_merges(spec: TrainSpec) -> str:
     training = spec.training
     num_updates = training.steps // training.local_steps
     num_replicas = min(spec.parallelism.replicas, num_updates)  # A short job has no update for the others.
     share = f"{num_replicas} replicas share them" if num_replicas > 1 else "One replica computes them"
-    rounds = format_count(math.ceil(num_updates / num_replicas), "round")
+    rounds = format_count(spec.num_merges, "round")
     steps = "one synchronous step" if training.local_steps == 1 else f"{training.local_steps:,} local steps"
     return f"{share} in {rounds} of {steps} each. The global batch is {num_replicas * training.batch_size:,} sequences."
 

@@ -1,7 +1,7 @@
 """Chooses the tokens whose rows of the embedding and the head are trained together with the adapters.
 
 A base model may never have seen the token that ends a turn in its chat template. Its row of the head is then almost
-that of other unused tokens, so LoRA alone cannot make the model prefer it, and the tuned model never stops.
+equal to the rows of other unused tokens. LoRA alone cannot make the model prefer it, so the tuned model never stops.
 """
 
 from __future__ import annotations
@@ -22,14 +22,16 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 TWIN_DISTANCE: Final = 0.2
-"""A row is untrained if another lies within this share of its norm. Unrelated rows are about 1 apart."""
+"""A row is untrained if another row lies within this share of its norm. Unrelated rows are about 1 apart."""
 _NUM_NEIGHBOURS: Final = 16
 
 
 def choose_trainable_tokens(
     model: ModelSection, tokenizer: PreTrainedTokenizerBase, corpus: Corpus, named: Sequence[str] | None
 ) -> tuple[int, ...]:
-    """Return the ids of the named tokens, or with None that of an untrained end-of-turn token that the data teaches.
+    """Return the ids of the named tokens.
+
+    If `named` is None, return the end-of-turn token, provided that it is untrained and the data has it as a target.
 
     Args:
         model: A model from `resolve_model`. Only a few rows of its head are downloaded.
@@ -39,10 +41,12 @@ def choose_trainable_tokens(
         HubUnreachableError: The hub does not answer.
     """
     if named is not None:
-        if (count := len(set(named))) > MAX_TRAINABLE_TOKENS:
+        count = len(set(named))
+        if count > MAX_TRAINABLE_TOKENS:
             raise ConfigError(f"--trainable-tokens names {count} tokens; name at most {MAX_TRAINABLE_TOKENS}")
         vocabulary = tokenizer.get_vocab()
-        if unknown := set(named) - vocabulary.keys():
+        unknown = set(named) - vocabulary.keys()
+        if unknown:
             raise ConfigError(f"{min(unknown)!r:.60} is not a token of {model.name}; spell it as in tokenizer.json")
         return tuple(sorted({vocabulary[name] for name in named}))
     token = Encoder(tokenizer).end_of_answer_id
@@ -64,7 +68,7 @@ def is_untrained(model: ModelSection, token: int, special_tokens: Sequence[int])
 
 
 def measure_twin_distance(model: ModelSection, token: int, special_tokens: Sequence[int]) -> float:
-    """Return the distance from a token's row of the head to the nearest special one, as a share of the row's norm."""
+    """Return the distance from a token's row of the head to the nearest special row, as a share of the row's norm."""
     nearest_ids = sorted(special_tokens, key=lambda other: abs(other - token))[:_NUM_NEIGHBOURS]
     # The last row often only pads the table, and is then untrained too.
     neighbours = [

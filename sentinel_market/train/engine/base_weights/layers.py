@@ -3,8 +3,8 @@
 Such a layer decodes a chunk of its matrix at a time, in the forward pass and again in the backward pass. So a base
 model of 16 or 4 bits is never copied to fp32, and still gives the results of its fp32 copy.
 
-In the portable class, `_ExactLinear` also rounds each chunk for an exact product. Here `scales` always means those of
-a 4-bit format. The scales of that rounding are in `_Rounding`.
+In the portable class, `_ExactLinear` also rounds each chunk for an exact product. In this module, `scales` always
+means the scales of a 4-bit format. The scales of the portable class are in `_Rounding`.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def decode_on_use(model: nn.Module) -> None:
 def use_exact_products(model: Any) -> None:
     """Make the frozen matrices of a model, and its head, compute in the portable class. Call `decode_on_use` first."""
     head = model.get_output_embeddings()
-    head.forward = partial(_project, head)  # Also a head that trains needs centering.
+    head.forward = partial(_project, head)  # The head needs centering, even if it is trained.
     for layer in model.modules():
         if isinstance(layer, nn.Linear | Conv1D) or is_experts(layer):
             setattr(layer, _ROUNDINGS, defaultdict(partial(_Rounding, is_centered=layer is head)))
@@ -73,9 +73,11 @@ def project_expert(experts: nn.Module, name: str, index: int, inputs: Tensor) ->
 
 
 def _get_matrix(layer: Any, name: str) -> tuple[Tensor, Tensor | None]:
-    """Return a matrix [..., out, in] and None, or its codes and its scales."""
+    """Return the codes and the scales of a 4-bit matrix. Any other matrix is returned as [..., out, in], with None."""
     weight, scales = getattr(layer, name), getattr(layer, name + SCALES_SUFFIX, None)
-    return (weight.mT if scales is None and is_transposed(layer) else weight), scales
+    if scales is None and is_transposed(layer):
+        return weight.mT, None
+    return weight, scales
 
 
 def _get_rounding(layer: Any, key: object) -> _Rounding | None:
@@ -108,7 +110,7 @@ class _DecodingLinear(torch.autograd.Function):
         chunks = _chunks(weight, inputs.shape[-1])
         if len(chunks) == 1:
             return functional.linear(inputs, _decode(weight, scales, chunks[0], inputs.dtype))
-        # Parts that were kept until a concatenation would lie between the decoded chunks, and fragment the heap.
+        # The output is allocated once. Collecting parts for `torch.cat` would fragment the heap.
         outputs = inputs.new_empty((*inputs.shape[:-1], len(weight)))
         for rows in chunks:
             outputs[..., rows] = functional.linear(inputs, _decode(weight, scales, rows, inputs.dtype))
@@ -129,7 +131,7 @@ class _DecodingLinear(torch.autograd.Function):
 
 @dataclass
 class _Rounding:
-    """The scales with which the portable class rounds a frozen matrix, for each direction. Its first use finds them.
+    """The scales with which the portable class rounds a frozen matrix, for each direction, cached at first use.
 
     Attributes:
         is_centered: Whether the backward pass subtracts the mean row from the matrix. A head needs that, because
@@ -147,7 +149,9 @@ class _ExactLinear(torch.autograd.Function):
 
     @staticmethod
     def forward(context: Any, inputs: Tensor, weight: Tensor, scales: Tensor | None, rounding: _Rounding) -> Tensor:
-        context.rounding = rounding = _Rounding(rounding.is_centered) if weight.requires_grad else rounding
+        if weight.requires_grad:  # A trained matrix changes with each step, so its scales cannot be cached.
+            rounding = _Rounding(rounding.is_centered)
+        context.rounding = rounding
         context.save_for_backward(weight, scales, inputs if weight.requires_grad else None)
         width = inputs.shape[-1]
         with _disable_current_modes():
@@ -164,7 +168,8 @@ class _ExactLinear(torch.autograd.Function):
 
     @staticmethod
     def backward(context: Any, gradient: Tensor) -> tuple[Tensor, Tensor | None, None, None]:
-        (weight, scales, inputs), rounding = context.saved_tensors, context.rounding
+        weight, scales, inputs = context.saved_tensors
+        rounding = context.rounding
         width = weight.shape[1] if scales is None else 2 * weight.shape[1]
         with _disable_current_modes():
             rows = gradient.reshape(-1, len(weight))
@@ -185,7 +190,7 @@ class _ExactLinear(torch.autograd.Function):
 
 
 def _count_columns(num_terms: int, device: torch.device) -> int:
-    """Return the columns of a block in a product with this many terms. No block of 4 bits is divided."""
+    """Return how many columns to decode at once in a product with this many terms: a multiple of `NF4_BLOCK`."""
     columns = max_decoded_elements(device.type) // min(num_terms, products.MAX_TERMS)
     return max(1, columns // NF4_BLOCK) * NF4_BLOCK
 

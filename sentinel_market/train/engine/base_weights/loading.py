@@ -40,7 +40,8 @@ def load_frozen(model: ModelSection, name: str, *, device: torch.device, precisi
     weight = load_base_weight(model, name)
     layer = get_meta_model(model).get_submodule(name.rpartition(".")[0])
     is_matrix = weight.ndim == 2 and isinstance(layer, MATRIX_LAYERS)
-    if not (is_matrix or (weight.ndim == 3 and is_experts(layer))):
+    is_expert_stack = weight.ndim == 3 and is_experts(layer)
+    if not (is_matrix or is_expert_stack):
         return weight.float()
     keeps_type = device.type == "cpu" or precision == "fp32" or isinstance(layer, nn.Embedding)
     return weight if keeps_type else weight.to(DTYPES[precision])

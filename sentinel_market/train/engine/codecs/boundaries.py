@@ -117,7 +117,8 @@ class BlockCodec(BoundaryCodec):
         return codes
 
     def _encode_tokens(self, tokens: Floats) -> Bytes:
-        if padding := -tokens.shape[1] % BLOCK_CHANNELS:
+        padding = -tokens.shape[1] % BLOCK_CHANNELS
+        if padding:
             tokens = np.pad(tokens, ((0, 0), (0, padding)))
         blocks = tokens.reshape(-1, BLOCK_CHANNELS)
         scales = np.empty(len(blocks), dtype=np.float32)
@@ -176,8 +177,9 @@ class CentredCodec(BlockCodec):
     def decode(self, codes: Tensor, shape: Shape) -> Tensor:
         outliers, numbers = _read_centring(codes, shape)
         tokens = self._decode_tokens(codes.numpy()[centring_bytes(shape) :], shape)
-        tokens *= numbers[1]
-        tokens += numbers[0]
+        mean, divisor = numbers[:2]
+        tokens *= divisor
+        tokens += mean
         tokens[outliers] = numbers[2:]
         return torch.from_numpy(tokens).reshape(shape)
 
@@ -185,7 +187,9 @@ class CentredCodec(BlockCodec):
         codes = require_tensor(codes, name, (centring_bytes(shape) + block_bytes(shape, self.bits),), dtype=torch.uint8)
         super().require_valid(codes[centring_bytes(shape) :], name, shape)
         outliers, numbers = _read_centring(codes, shape)
-        if (outliers[1:] <= outliers[:-1]).any() or outliers[-1] >= shape[0] * shape[1] or not _is_in_range(numbers):
+        is_ascending = (outliers[1:] > outliers[:-1]).all()
+        num_tokens = shape[0] * shape[1]
+        if not is_ascending or outliers[-1] >= num_tokens or not _is_in_range(numbers):
             raise MalformedError(f"the outliers or the statistics of {name} are out of range")
         return codes
 
@@ -219,7 +223,8 @@ def _row_peaks(rows: Floats) -> Floats:
 def _mean_of_rows(rows: Floats) -> Floats:
     """Return the mean of the rows by a fixed pairwise sum, since a library's order may vary. It overwrites `rows`."""
     count = len(rows)
-    while half := count // 2:
+    while count > 1:
+        half = count // 2
         rows[:half] += rows[count - half : count]
         count -= half
     mean: Floats = rows[0] / np.float32(len(rows))

@@ -25,7 +25,7 @@ BLOCK_SIZE = 256
 # A scale is zero or lies between these two, so that decoding neither underflows nor overflows.
 _MIN_SCALE = 2.0**-100
 _MAX_SCALE = 2.0**100
-# For normal numbers and three levels, this multiple of the root mean square has the least error (Max, 1960).
+# For Gaussian numbers and three levels, this multiple of the root mean square has the least error (Max, 1960).
 _TERNARY_SCALE = 1.224
 # This many blocks are processed at a time, so that they stay in the cache.
 _CHUNK_BLOCKS = 512
@@ -54,8 +54,10 @@ class QuantizedGradient:
 
     def is_zero(self) -> bool:
         """Return whether all elements are zero, without dequantizing them."""
-        has_codes = self.codes.any(dim=1, keepdim=True)
-        return not (has_codes if self.scales is None else has_codes & (self.scales != 0)).any()
+        is_nonzero = self.codes.any(dim=1, keepdim=True)
+        if self.scales is not None:
+            is_nonzero &= self.scales != 0
+        return not is_nonzero.any()
 
     def to_tensors(self) -> dict[str, Tensor]:
         """Return the tensors that are sent.
@@ -117,7 +119,8 @@ def squared_block_norms(gradient: Tensor) -> NDArray[np.float32]:
     with np.errstate(all="ignore"):
         for start in range(0, len(blocks), _CHUNK_BLOCKS):
             terms = np.square(blocks[start : start + _CHUNK_BLOCKS])
-            while half := terms.shape[1] // 2:
+            while terms.shape[1] > 1:
+                half = terms.shape[1] // 2
                 terms = terms[:, :half] + terms[:, half:]
             result[start : start + _CHUNK_BLOCKS] = terms[:, 0]
     return result

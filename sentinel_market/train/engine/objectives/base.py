@@ -1,4 +1,4 @@
-"""The interface of an objective. Its defaults are those of an objective that learns from fixed sequences."""
+"""The interface of an objective. Its default methods suit an objective that learns from fixed sequences."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class TrainingObjective(ABC):
         return None
 
     def require_valid_batch(self, section: ModelSection, batch: Batch, config: TrainingConfig) -> None:
-        """Raise MalformedError unless a batch of well-formed microbatches is one of this objective."""
+        """Raise MalformedError unless a batch of well-formed microbatches suits this objective."""
         return
 
     def find_broken_rule(

@@ -55,7 +55,7 @@ class Dpo(TrainingObjective):
 
 
 def compute_preference_margins(model: LanguageModel, microbatch: Microbatch) -> Tensor:
-    """Return the log-ratio of each chosen answer minus that of the rejected one, in nats: fp32, shape [B].
+    """Return each pair's chosen log-ratio minus its rejected log-ratio, in nats: fp32, shape [B].
 
     The log-ratio of an answer is log p(answer) - log p_reference(answer). The reference is the model from which
     training started, so the objective needs `uses_reference_model`.

@@ -47,6 +47,7 @@ class Grpo(TrainingObjective):
         )
         rows = target_indices(microbatch) // microbatch.targets.shape[1]
         advantages = microbatch.advantages.index_select(0, rows).to(model.device)
+        # The importance ratio has the value 1, and the gradient of `log_probs`.
         return -advantages * (log_probs - log_probs.detach()).exp()
 
     def find_data_problem(self, corpus: Corpus, spec: TrainSpec) -> str:
@@ -124,7 +125,7 @@ def compute_advantages(rewards: Sequence[float | None], group_size: int) -> list
 
 
 def make_policy_batch(prompts: Prompts, completions: Completions, config: TrainingConfig) -> Batch:
-    """Return the microbatches of prompts with their completions. Those without an advantage need no pass."""
+    """Return the microbatches of prompts with their completions. Completions with zero advantage are left out."""
     assert config.sampling is not None
     group_size = config.sampling.group_size
     prompt_ids, completion_ids = prompts.rows(), completions.rows()
