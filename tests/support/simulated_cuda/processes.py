@@ -102,7 +102,9 @@ def _serve(descriptor: int) -> NoReturn:
     gc.disable()  # The imports create a million objects, and no garbage.
     from sentinel_market.train.compute.classes import apply_settings
     from sentinel_market.utils.isolation import load_model_libraries
+    from sentinel_market.utils.startup import speed_up_imports
 
+    speed_up_imports()  # Otherwise each child would import bitsandbytes and torch's compiler with its first adapter.
     apply_settings(threads=1)
     load_model_libraries()
     connection = Connection(descriptor)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import shlex
+import shutil
 import signal
 import sys
 from contextlib import closing
@@ -11,6 +12,7 @@ from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -34,18 +36,27 @@ from sentinel_market.train.terminal import ProgressPrinter, Terminal
 from sentinel_market.utils.errors import ConfigError, DivergedError
 from sentinel_market.utils.settings import load_settings
 from tests.support.command_line import CommandLine
-from tests.support.models import write_model
+from tests.support.models import ALL_CONFIGS, write_model
+from tests.support.variants import soak
 from tests.unit.submitter.support import chat_rows, write_rows
 
-OPTIONS = TrainOptions(steps=6, batch_size=4, microbatch_size=1, eval_steps=2, lora_rank=4)
+OPTIONS = TrainOptions(steps=6, batch_size=2, microbatch_size=1, eval_steps=2, lora_rank=4)
 TUNE = ("tune", "base", "rows.jsonl", "--steps", "6", "--yes")
 
 
+@pytest.fixture(scope="module")
+def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    with mock.patch.dict(ALL_CONFIGS["llama-3.2"], num_hidden_layers=2):
+        folder = write_model(tmp_path_factory.mktemp("base"))
+    byte_tokenizer().save_pretrained(folder)
+    return folder
+
+
 @pytest.fixture(autouse=True)
-def sentinel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> CommandLine:
+def sentinel(base: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> CommandLine:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("SENTINEL_HOME", str(tmp_path / "home"))
-    byte_tokenizer().save_pretrained(write_model(tmp_path / "base"))
+    shutil.copytree(base, tmp_path / "base")
     write_rows(tmp_path / "rows.jsonl", chat_rows(60))
     return CommandLine(tmp_path / "home")
 
@@ -75,7 +86,9 @@ def test_one_call_trains_and_another_continues(capsys: pytest.CaptureFixture[str
     assert len(result.answers) == 3
     assert result.record == read_record(result.folder)
     assert result.record.held_out_loss is not None
-    assert "step 3/3" in capsys.readouterr().out
+    output = capsys.readouterr().out
+    phases = ["Loading the model", "Evaluating the model", "step 3/3", "Answering 3 held-out prompts"]
+    assert sorted(phases, key=output.index) == phases
     record = sentinel_market.resume(result.folder, steps=1).record
     assert record.end.steps == 4
     assert record.spec.training.weight_decay == 0
@@ -120,7 +133,7 @@ def test_a_job_without_its_network_is_not_trained_locally(arguments: dict[str, A
         sentinel_market.tune("base", "rows.jsonl", steps=1, **arguments)
 
 
-@pytest.mark.parametrize("stages", [1, 2])
+@pytest.mark.parametrize("stages", [soak(1), 2])
 def test_an_abandoned_run_resumes_to_the_same_files_and_is_then_forgotten(stages: int) -> None:
     whole = train(plan(stages=stages), "whole")
     abandon(plan(stages=stages), steps=3)
@@ -129,7 +142,7 @@ def test_an_abandoned_run_resumes_to_the_same_files_and_is_then_forgotten(stages
         again = plan(stages=stages, microbatch_size=None)
     assert again.warnings
     assert again.spec.training.microbatch_size == 1
-    assert again.spec.training.batch_size == 4
+    assert again.spec.training.batch_size == 2
     with start(again) as run:
         assert run.steps == 2
         with pytest.raises(ConfigError, match="same run"):
@@ -227,7 +240,7 @@ def test_a_swarm_shows_its_steps_and_logs_its_rounds(
     assert find_changes(Path("model")) == []
 
 
-@pytest.mark.parametrize("local_steps", [pytest.param(1, marks=pytest.mark.soak), 2])
+@pytest.mark.parametrize("local_steps", [soak(1), 2])
 def test_a_stopped_swarm_resumes_and_continues_to_the_same_bits(
     local_steps: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

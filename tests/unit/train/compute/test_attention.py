@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from sentinel_market.train.compute import attention
+from sentinel_market.train.compute import attention, products
 from sentinel_market.train.compute.attention import CausalMask, attend
 from sentinel_market.train.compute.portable import portable_arithmetic
 from tests.unit.train.compute.support import relative_error, same_bits
@@ -74,8 +74,17 @@ def test_attention_and_its_gradients_are_close_to_fp64(mask: dict, softcap: floa
     assert max(compute_errors(inputs, make_mask(**mask), softcap=softcap)) < 0.02
 
 
-def test_many_query_heads_are_split_into_blocks() -> None:
-    assert max(compute_errors(make_inputs(310, num_heads=32), make_mask(310))) < 0.02
+def test_many_query_heads_are_split_into_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The gradient of a key sums over 16 * 270 queries here, which is too many for one exact product."""
+    num_terms = []
+
+    def count_terms(a: Tensor, b: Tensor) -> Tensor:
+        num_terms.append(a.shape[-1])
+        return torch.bmm(a, b)
+
+    monkeypatch.setattr(products, "integer_matmul", count_terms)
+    assert max(compute_errors(make_inputs(270, num_heads=32), make_mask(270))) < 0.02
+    assert max(num_terms) == products.MAX_TERMS
 
 
 def test_a_large_bias_of_the_keys_costs_no_accuracy() -> None:

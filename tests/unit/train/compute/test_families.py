@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 from statistics import median
-from typing import Any
 
 import pytest
 import torch
@@ -19,13 +18,9 @@ from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.step import compute_gradient
 from sentinel_market.train.models.families import get_family
 from tests.support.models import ALL_CONFIGS, load_test_model, write_model
+from tests.support.variants import soak_except
 from tests.unit.support import make_config
 from tests.unit.train.compute.support import relative_error, same_bits
-
-
-def list_families(*in_ci: str) -> list[Any]:
-    """Return all families. Those that are not named run only in `make soak`."""
-    return [pytest.param(name, marks=[] if name in in_ci else [pytest.mark.soak]) for name in ALL_CONFIGS]
 
 
 def load_model(folder: Path, family: str) -> tuple[ModelSection, Tensor]:
@@ -42,7 +37,7 @@ def make_tokens(section: ModelSection, length: int, second_document: int) -> Ten
     return tokens
 
 
-@pytest.mark.parametrize("family", list_families("llama-3.2", "qwen3.5"))
+@pytest.mark.parametrize("family", soak_except(ALL_CONFIGS, "llama-3.2"))
 def test_the_median_error_is_at_most_that_of_bf16_products(tmp_path: Path, family: str) -> None:
     section, weights = load_model(tmp_path, family)
     native, portable = StageModel(section), StageModel(section, portable=True)
@@ -60,9 +55,7 @@ def test_the_median_error_is_at_most_that_of_bf16_products(tmp_path: Path, famil
     assert not find_unportable_feature(section)
 
 
-@pytest.mark.parametrize(
-    "family", list_families("llama-3.2", "gemma-2", "gpt-2", "gpt-oss", "gemma-4-e2b", "qwen3.5", "qwen4-moe")
-)
+@pytest.mark.parametrize("family", soak_except(ALL_CONFIGS, "gemma-2", "gpt-oss", "qwen3.5", "qwen4-moe"))
 def test_no_later_token_and_no_other_document_changes_a_logit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, family: str
 ) -> None:

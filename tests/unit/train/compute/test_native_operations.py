@@ -15,6 +15,7 @@ from torch.nn import functional
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from sentinel_market.train.engine.vectors import StepCase, load_vectors
+from tests.support.variants import soak, soak_except
 from tests.unit.support import make_config
 
 MODELS = {name: case["model"] for name, case in load_vectors()["steps"].items() if case.keys() == {"model"}}
@@ -74,11 +75,11 @@ def test_unsafe_operators_are_found() -> None:
     [
         ("full", "sft", "fp32"),
         ("lora", "dpo", "bf16"),
-        pytest.param("lora", "sft", "fp32", marks=pytest.mark.soak),
-        pytest.param("full", "sft", "bf16", marks=pytest.mark.soak),
+        soak("lora", "sft", "fp32"),
+        soak("full", "sft", "bf16"),
     ],
 )
-@pytest.mark.parametrize("family", MODELS)
+@pytest.mark.parametrize("family", soak_except(MODELS, "llama-3.2", "gemma-2", "gpt-2", "olmo", "phi-4-mini"))
 def test_a_step_uses_only_deterministic_operators(family: str, method: Any, objective: Any, precision: str) -> None:
     case = StepCase(model=MODELS[family], method=method, objective=objective)
     stages = case.build_stages(portable=False)

@@ -15,6 +15,7 @@ from sentinel_market.train.compute.portable import UnsupportedOperationError, po
 from sentinel_market.train.engine.objectives.losses import cross_entropy
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.train.engine.vectors import OPERATIONS, StepCase, load_vectors, normals, run_operation
+from tests.support.variants import soak_except
 from tests.unit.train.compute.support import relative_error, same_bits
 
 STEPS = load_vectors()["steps"]
@@ -111,7 +112,10 @@ def test_an_operation_without_a_portable_form_is_refused(name: str) -> None:
         REFUSED[name](torch.ones(4, 4))
 
 
-@pytest.mark.parametrize("name", STEPS)
+# `test_vectors` pins the bits of all these steps, so their accuracy cannot change unnoticed.
+@pytest.mark.parametrize(
+    "name", soak_except(STEPS, "gpt-2", "gpt-oss", "qwen3.5", "dpo, fp16 base, checkpointing", "long sequence")
+)
 def test_a_step_is_close_to_fp32(name: str) -> None:
     case = StepCase(**STEPS[name])
     results = case.run(case.build_stages(portable=True))

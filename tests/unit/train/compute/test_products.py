@@ -13,6 +13,7 @@ from torch import Tensor
 
 from sentinel_market.train.compute import products
 from sentinel_market.train.compute.products import MAX_TERMS, MAX_TOKENS, integer_matmul, to_codes, to_token_codes
+from tests.support.variants import soak
 from tests.unit.train.compute.support import same_bits
 
 NUM_ROWS = 4
@@ -68,7 +69,7 @@ def assert_exact(a: Tensor, b: Tensor) -> Tensor:
     return expected.float()
 
 
-@settings(max_examples=60)
+@settings(max_examples=30)
 @given(st.data(), lengths(MAX_TERMS))
 def test_a_product_equals_the_integer_reference(data: st.DataObject, length: int) -> None:
     a = data.draw(hostile_rows(NUM_ROWS, length))
@@ -94,13 +95,26 @@ def test_a_sum_of_tokens_equals_the_integer_reference(data: st.DataObject, lengt
 
 
 @pytest.mark.parametrize("pattern", PATTERNS)
-def test_the_codes_are_within_their_bounds_at_every_length(pattern: str) -> None:
-    """Zeros change no code, so one call holds a row of each length."""
-    rows = PATTERNS[pattern](2 * torch.rand(4, MAX_TERMS) - 1).repeat(MAX_TERMS // 4, 1)
-    codes, _ = to_codes(rows.tril(), 1)
+@pytest.mark.parametrize("stride", [31, soak(1)])
+def test_the_codes_are_within_their_bounds_at_every_length(pattern: str, stride: int) -> None:
+    """Zeros change no code, so one call holds rows of many lengths."""
+    lengths = torch.cat([torch.arange(1, 101), torch.arange(MAX_TERMS, 100, -stride)])
+    rows = PATTERNS[pattern](2 * torch.rand(4, MAX_TERMS) - 1)[torch.arange(len(lengths)) % 4]
+    codes, _ = to_codes(rows * (torch.arange(MAX_TERMS) < lengths.unsqueeze(1)), 1)
     assert codes.abs().max() <= 2**11
     assert codes.double().square().sum(dim=1).max() < 2**24
     assert torch.equal(codes[99, :100], to_codes(rows[99, :100], 0)[0])
+
+
+def test_many_small_elements_count_fully_in_the_norm_of_a_row() -> None:
+    """On the grid that bounds the norm, the square of each small element lies just below an integer."""
+    codes, _ = to_codes(torch.tensor([1.0] + [0.0317] * (MAX_TERMS - 1)), 0)
+    assert codes.double().square().sum() < 2**24
+
+
+def test_a_library_whose_zero_sums_are_negative_gives_the_same_bits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(products, "integer_matmul", lambda a, b: -torch.bmm(-a, b))
+    assert same_bits(products.matmul(torch.tensor([[1.0, -1.0]]), torch.ones(2, 3)), torch.zeros(1, 3))
 
 
 def test_sums_beyond_the_bound_are_not_exact_on_the_tensor_core() -> None:

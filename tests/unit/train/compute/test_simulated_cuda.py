@@ -25,6 +25,7 @@ def test_a_call_returns_its_result_or_raises_its_error() -> None:
         call_on_gpu(Gpu(), os._exit, 3)
 
 
+@pytest.mark.soak
 def test_the_child_of_a_program_sees_the_card(tmp_path: Path) -> None:
     child = [sys.executable, "-P", "-c", "import torch; print(torch.cuda.mem_get_info()[1] >> 30)"]
     parent = [sys.executable, "-P", "-c", f"import subprocess; subprocess.run({child})"]

@@ -18,6 +18,7 @@ from sentinel_market.train.engine.streaming import StreamedStage
 from sentinel_market.train.estimates import memory
 from tests.support.simulated_cuda import Gpu, on_gpu, trace_kernels
 from tests.support.simulated_cuda.state import CONTEXT_BYTES
+from tests.support.variants import soak
 from tests.unit.support import HonestReplica
 
 
@@ -26,8 +27,8 @@ from tests.unit.support import HonestReplica
     [
         ("lora", 3, False, {"batch_size": 2}),
         ("full", 1, False, {"batch_size": 2}),
-        ("lora", 3, False, {"precision": "bf16"}),
-        ("lora", 1, False, {"batch_size": 2, "objective": "dpo"}),
+        soak("lora", 3, False, {"precision": "bf16"}),
+        soak("lora", 1, False, {"batch_size": 2, "objective": "dpo"}),
         ("lora", 2, True, {}),
     ],
 )
@@ -52,7 +53,7 @@ def test_a_gpu_computes_the_gradient_of_the_cpu(
         assert (found - expected).norm() < tolerance * expected.norm()
 
 
-@pytest.mark.parametrize(("num_layers", "group"), [(3, 1), pytest.param(None, memory.RESIDENT, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(("num_layers", "group"), [(3, 1), soak(None, memory.RESIDENT)])
 @on_gpu(Gpu(has_values=False))
 def test_the_estimate_of_a_gpu_is_above_its_peak(num_layers: int | None, group: int) -> None:
     spec = llama_spec("8B", quantization="none", seq_len=2048, num_layers=num_layers)

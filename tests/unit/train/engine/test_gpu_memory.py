@@ -24,6 +24,7 @@ from sentinel_market.train.output.record import RunSources
 from tests.support.models import ALL_CONFIGS, make_job_spec
 from tests.support.simulated_cuda import Gpu, on_gpu, trace_kernels
 from tests.support.simulated_cuda.state import CONTEXT_BYTES
+from tests.support.variants import soak
 
 LARGE_CARD: Final = Gpu(memory_gib=200, has_values=False)
 _LLAMA: Final = CONFIGS["Llama-3.1-8B"] | {"num_hidden_layers": 2, "max_position_embeddings": 16_384}
@@ -68,10 +69,6 @@ def assert_tight_bound(estimate: int) -> None:
     peak = torch.cuda.max_memory_allocated() + CONTEXT_BYTES
     print(f"peak {peak / 1e9:.2f} GB, estimate {estimate / 1e9:.2f} GB")  # noqa: T201
     assert estimate / 3 < peak <= estimate
-
-
-def soak(*values: Any) -> Any:
-    return pytest.param(*values, marks=pytest.mark.soak)
 
 
 @pytest.mark.parametrize(

@@ -15,8 +15,7 @@ from tests.support.models import ALL_CONFIGS, load_test_model, write_model
 from tests.support.quantized import make_quantized_model
 from tests.support.simulated_cuda import Gpu, call_on_gpu, trace_kernels
 from tests.support.steps import TinyJob, find_differences, make_tiny_job
-
-QUICK = ("llama-3.2", "gpt-oss", "qwen3.5")
+from tests.support.variants import soak, soak_except
 
 
 def run_with_both_products(job: TinyJob) -> dict[torch.dtype, dict[str, Tensor]]:
@@ -38,10 +37,11 @@ def compare_with_cpu(job: TinyJob) -> dict[torch.dtype, list[str]]:
     return {dtype: wrong for dtype, found in results.items() if (wrong := find_differences(expected, found))}
 
 
-@pytest.mark.parametrize(
-    "family", [pytest.param(name, marks=[] if name in QUICK else [pytest.mark.soak]) for name in ALL_CONFIGS]
-)
-def test_each_family(tmp_path: Path, family: str) -> None:
+# `test_option_pairs` compares dense models, experts, 4 bits and each objective in `make test`.
+@pytest.mark.parametrize("family", soak_except(ALL_CONFIGS, "gpt-oss", "qwen3.5"))
+def test_each_family(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, family: str) -> None:
+    if family in ("gpt-oss", "qwen3.5"):  # Their two kinds of layers alternate.
+        monkeypatch.setitem(ALL_CONFIGS[family], "num_hidden_layers", 2)
     model = load_test_model(write_model(tmp_path, family))
     assert not compare_with_cpu(make_tiny_job(model, portable=True))
 
@@ -49,10 +49,10 @@ def test_each_family(tmp_path: Path, family: str) -> None:
 @pytest.mark.parametrize(
     ("family", "quantization", "settings"),
     [
-        ("qwen3", "nf4", {"objective": "dpo", "layers": "streamed"}),
-        pytest.param("qwen3-moe", "nf4", {"objective": "grpo", "layers": "checkpointed"}, marks=pytest.mark.soak),
-        pytest.param("gpt-oss", "mxfp4", {"objective": "grpo"}, marks=pytest.mark.soak),
-        pytest.param("qwen3.5", "nf4", {"objective": "grpo"}, marks=pytest.mark.soak),
+        soak("qwen3", "nf4", {"objective": "dpo", "layers": "streamed"}),
+        soak("qwen3-moe", "nf4", {"objective": "grpo", "layers": "checkpointed"}),
+        soak("gpt-oss", "mxfp4", {"objective": "grpo"}),
+        soak("qwen3.5", "nf4", {"objective": "grpo"}),
     ],
 )
 def test_four_bits_with_dpo_sampling_and_trainable_tokens(

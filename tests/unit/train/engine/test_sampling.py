@@ -19,13 +19,13 @@ from sentinel_market.train.engine.sampling import draw_tokens
 from sentinel_market.train.models.architecture import cache_sizes, with_architecture
 from sentinel_market.utils.errors import ConfigError
 from tests.support.models import ALL_CONFIGS, load_test_model, make_job_spec, write_model
+from tests.support.variants import soak_except
 from tests.unit.support import make_config
 
 PROMPTS = [[9], list(range(20, 30)), [40, 41, 42, 43], [50, 51]]
 SAMPLING = replace(DIGITS_SAMPLING, temperature=0.7)
 CONFIG = make_config(objective="grpo", sampling=SAMPLING, batch_size=16, microbatch_size=1)
 """With microbatches this small, the prompts are read in several passes."""
-QUICK = ("llama-3.2", "gpt-2", "gemma-3", "qwen4")
 
 
 def load_model(section: ModelSection, **options: Any) -> StageModel:
@@ -41,9 +41,7 @@ def predict(model: StageModel, prompt: list[int], completion: list[int]) -> torc
     return (model.compute_logits(activation) / SAMPLING.temperature).softmax(dim=1)
 
 
-@pytest.mark.parametrize(
-    "family", [pytest.param(name, marks=[] if name in QUICK else [pytest.mark.soak]) for name in ALL_CONFIGS]
-)
+@pytest.mark.parametrize("family", soak_except(ALL_CONFIGS, "gpt-2", "gemma-3", "qwen4"))
 def test_each_family_samples_with_the_probabilities_of_training(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, family: str
 ) -> None:

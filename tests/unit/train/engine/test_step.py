@@ -17,6 +17,7 @@ from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.step import compute_gradient, mean_loss
 from sentinel_market.train.engine.tensors import NonFiniteError
 from tests.support.models import is_mapped_from_store, load_test_model
+from tests.support.variants import soak
 from tests.unit.support import HonestReplica, corpus, make_config
 
 
@@ -25,7 +26,7 @@ from tests.unit.support import HonestReplica, corpus, make_config
     ("family", "method", "num_stages"),
     [
         ("llama-3.2", "lora", 1),
-        ("qwen2.5", "full", 1),
+        soak("qwen2.5", "full", 1),
         ("gpt-2", "full", 2),
         ("gemma-3", "lora", 4),
     ],

@@ -21,6 +21,7 @@ from sentinel_market.train.engine.streaming import StreamedStage
 from sentinel_market.train.models.architecture import get_layers
 from sentinel_market.verification.claims import digest_update
 from tests.support.models import ALL_CONFIGS, load_test_model, pairs, write_model
+from tests.support.variants import soak, soak_except
 from tests.unit.support import corpus, make_config
 
 
@@ -60,19 +61,17 @@ def assert_same_bits(
     assert digest_update(update) == digest_update(expected)
 
 
-# The other families pass their layers nothing that these do not.
-_DISTINCT = ("gpt-2", "gemma-3", "gemma-4-e2b", "qwen4-moe", "gpt-oss")
+# With gpt-oss and Gemma 4 in the next tests, these families cover all kinds of arguments that a layer gets.
+_DISTINCT = ("gpt-2", "qwen4-moe")
 
 
-@pytest.mark.parametrize(
-    "family", [name if name in _DISTINCT else pytest.param(name, marks=pytest.mark.soak) for name in ALL_CONFIGS]
-)
-@pytest.mark.parametrize("precision", [pytest.param("fp32", marks=pytest.mark.soak), "bf16"])
+@pytest.mark.parametrize("family", soak_except(ALL_CONFIGS, *_DISTINCT))
+@pytest.mark.parametrize("precision", [soak("fp32"), "bf16"])
 def test_every_family_gives_the_bits_of_the_resident_model(tmp_path: Path, family: str, precision: str) -> None:
     assert_same_bits(load_test_model(write_model(tmp_path, family, dtype=torch.bfloat16)), precision=precision)
 
 
-@pytest.mark.parametrize("family", ["gpt-oss", pytest.param("gemma-4-moe", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("family", ["gpt-oss", soak("gemma-4-moe")])
 def test_adapted_experts_and_trainable_tokens_give_the_same_bits(tmp_path: Path, family: str) -> None:
     base = write_model(tmp_path, family, dtype=torch.bfloat16)
     section = load_test_model(base, target_modules=("experts",), trainable_tokens=(32, 101))
@@ -85,7 +84,7 @@ def test_adapted_experts_and_trainable_tokens_give_the_same_bits(tmp_path: Path,
     [
         ("llama-3.2", {"trainable_tokens": (32, 101)}),  # The embedding is tied to the head.
         ("gemma-4-e2b", {"target_modules": ("k_proj",), "trainable_tokens": (32, 101)}),
-        ("qwen3-moe", {"target_modules": ("experts",)}),
+        soak("qwen3-moe", {"target_modules": ("experts",)}),
         ("qwen3.5", {"target_modules": ("v_proj",)}),  # The first layer has no adapter.
     ],
 )
@@ -98,7 +97,7 @@ def test_every_stage_of_a_pipeline_gives_the_same_bits(lora: ModelSection, stage
     assert_same_bits(lora, stage, 3, group=2, precision=precision)
 
 
-@pytest.mark.parametrize("precision", [pytest.param("fp32", marks=pytest.mark.soak), "bf16"])
+@pytest.mark.parametrize("precision", [soak("fp32"), "bf16"])
 @pytest.mark.parametrize("objective", [name for name, item in OBJECTIVES.items() if not item.uses_sampling])
 def test_every_objective_gives_the_same_bits(lora: ModelSection, objective: str, precision: str) -> None:
     assert_same_bits(replace(lora, seq_len=24), group=2, objective=objective, precision=precision)
