@@ -46,7 +46,7 @@ if TYPE_CHECKING:  # The child of each inspection imports this module, and shoul
 INSPECTION_SECONDS: Final = 60.0
 """A job whose skeleton and data take longer than this is refused."""
 _DATA_COPIES: Final = 8
-"""The data may take this fraction of the free memory, because several inspections each hold it twice."""
+"""The free memory must hold this many copies of the data, because several inspections each hold it twice."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,7 +55,7 @@ class Inspection:
 
     Attributes:
         paid_seconds: The billable time of a step. See `estimates.verifier_seconds`.
-        compute_seconds: The part of it in which the verifier computes.
+        compute_seconds: The part of that time in which the verifier computes.
         audit_seconds: The time of one audit, with all local steps.
         start_seconds: The time for which the start fee pays. See `workload.start_seconds`.
     """
@@ -127,22 +127,26 @@ def _read_court(participant: Participant, job: Job, spec: JobSpec) -> CourtState
 
 def require_deterrence(spec: JobSpec, court: CourtState, terms: Terms) -> None:
     """Raise ConfigError if skipping would pay in a swarm. It builds the model's skeleton, so call it in a child."""
-    if obstacle := find_weak_deterrence(
+    obstacle = find_weak_deterrence(
         spec, court, verifiers=terms.verifiers, stake=terms.stake, highest_price=terms.highest_price
-    ):
+    )
+    if obstacle:
         raise ConfigError("; ".join(obstacle))
 
 
 def _download_inputs(coordinator: CoordinatorClient, job: Job, spec: JobSpec) -> bytes:
     """Return the job's data, once the checkpoint from which it starts is there too."""
-    if spec.data.size > (limit := free_memory() // _DATA_COPIES):
+    limit = free_memory() // _DATA_COPIES
+    if spec.data.size > limit:
         raise ConfigError(f"its data has {format_gigabytes(spec.data.size)}, and {format_gigabytes(limit)} fit here")
-    if digest := spec.start.checkpoint:
+    digest = spec.start.checkpoint
+    if digest:
         manifest = coordinator.get_blob(job.id, digest, max_bytes=MAX_INDEX_BYTES)
         stages = [digest] if manifest is None else CheckpointManifest.for_stages(manifest, job.terms.stages).stages
         if not all(coordinator.has_blob(job.id, stage) for stage in stages):
             raise CoordinatorUnavailableError("the checkpoint from which it starts is not uploaded yet")
-    if (data := coordinator.get_blob(job.id, spec.data.digest, max_bytes=spec.data.size)) is None:
+    data = coordinator.get_blob(job.id, spec.data.digest, max_bytes=spec.data.size)
+    if data is None:
         raise CoordinatorUnavailableError("its data is not uploaded yet")
     return data
 
@@ -173,7 +177,8 @@ def _inspect(
     plan = choose_memory_plan(plans, host_bytes=capacity.host_bytes, device_bytes=capacity.gpu_bytes // num_ranks)
     if machine is None:
         return Inspection(spec=spec, demand=Resources(host_bytes=plan.host_bytes))
-    if data is not None and (delay := find_verifier_delay(spec, machine)):
+    delay = None if data is None else find_verifier_delay(spec, machine)
+    if delay:
         raise ConfigError(f"this machine is {delay.reason}")
     workload = workload_on(spec, machine)
     compute_seconds = workload.checking_seconds(spec) / spec.training.steps
@@ -196,11 +201,13 @@ def _inspect(
 def _require_disk(spec: JobSpec, policy: ModelPolicy) -> None:
     """Check that the base model and a swarm's blobs fit once older downloads are deleted. Nothing is deleted yet."""
     missing = missing_disk_bytes(spec.model, public_only=policy.public_only)
-    if not (needed := missing + verifier_disk_bytes(spec)):
+    needed = missing + verifier_disk_bytes(spec)
+    if not needed:
         return
     if missing and not spec.model.is_on_hub:
         raise ConfigError(f"its model {spec.model.name} is a folder that this machine does not have")
-    if needed > (limit := min(usable_disk_bytes(), policy.max_disk_bytes)):
+    limit = min(usable_disk_bytes(), policy.max_disk_bytes)
+    if needed > limit:
         raise ConfigError(f"it needs {format_gigabytes(needed)} of disk, and {format_gigabytes(limit)} fit here")
 
 
@@ -221,7 +228,8 @@ def require_fair_terms(
     ):
         if offered < least:
             raise ConfigError(f"its {name} is {show_amount(offered)}, and must be at least {show_amount(least)}")
-    if (timeout := spec.rounds.timeout_seconds) > STALL_TIMEOUT_SECONDS:
+    timeout = spec.rounds.timeout_seconds
+    if timeout > STALL_TIMEOUT_SECONDS:
         raise ConfigError(f"its timeout_seconds is {timeout}, and may be at most {STALL_TIMEOUT_SECONDS}")
 
 

@@ -1,7 +1,7 @@
-"""Screen and regrade each step, audit it if there is a trigger, and find the guilty pipeline stage.
+"""Screen and regrade each step, audit it if there is a trigger, and find the faulty pipeline stage.
 
-`verifier.replica` calls `StepChecker.check_step` for each complete step, and `audit_step` for the one step of a round
-that it audits before the record. A swarm instead compares its updates with `find_disagreeing`.
+A replica's tracker calls `StepChecker.check_step` for each complete step. Before a vote, `audit_step` audits one more
+random step of a single replica, or the updates of a swarm that `find_disagreeing` has flagged.
 """
 
 from __future__ import annotations
@@ -40,17 +40,17 @@ from sentinel_market.verification.screen import (
 from sentinel_market.verification.screen_log import ScreenLog, build_history, log_step
 from sentinel_market.verification.screen_metrics import Baseline
 from verifier.collector import SignedStep, SignedStepClaim
-from verifier.qualification import Qualifications
+from verifier.qualifying import QualifyingSteps
 
 log = logging.getLogger(__name__)
 
 Triggers = Mapping[int, tuple[Trigger, str]]
-"""The trigger of each audited stage's audit, with its details."""
+"""For each stage to audit, the trigger and its details."""
 
 
 @dataclass(frozen=True)
 class FailedAudit:
-    """A claim that differs from its replay. `result` is that of `AuditResult`."""
+    """A claim that differs from its replay. `result` is the replay's digest, or None for NaN or Inf."""
 
     claim: SignedStepClaim
     result: str | None
@@ -65,7 +65,7 @@ class StageFault:
         reason: The defect, as a phrase for logs and votes.
         trigger: The trigger of the check. The worker is faulty, unless this is `Trigger.REWARD`.
         details: The screen's figures, or the broken rule.
-        audit: The audit that it has failed. It is None if the step is refused without one, or for its scores.
+        audit: The audit that the step has failed. It is None if the step is refused unaudited, or for its scores.
         screen: The history of the metric that the web page plots.
     """
 
@@ -90,16 +90,14 @@ class StepChecker:
         flagged: The replicas with a step that the screen has flagged in this round.
     """
 
-    def __init__(self, spec: JobSpec, stages: Sequence[Stage], qualifications: Qualifications, folder: Path) -> None:
+    def __init__(self, spec: JobSpec, stages: Sequence[Stage], qualifying_steps: QualifyingSteps, folder: Path) -> None:
         self.flagged: set[int] = set()
-        # It has an empty file for each audit that has begun and not passed, so that a restart repeats that audit.
+        # The folder has an empty file for each audit that has begun and not passed, so that a restart repeats it.
         self._folder = folder
         self._spec = spec
         self._stages = stages
-        self._qualifications = qualifications
+        self._qualifying_steps = qualifying_steps
         self._config = training_config(spec)
-        self._has_code = spec.has_code
-        self._audit_rate = audit_rate(spec)
         # Workers must not know which steps are drawn for an audit, nor which rows of a large tensor are screened.
         self._secret = secrets.token_bytes(32)
         self._screen_offset = secrets.randbits(31)
@@ -108,19 +106,19 @@ class StepChecker:
         self._shortfalls: list[dict[int, float]] = []  # By stage and replica, from the newest `find_disagreeing`.
         self._target_rate = TARGET_FALSE_POSITIVE_RATE
         self._screen_logs: dict[int, ScreenLog] = defaultdict(dict)  # The key is the replica.
-        # A round is checked again when a worker becomes a suspect. So remember the steps that have entered the
+        # A round is checked again when a worker is accused. So remember the steps that have entered the
         # baselines, and the results of audits and gradings. All are keyed by the digest of the signed message.
         self._screened: set[str] = set()
         self._results: dict[str, AuditResult] = {}
         self._gradings: dict[str, str | RewardError | None] = {}
 
     def begin_round(self, num_replicas: int) -> None:
-        """Forget the results of the previous round, and begin one in which this many replicas work."""
+        """Forget the results of the previous round, and begin a round in which this many replicas work."""
         for stage, shortfalls in enumerate(self._shortfalls):
             if shortfalls:
                 baseline = self._agreements[stage]
                 self._agreements[stage] = baseline.learn(list(shortfalls.values()), num_stages=len(self._stages))
-        if self._config.replicas > 1:  # Everybody waits for an audit, so the aim is for a whole round.
+        if self._config.replicas > 1:  # All replicas wait for each audit, so false alarms are limited per round.
             self._target_rate = agreement.FALSE_ALARMS_PER_ROUND / max(1, num_replicas)
         self._shortfalls = []
         self.flagged.clear()
@@ -128,8 +126,11 @@ class StepChecker:
         self._results.clear()
         self._gradings.clear()
 
-    def check_step(self, step: SignedStep, *, suspects: Collection[LeaseId]) -> StageFault | None:
-        """Screen a step, audit each stage that has a trigger or is held by a suspect, and return the fault or None.
+    def check_step(self, step: SignedStep, *, must_audit: Collection[LeaseId]) -> StageFault | None:
+        """Screen a step, audit each stage that has a trigger, and return the fault or None.
+
+        Args:
+            must_audit: The stages of these workers are audited in any case.
 
         Raises:
             RewardError: The step has passed its audit, but a reward does not work on this machine.
@@ -146,27 +147,31 @@ class StepChecker:
         )
         screen_log = log_step(self._screen_logs[step.replica], step.cursor, screening)
 
-        claims = [claim.signed for claim in (*step.tensors, *step.updates)]
-        suspects = {*suspects, *(signed.message.worker for signed in claims if (self._folder / signed.digest).exists())}
+        must_audit = set(must_audit)
+        for claim in (*step.tensors, *step.updates):
+            if (self._folder / claim.signed.digest).exists():  # Its audit has begun before, and has not passed.
+                must_audit.add(claim.signed.message.worker)
         triggers = {}
         for update in step.updates:
-            if trigger := self._find_trigger(update, screening, suspects):
+            trigger = self._find_trigger(update, screening, must_audit)
+            if trigger:
                 triggers[update.stage] = trigger
-        # The audit comes first, so that a reward cannot hide false completions or a false gradient.
-        if objection := self._grade(step.updates[0]):
+        # A step with other scores is audited too, so that a reward cannot hide false completions or a false gradient.
+        objection = self._grade(step.updates[0])
+        if objection:
             triggers[0] = Trigger.RULE, str(objection)
-        if fault := self._audit_stages(step, triggers, screen_log, flags=screening.flags):
+        fault = self._audit_stages(step, triggers, screen_log, flags=screening.flags)
+        if fault:
             return fault
         if isinstance(objection, RewardError):
             raise objection
         if objection:
-            kind: Trigger = (
-                Trigger.REWARD if self._has_code else Trigger.RULE
-            )  # Built-in rewards are the same on all machines.
+            # Built-in rewards are the same on all machines, so only a Python reward excuses other scores.
+            kind = Trigger.REWARD if self._spec.has_code else Trigger.RULE
             return StageFault(stage=0, cursor=step.cursor, reason=objection, trigger=kind)
 
         for update in filter(self.has_passed, step.updates):
-            self._qualifications.add(update)
+            self._qualifying_steps.add(update)
         # The baselines learn from each accepted step once, even if its round is checked again.
         if step.updates[0].signed.digest not in self._screened:
             self._screened.add(step.updates[0].signed.digest)
@@ -185,13 +190,14 @@ class StepChecker:
 
     def has_passed(self, claim: SignedStepClaim) -> bool:
         """Return whether a claim has passed an audit in this round, even before the round was checked again."""
-        return (result := self._results.get(claim.signed.digest)) is not None and result.passed
+        result = self._results.get(claim.signed.digest)
+        return result is not None and result.passed
 
     def audit_step(self, step: SignedStep, *, flag: str = "") -> StageFault | None:
         """Audit all stages of a step that `check_step` has accepted, and return the fault if one fails.
 
         Args:
-            flag: The result of `find_disagreeing` for it. Without one, the audit is a random one.
+            flag: The step's description from `find_disagreeing`, or "" for a random audit.
         """
         trigger: Trigger = Trigger.SCREEN if flag else Trigger.RANDOM_AUDIT
         screen_log = self.get_screen_log(step.replica, range(step.cursor + 1))
@@ -214,12 +220,15 @@ class StepChecker:
             agreement.measure_shortfalls({replica: own[stage] for replica, own in directions.items()})
             for stage in range(len(self._stages))
         ]
-        flags = {
-            replica: f"agreement of the update of stage {stage} is {shortfall:.3g} below the median, beyond {limit:.3g}"
-            for stage, limit in enumerate(baseline.threshold for baseline in self._agreements)
-            for replica, shortfall in self._shortfalls[stage].items()
-            if shortfall > limit
-        }
+        flags = {}
+        for stage, baseline in enumerate(self._agreements):
+            limit = baseline.threshold
+            for replica, shortfall in self._shortfalls[stage].items():
+                if shortfall > limit:
+                    flags[replica] = (
+                        f"agreement of the update of stage {stage} is {shortfall:.3g} below the median, "
+                        f"beyond {limit:.3g}"
+                    )
         self.flagged.update(flags)
         return flags
 
@@ -236,7 +245,9 @@ class StepChecker:
 
     def is_drawn(self, message: StepMessage) -> bool:
         """Return whether the secret draw selects a worker's step."""
-        return is_drawn(self._secret, str(message.worker), f"{message.run}/{message.cursor}", rate=self._audit_rate)
+        return is_drawn(
+            self._secret, str(message.worker), f"{message.run}/{message.cursor}", rate=audit_rate(self._spec)
+        )
 
     def _grade(self, update: SignedStepClaim) -> str | RewardError | None:
         """Return the result or the error of `find_false_scores`, which runs once for a step in a round."""
@@ -249,36 +260,38 @@ class StepChecker:
         return self._gradings[digest]
 
     def _find_trigger(
-        self, update: SignedStepClaim, screening: Screening, suspects: Collection[LeaseId]
+        self, update: SignedStepClaim, screening: Screening, must_audit: Collection[LeaseId]
     ) -> tuple[Trigger, str] | None:
         """Return the trigger of an update's audit with its details, or None if it needs no audit."""
         worker = update.signed.message.worker
-        if worker not in self._qualifications:
+        if worker not in self._qualifying_steps:
             return Trigger.QUALIFYING_STEP, ""
-        if broken_rule := find_broken_rule(self._stages[update.stage], update.claim, self._config):
+        broken_rule = find_broken_rule(self._stages[update.stage], update.claim, self._config)
+        if broken_rule:
             return Trigger.RULE, broken_rule
-        if flag := _find_flag(screening.flags, update.stage):
+        flag = _find_flag(screening.flags, update.stage)
+        if flag:
             # A flag taints the other stages too. Their values may enter the averages only after an audit.
             return Trigger.SCREEN, str(flag)
         if self.is_drawn(update.signed.message):
             return Trigger.RANDOM_AUDIT, ""
-        return (Trigger.FOLLOW_UP, "") if worker in suspects else None
+        return (Trigger.FOLLOW_UP, "") if worker in must_audit else None
 
     def _audit_stages(
         self, step: SignedStep, triggers: Triggers, screen_log: ScreenLog, *, flags: Sequence[ScreenFlag] = ()
     ) -> StageFault | None:
         """Audit the stages that have a trigger. If one fails, blame the first false claim of the step in causal order.
 
-        So the inputs of the guilty claim were true, and no stage can provoke a slash of its neighbour.
+        So the inputs of the faulty claim were true, and no stage can provoke a slash of its neighbour.
         """
         failed = self._find_first_false([update for update in step.updates if update.stage in triggers])
         if failed is None:
             return None
-        guilty = self._find_first_false([*step.tensors, *step.updates]) or failed
-        # The guilty stage may have had no trigger of its own, if the audit of another stage has led to it.
-        trigger, details = triggers.get(guilty.stage, (Trigger.FOLLOW_UP, f"stage {failed.stage} has failed its audit"))
-        history = build_history(screen_log, guilty.stage, _find_flag(flags, guilty.stage)) if screen_log else None
-        return self._make_fault(guilty, trigger, details, screen=history)
+        faulty = self._find_first_false([*step.tensors, *step.updates]) or failed
+        # The faulty stage may have had no trigger of its own, if the audit of another stage has led to it.
+        trigger, details = triggers.get(faulty.stage, (Trigger.FOLLOW_UP, f"stage {failed.stage} has failed its audit"))
+        history = build_history(screen_log, faulty.stage, _find_flag(flags, faulty.stage)) if screen_log else None
+        return self._make_fault(faulty, trigger, details, screen=history)
 
     def _find_first_false(self, claims: Sequence[SignedStepClaim]) -> SignedStepClaim | None:
         return next((claim for claim in claims if not self._audit(claim).passed), None)

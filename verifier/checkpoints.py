@@ -3,7 +3,7 @@
 Each vote carries the manifest of its checkpoint, which is small, and a swarm's merged updates. The tensors are uploaded
 
 - before the vote, for the last record (see `votes`);
-- after the job's end, for the best one, and for the last one of a closed job (see `evaluation`);
+- after the job's end, for the best checkpoint, and for a closed job's last checkpoint (see `evaluation`);
 - in the background, once in `checkpoint_steps`, so that catching up stays short and older blobs can be deleted;
 - when the coordinator lacks something that `node.catch_up` needs, and before the verifier leaves an idle job.
 """
@@ -24,9 +24,6 @@ from sentinel_market.node.session import RETRY_SECONDS, JobSession
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.inputs import training_config
-from sentinel_market.train.engine.merge import Contribution, apply_merged, merge_updates
-from sentinel_market.train.engine.payloads import encode_merged
 from sentinel_market.train.engine.stage import Stage
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import RecoverableError, StoppedError
@@ -35,7 +32,7 @@ from sentinel_market.utils.files import write_atomically
 log = logging.getLogger(__name__)
 
 _HAND_OVER_ATTEMPTS: Final = 5
-"""After these the verifier leaves an idle job anyway. Its newest checkpoint can still be rebuilt from the updates."""
+"""After this many failed uploads, the verifier leaves an idle job anyway. The updates still give its newest state."""
 
 
 @dataclass(kw_only=True)
@@ -72,19 +69,20 @@ class CheckpointManager:
         self._directory = session.participant.directory / session.job_id / "checkpoints"
         self._source = CheckpointSource(self._coordinator, session.job_id, session.spec, self._directory)
         self._interval = session.spec.rounds.checkpoint_steps
-        self._upload: _Upload | None = None
+        self._upload = _Upload(checkpoints=(), steps=0, is_needed=False)  # The newest upload.
+        self._upload.is_over.set()
         self._uploaded_steps = 0
         self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
 
     @property
     def is_uploading(self) -> bool:
         """Whether a checkpoint is on its way."""
-        return self._upload is not None and not self._upload.is_over.is_set()
+        return not self._upload.is_over.is_set()
 
     @property
     def is_awaited(self) -> bool:
         """Whether an open job must wait for an upload, since the coordinator has lost data or has too many updates."""
-        if self._upload is None or not self.is_uploading or self._session.snapshot.job.is_closed:
+        if not self.is_uploading or self._session.snapshot.job.is_closed:
             return False
         behind = self._session.snapshot.plan.recorded_steps - self._uploaded_steps
         return self._upload.is_needed or behind >= 2 * self._interval
@@ -92,39 +90,33 @@ class CheckpointManager:
     @property
     def obstacle(self) -> str | None:
         """The error of an upload that blocks the job, or None."""
-        return self._upload.error if self._upload is not None and self.is_awaited else None
+        return self._upload.error if self.is_awaited else None
 
     def close(self) -> None:
         """Give up the upload that is in progress."""
-        if self._upload is not None:
-            self._upload.is_over.set()
+        self._upload.is_over.set()
 
     def save(self, states: Iterable[Checkpoint]) -> bytes:
         """Write a checkpoint to the disk, and return its manifest."""
-        return self._write_manifest([self._write(state.to_bytes()) for state in states])
+        return self.write_manifest([self.write_blob(state.to_bytes()) for state in states])
 
-    def save_merged(self, snapshot: JobSnapshot, replicas: Sequence[Sequence[Contribution]]) -> bytes:
-        """Merge a swarm's updates into the newest record's state, write the result, and return its manifest.
+    def load_stage(self, snapshot: JobSnapshot, model: Stage) -> Checkpoint:
+        """Return one stage's state at the newest record. Raises the errors of `load`."""
+        records = self._session.participant.chain.market.iter_records(snapshot.job)
+        return self._source.rebuild(model, records, after_step=self._require_running)
 
-        Only one stage is in memory at a time.
+    def write_manifest(self, stages: Sequence[str], updates: Sequence[str] = ()) -> bytes:
+        """Write and return a manifest that names these digests of states and of merged updates."""
+        manifest = CheckpointManifest(stages=tuple(stages), updates=tuple(updates)).to_bytes()
+        self.write_blob(manifest)
+        return manifest
 
-        Args:
-            replicas: The contributions by replica, and then by stage.
-
-        Raises:
-            NonFiniteError: The optimizer step overflows.
-            RecoverableError, MalformedError: See `load`.
-        """
-        config, start = training_config(self._session.spec), snapshot.plan.recorded_steps
-        steps = range(start, start + len(replicas) * config.local_steps)
-
-        def advance(model: Stage) -> tuple[str, str]:
-            merged = merge_updates([contributions[model.stage] for contributions in replicas], config)
-            state = apply_merged(model, self._rebuild(snapshot, model), merged, config=config, steps=steps)
-            return self._write(state.to_bytes()), self._write(encode_merged(merged))
-
-        stages, updates = zip(*map(advance, self._stages), strict=True)
-        return self._write_manifest(stages, updates)
+    def write_blob(self, blob: bytes) -> str:
+        """Write a blob durably, because it may become the only copy. Return its digest."""
+        digest = digest_blob(blob)
+        if not (self._directory / digest).exists():
+            write_atomically(self._directory / digest, blob)
+        return digest
 
     def read_blobs(self, checkpoint: str) -> Iterator[bytes]:
         """Yield the blobs of a checkpoint with its manifest last, as far as they are on the disk."""
@@ -141,21 +133,22 @@ class CheckpointManager:
             RecoverableError: It is not on the disk, and cannot be rebuilt now.
             MalformedError: The records do not fit the job.
         """
-        plan, stages = snapshot.plan, []
+        plan = snapshot.plan
+        stages = []
         for model in self._stages:
-            state = self._rebuild(snapshot, model)
+            state = self.load_stage(snapshot, model)
             saved = self._list_files(plan.checkpoint)
             is_saved = bool(saved) and (self._directory / saved[model.stage]).exists()
-            stages.append(saved[model.stage] if is_saved else self._write(state.to_bytes()))
+            stages.append(saved[model.stage] if is_saved else self.write_blob(state.to_bytes()))
             yield state
             del state
         # A job can also start from a swarm's checkpoint, whose manifest must keep its digest.
         named = plan.checkpoint if plan.recorded_steps else self._session.spec.start.checkpoint
-        self.newest = self._write_manifest(stages, self._source.read_manifest(named).updates if named else ())
+        self.newest = self.write_manifest(stages, self._source.read_manifest(named).updates if named else ())
 
     def keep_only(self, checkpoints: Collection[str | None]) -> None:
-        """Delete all other checkpoints from the disk, but those that are being uploaded."""
-        in_transit = self._upload.checkpoints if self._upload is not None and self.is_uploading else ()
+        """Delete all checkpoints from the disk, except these and any that are being uploaded."""
+        in_transit = self._upload.checkpoints if self.is_uploading else ()
         kept = {digest for checkpoint in (*checkpoints, *in_transit) for digest in self._list_files(checkpoint)}
         for path in self._directory.iterdir():
             if path.name not in kept:
@@ -168,7 +161,7 @@ class CheckpointManager:
             self._start_upload(snapshot, is_needed=False)
 
     def upload_if_lost(self, snapshot: JobSnapshot) -> bool:
-        """Upload the newest checkpoint if nobody could rebuild it from the coordinator's blobs. Return whether so.
+        """Upload the newest checkpoint if nobody could rebuild it from the coordinator's blobs. Return True then.
 
         Raises:
             RecoverableError: The chain or the coordinator does not answer.
@@ -185,11 +178,11 @@ class CheckpointManager:
         return True
 
     def hand_over(self, snapshot: JobSnapshot, best: str | None) -> bool:
-        """Upload the newest and the best checkpoint, before leaving the job. Return whether that is over."""
+        """Upload the newest and the best checkpoint, before leaving the job. Return whether it may be left."""
         wanted = {snapshot.plan.checkpoint, best} - {None}
-        if snapshot.plan.recorded_steps and (self._upload is None or not wanted.issubset(self._upload.checkpoints)):
+        if snapshot.plan.recorded_steps and not wanted.issubset(self._upload.checkpoints):
             self._start_upload(snapshot, is_needed=False, best=best)
-        return self._upload is None or not self.is_uploading or self._upload.failures >= _HAND_OVER_ATTEMPTS
+        return not self.is_uploading or self._upload.failures >= _HAND_OVER_ATTEMPTS
 
     def _start_upload(self, snapshot: JobSnapshot, *, is_needed: bool, best: str | None = None) -> None:
         self.close()
@@ -206,8 +199,10 @@ class CheckpointManager:
             try:
                 for checkpoint in upload.checkpoints:
                     for digest in self._list_files(checkpoint):
-                        is_wanted = not upload.is_over.is_set() and not self._coordinator.has_blob(job_id, digest)
-                        if is_wanted and (blob := read_blob(self._directory, digest)):
+                        if upload.is_over.is_set() or self._coordinator.has_blob(job_id, digest):
+                            continue
+                        blob = read_blob(self._directory, digest)
+                        if blob:
                             self._coordinator.put_blob(job_id, blob, pause=self._session.outbox.yield_uplink)
             except (RecoverableError, OSError) as error:
                 upload.error = str(error)
@@ -218,31 +213,19 @@ class CheckpointManager:
             if not upload.is_over.is_set():
                 self._uploaded_steps = upload.steps
                 upload.is_over.set()
+                self._session.wake()  # A vote may be waiting for this upload.
 
     def _list_files(self, checkpoint: str | None) -> list[str]:
-        """Return the digests of a checkpoint's blobs with its manifest last, or none if that is not on the disk."""
-        if checkpoint is None or (manifest := read_blob(self._directory, checkpoint)) is None:
+        """Return the digests of a checkpoint's blobs with its manifest last, or [] if the disk lacks it."""
+        if checkpoint is None:
+            return []
+        manifest = read_blob(self._directory, checkpoint)
+        if manifest is None:
             return []
         return [*CheckpointManifest.from_bytes(manifest).stages, checkpoint]
 
-    def _rebuild(self, snapshot: JobSnapshot, model: Stage) -> Checkpoint:
-        records = self._session.participant.chain.market.iter_records(snapshot.job)
-        return self._source.rebuild(model, records, after_step=self._require_running)
-
     def _read(self, digests: Iterable[str]) -> Iterator[bytes]:
-        return (blob for digest in digests if (blob := read_blob(self._directory, digest)))
-
-    def _write_manifest(self, stages: Sequence[str], updates: Sequence[str] = ()) -> bytes:
-        manifest = CheckpointManifest(stages=tuple(stages), updates=tuple(updates)).to_bytes()
-        self._write(manifest)
-        return manifest
-
-    def _write(self, blob: bytes) -> str:
-        """Write a blob durably, because it may be the only copy once the coordinator has lost its disk."""
-        digest = digest_blob(blob)
-        if not (self._directory / digest).exists():
-            write_atomically(self._directory / digest, blob)
-        return digest
+        return filter(None, (read_blob(self._directory, digest) for digest in digests))
 
     def _require_running(self) -> None:
         if self._session.participant.stopping.is_set():

@@ -179,7 +179,8 @@ class StepCollector:
         """
         while self.missing:
             expected = self.missing[0]
-            if (signed := self._source.find(expected)) is None:
+            signed = self._source.find(expected)
+            if signed is None:
                 return
             take = self._take_update if expected.kind == "update" else self._take_tensor
             if not take(expected, signed):

@@ -12,13 +12,13 @@ from sentinel_market.protocol.messages import CutMessage, Signed
 
 
 def make_cut(session: JobSession, snapshot: JobSnapshot) -> CutMessage:
-    """Return the cut of the current round. It names the feed, because one that replaces it has another order."""
+    """Return the cut of the current round. It names the feed, because a replaced feed has another order."""
     plan = snapshot.plan
     return CutMessage(job=plan.job, parent=plan.parent, steps=plan.recorded_steps, feed=session.feed.id or "")
 
 
 def find_cut(session: JobSession, snapshot: JobSnapshot) -> Signed[CutMessage] | None:
-    """Return the cut with which a threshold of verifiers has posted one, or None."""
+    """Return the cut message that completes the threshold of verifiers, or None if too few have posted a cut."""
     feed, expected = session.feed, make_cut(session, snapshot)
     signers: set[str] = set()
     for signed in sorted(feed.messages(CutMessage), key=feed.find_rank):

@@ -2,14 +2,16 @@
 
 There is no leader. Each verifier signs the record that it has computed itself, and signs again when that changes.
 Verifiers read the same messages and the same chain, so they converge. Competing records are harmless, as the first
-wins. `verifier.loop` calls `decide_round_ends` whenever it has checked all available steps.
+wins. A round calls `decide_round_ends` whenever it has checked all available steps.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
 
+from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, LeaseId
 from sentinel_market.protocol.messages import Reason
@@ -21,6 +23,10 @@ from sentinel_market.protocol.rounds import (
     list_staffed_replicas,
 )
 
+_FAULTS: Final = (Cause.FAULT, Cause.QUALIFYING_STEP)
+_REFUSALS: Final = (*_FAULTS, Cause.REWARD_MISMATCH)
+"""All honest verifiers find these causes alike. The other causes are timeouts, which depend on a verifier's clock."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class RoundState:
@@ -28,24 +34,20 @@ class RoundState:
 
     Attributes:
         results: The accepted steps of each replica that works in this round.
-        faulty: The workers of which this verifier has found a false or malformed step, each with the reason.
-        dismissed: The workers whose step was refused for a Python reward, each with the reason.
-        admitted: The holders of slots that may be on the next roster. See `verifier.newcomers`.
-        expected: The workers from which steps can still come. One that has left may be finishing the round.
-        timed_out: The workers that have kept it waiting for too long, each with the reason.
+        drops: The workers to drop, each with the reason. See `verifier.drops`.
+        eligible: The holders of slots that may be on the next roster. See `verifier.qualifying`.
+        expected: The workers from which steps can still come. A worker that has left may be finishing the round.
         compute_ms: The milliseconds that each worker states for its newest step. The roster groups similar speeds.
         failure: The job's own failure: training diverges, or its steps fail or are too slow here. Or None.
         seconds: The time that the round has lasted.
         is_cut: Whether a swarm's round has its cut. See `verifier.cuts`.
-        late: The workers that were awaited at that cut.
+        late: The workers whose update has missed that cut.
     """
 
     results: Sequence[ReplicaResult]
-    faulty: Mapping[LeaseId, Reason]
-    dismissed: Mapping[LeaseId, Reason] = field(default_factory=dict)
-    admitted: Collection[LeaseId]
+    drops: Mapping[LeaseId, Reason]
+    eligible: Collection[LeaseId]
     expected: Collection[LeaseId]
-    timed_out: Mapping[LeaseId, Reason]
     compute_ms: Mapping[LeaseId, int]
     failure: Reason | None
     seconds: float
@@ -61,7 +63,7 @@ class RoundEnd:
         results: The steps to pay, by replica.
         roster: The workers of the next round.
         dropped: The workers to drop, each with the reason.
-        faulty: Those among them with a false or malformed step, which costs even a paid worker its deposit.
+        faulty: The dropped workers with a false or malformed step, which costs even a paid worker its deposit.
         last: Whether the job ends with this record.
         failure: The reason for an early end, or None.
         has_timeouts: Whether a worker is dropped for a timeout, about which verifiers may disagree.
@@ -76,66 +78,88 @@ class RoundEnd:
     has_timeouts: bool
 
 
-def decide_round_ends(spec: JobSpec, plan: RoundPlan, job: Job, *, state: RoundState) -> list[RoundEnd]:
-    """Return the ends of the round that are due, the preferred one first."""
-    # The contract burns the deposit of a dropped worker without pay. So such a worker gets time to leave instead.
-    paid_now = {member for result in state.results if result.steps for member in result.plan.members}
-    paid = {worker for worker, lease in job.holders.items() if lease.earned or (lease.price and worker in paid_now)}
-    dropped = {worker: reason for worker, reason in state.dismissed.items() if worker in paid} | dict(state.faulty)
-    ends = []
-    if state.timed_out and state.failure is None:
-        ends.append(_end_if_due(spec, plan, job, state=state, dropped={**state.timed_out, **dropped}))
-    # Clocks differ. So a verifier also signs the record without any timeouts.
-    ends.append(_end_if_due(spec, plan, job, state=state, dropped=dropped))
+@dataclass(frozen=True, kw_only=True)
+class Outlook:
+    """What a record would do if it ended the round now. Each kind of round decides from this whether it is due.
+
+    Attributes:
+        steps: The steps that it would pay.
+        all_finished: Whether each intact replica has done all its steps of this round.
+        num_intact: The replicas from which steps can still come.
+        num_staffed: The replicas that would work in the next round.
+        starts_training: Whether it would name the job's first roster.
+    """
+
+    steps: int
+    has_drops: bool
+    all_finished: bool
+    num_intact: int
+    num_staffed: int
+    starts_training: bool
+
+
+DueRule = Callable[[JobSpec, RoundState, Outlook], bool]
+
+
+def decide_round_ends(
+    spec: JobSpec, plan: RoundPlan, job: Job, *, state: RoundState, is_due: DueRule
+) -> list[RoundEnd]:
+    """Return the ends of the round that are due, the preferred one first. The job's last record is always due."""
+    # Clocks differ. So a verifier that finds a worker overdue also signs the record without any timeouts.
+    refused = {worker: drop for worker, drop in state.drops.items() if drop.cause in _REFUSALS}
+    variants = [replace(state, drops=refused)]
+    if refused != state.drops and state.failure is None:
+        variants.insert(0, state)
+    ends = [_end_if_due(spec, plan, job, state=variant, is_due=is_due) for variant in variants]
     return [end for end in ends if end is not None]
 
 
-def _end_if_due(
-    spec: JobSpec, plan: RoundPlan, job: Job, *, state: RoundState, dropped: Mapping[LeaseId, Reason]
-) -> RoundEnd | None:
-    """Return the end of the round with these drops, or None if the round should continue."""
-    workers = set(state.admitted) - dropped.keys()
-    # The contract takes as many drops as there are slots. So a newcomer's waits for that of its predecessor.
-    oldest = {worker.slot: worker for worker in sorted(dropped, reverse=True)}
-    dropped = {worker: dropped[worker] for worker in oldest.values()}
+def _end_if_due(spec: JobSpec, plan: RoundPlan, job: Job, *, state: RoundState, is_due: DueRule) -> RoundEnd | None:
+    """Return the end of the round, or None if the round should continue."""
+    # A record can drop one lease per slot. If a slot has two, drop the older one now.
+    oldest = {worker.slot: worker for worker in sorted(state.drops, reverse=True)}
+    dropped = {worker: state.drops[worker] for worker in oldest.values()}
+
     expected = set(state.expected) - dropped.keys()
     intact = [result for result in state.results if expected.issuperset(result.plan.members)]
     all_finished = all(result.steps == result.plan.steps for result in intact)
     steps = sum(result.steps for result in state.results)
     remaining = spec.training.steps - plan.recorded_steps
 
-    # A job's only replica does not wait for records. So if it has filled the round, it may have done further steps.
-    # Its workers then stay on the roster until those are paid, even if they have left their slots.
-    runs_ahead = not spec.is_swarm and steps > 0 and steps == state.results[0].plan.steps and not dropped
-    cursors = advance_cursors(plan, state.results)
-    roster = build_roster(spec, workers, cursors=cursors, compute_ms=state.compute_ms, late=state.late)
+    # A single replica does not wait for records. So if it has filled the round, it may have done further steps.
+    # Its workers then stay on the roster until those steps are paid, even if they have left their slots.
+    has_filled_round = steps > 0 and steps == state.results[0].plan.steps
+    runs_ahead = spec.rules.runs_ahead and has_filled_round and not dropped
     if runs_ahead:
         roster = state.results[0].plan.members
-
-    # A closed job waits only for half of its grace period, because its submitter may hold a slot and withhold a step.
-    has_waited = all_finished or state.is_cut or job.time - job.closes_at >= job.ends_at - job.time
-    last = steps == remaining or state.failure is not None or (job.is_closed and has_waited and not runs_ahead)
-    num_staffed = 0 if job.is_closed else min(len(list_staffed_replicas(spec, roster)), remaining)
-    if spec.is_swarm:
-        # Drops and newcomers wait for the updates that can still come, because ending the round would waste them.
-        can_start = num_staffed > 0 and (plan.checkpoint is not None or _has_gathered(spec, num_staffed, state.seconds))
-        is_due = state.is_cut or (all_finished and (steps > 0 or bool(dropped) or can_start))
     else:
-        is_complete = steps > 0 and (all_finished or state.seconds >= spec.rounds.seconds)
-        is_due = is_complete or bool(dropped) or num_staffed > len(intact)
-    if not (last or is_due):
+        workers = set(state.eligible) - state.drops.keys()
+        cursors = advance_cursors(plan, state.results)
+        roster = build_roster(spec, workers, cursors=cursors, compute_ms=state.compute_ms, late=state.late)
+
+    if steps == remaining or state.failure is not None:
+        last = True
+    else:
+        # A closed job waits only for half of its grace period, as its submitter may hold a slot and withhold a step.
+        has_waited = all_finished or state.is_cut or job.time - job.closes_at >= job.ends_at - job.time
+        last = job.is_closed and has_waited and not runs_ahead
+
+    outlook = Outlook(
+        steps=steps,
+        has_drops=bool(dropped),
+        all_finished=all_finished,
+        num_intact=len(intact),
+        num_staffed=0 if job.is_closed else min(len(list_staffed_replicas(spec, roster)), remaining),
+        starts_training=plan.checkpoint is None,
+    )
+    if not last and not is_due(spec, state, outlook):
         return None
     return RoundEnd(
         results=tuple(state.results),
         roster=roster,
         dropped=dropped,
-        faulty=frozenset(state.faulty.keys() & dropped),
+        faulty=frozenset(worker for worker, drop in dropped.items() if drop.cause in _FAULTS),
         last=last,
         failure=state.failure,
-        has_timeouts=any(worker in dropped for worker in state.timed_out),
+        has_timeouts=any(drop.cause not in _REFUSALS for drop in dropped.values()),
     )
-
-
-def _has_gathered(spec: JobSpec, num_staffed: int, seconds: float) -> bool:
-    """Return whether a swarm's first round starts: with all replicas, or when the others have had time to join."""
-    return num_staffed == spec.parallelism.replicas or seconds >= max(spec.rounds.seconds, spec.rounds.timeout_seconds)

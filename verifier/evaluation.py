@@ -65,7 +65,7 @@ class HeldOutEvaluator:
         self._context = context
         self._session = session = context.session
         self._pending: deque[_PendingEvaluation] = deque()
-        # A failure leaves no message. The count is on the disk, because any claim can have the job loaded again.
+        # The count of failures is on the disk, because any worker that claims a slot makes the verifier reload the job.
         self._failures_file = session.participant.directory / session.job_id / "evaluations" / "failures"
         self._failures = int(self._failures_file.read_text()) if self._failures_file.exists() else 0
         self._has_uploaded_results = False
@@ -80,7 +80,7 @@ class HeldOutEvaluator:
 
     @property
     def is_behind(self) -> bool:
-        """Whether a further evaluation has become due. One part for each step then keeps the queue from growing."""
+        """Whether more than one evaluation waits. The loop then computes a part after each step, to catch up."""
         return len(self._pending) > 1
 
     @property
@@ -96,8 +96,8 @@ class HeldOutEvaluator:
     def schedule(self, snapshot: JobSnapshot, weights: Sequence[Tensor]) -> None:
         """Queue the newest record's checkpoint, whose stages have these weights, if its evaluation is paid.
 
-        The start fee pays for the one before the first step. The steps pay for one after each multiple of
-        `eval_steps`, and for one after all steps.
+        The start fee pays for the evaluation before the first step. The steps pay for an evaluation after each
+        multiple of `eval_steps`, and at the end.
         """
         training, plan = self._session.spec.training, snapshot.plan
         assert plan.checkpoint is not None
@@ -127,7 +127,8 @@ class HeldOutEvaluator:
             session.wake()
         elif job.has_ended and not self._has_uploaded_results:
             # The submitter waits for the last loss, and then finds the best checkpoint at the coordinator.
-            for checkpoint in filter(None, {snapshot.plan.checkpoint, self.best} if job.recorded_steps else ()):
+            results = {snapshot.plan.checkpoint, self.best} if job.recorded_steps else set()
+            for checkpoint in filter(None, results):
                 session.outbox.add("results", blobs=self._checkpoints.read_blobs(checkpoint))
             self._has_uploaded_results = True
         if message is not None:

@@ -48,10 +48,10 @@ from sentinel_market.utils.text import escape_controls
 from verifier.acceptance import Inspection, inspect_job, measure_capacity, require_fair_terms, require_room
 from verifier.capacity import Candidate, choose_jobs, has_complete_replica, has_threshold, queue_position
 from verifier.checker import StepChecker
+from verifier.inbox import fetch_spooled
 from verifier.loop import JobVerifier
-from verifier.qualification import Qualifications
+from verifier.qualifying import QualifyingSteps
 from verifier.replica import JobContext
-from verifier.swarm import fetch_spooled
 from verifier.votes import IdleJobVoter
 
 log = logging.getLogger(__name__)
@@ -70,7 +70,7 @@ class _Entry:
 
     Attributes:
         status: The state and reason that the `JobTable` publishes. A job's verifying thread publishes its own.
-        statuses: Those of the other participants. They are read only while jobs compete for room.
+        statuses: The other participants' statuses. They are read only while jobs compete for room.
         idle_record: The record after which the job was last found to have nothing to verify.
         stopping: Ends the task.
         retry_at: No task starts before this time.
@@ -95,7 +95,7 @@ class _Entry:
 
     @property
     def needs_model(self) -> bool:
-        """Whether steps can start, or may be unrecorded. The second record is the first that has a roster."""
+        """Whether steps can start, or may be unpaid. No step precedes the second record, which has the first roster."""
         job = self.job
         return has_complete_replica(job) or (job.rounds > 1 and job.newest_record != self.idle_record)
 
@@ -123,7 +123,7 @@ class JobTable:
 
     @property
     def job_ids(self) -> set[str]:
-        """The jobs that this verifier follows. The task of one that has ended may still upload evidence."""
+        """The jobs that this verifier follows. The task of an ended job may still upload evidence."""
         return set(self._entries)
 
     @property
@@ -154,7 +154,7 @@ class JobTable:
                 self._ignored.add(job_id)
                 self._entries.pop(job_id, None)
             else:
-                entry.retry_at = float("inf")  # Its task may still upload, and no other follows.
+                entry.retry_at = float("inf")  # Its task may still upload, but no further task starts.
 
         competing = self._find_competing()
         if not self._capacity.holds([inspection.demand for _, inspection in competing]):
@@ -184,7 +184,7 @@ class JobTable:
                 return
 
     def _start_inspections(self) -> None:
-        """Inspect new jobs. One submitter cannot take all places, and those with refused jobs come last."""
+        """Inspect new jobs. One submitter cannot take all places, and often refused submitters come last."""
         submitters = {entry.job.submitter for entry in self._entries.values() if entry.task == "inspect"}
         now = self._clock.now()
         waiting = [entry for entry in self._entries.values() if entry.is_ready(now) and entry.inspection is None]
@@ -301,14 +301,14 @@ class JobTable:
                 del data
                 log.info("Job %d: verifying %s (compute class %s).", job.number, spec.name, spec.compute_class)
                 folder = participant.directory / job.id
-                qualifications = Qualifications(folder / "qualifications")
+                qualifying_steps = QualifyingSteps(folder / "qualifying_steps")
                 context = JobContext(
                     session=session,
                     presence=presence,
                     corpus=corpus,
                     process=process,
-                    checker=StepChecker(spec, process.stages, qualifications, folder / "audits"),
-                    qualifications=qualifications,
+                    checker=StepChecker(spec, process.stages, qualifying_steps, folder / "audits"),
+                    qualifying_steps=qualifying_steps,
                     audit_seconds=inspection.audit_seconds,
                 )
                 entry.idle_record = JobVerifier(context).run()

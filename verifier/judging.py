@@ -2,8 +2,8 @@
 
 `Judge.run` is a thread of every admitted verifier. It reads the cases in the feeds of reported jobs. Verifiers take
 turns, so that normally only as many replay a step as the court needs. Each reporter gets one replay at a time, so its
-slow or bogus cases hold up nobody else's. The next one starts without waiting for a poll of the chain, because a swarm
-can have dozens of cases at once, and each expires with the slashable period. None starts while the judge sends a slash.
+slow or bogus cases hold up nobody else's. The next replay starts without waiting for a poll of the chain, because a
+swarm can have dozens of cases at once, and each case expires with the slashable period.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ MAX_REPLAYS: Final = 2
 """A verifier replays this many cases at a time, each of another reporter."""
 TURN_PERIODS: Final = 3
 """A verifier waits this many contact periods, and a job's `step_seconds`, for each judge before it."""
-_MAX_TURN_SHARE: Final = 1 / 40  # Of the slashable period.
+_MAX_TURN_SHARE: Final = 1 / 40  # A turn lasts at most this share of the slashable period.
 _WAKE_SECONDS: Final = 0.5
 """Between two passes, the judge looks for a finished replay this often."""
 _MAX_DOUBLINGS: Final = 8
@@ -63,7 +63,7 @@ _MAX_MESSAGES_PER_SIGNER: Final = 1024
 _MAX_BOGUS_REPORTS: Final = 32
 """Rulings have a quota. So after this many refused or undecided reports in a job, a judge ignores their reporter."""
 _MAX_DISSENTS: Final = 2
-"""No two verifiers collude. So among this many that do not uphold a report, one is honest, and no more need judge."""
+"""Judging ends after this many rulings against a report. If no two verifiers collude, one of them is honest."""
 
 
 def count_turns(
@@ -77,7 +77,8 @@ def count_turns(
     num_upheld = sum(ruling.outcome == "upheld" for ruling in case.rulings)
     num_needed = countersignatures - num_upheld
     judges = set(admitted) - {case.report.reporter, *(ruling.verifier for ruling in case.rulings)}
-    if account not in judges or num_needed <= 0 or len(case.rulings) - num_upheld >= _MAX_DISSENTS:
+    is_decided = num_needed <= 0 or len(case.rulings) - num_upheld >= _MAX_DISSENTS
+    if is_decided or account not in judges:
         return None
     # The accused key shuffles the order, so that the work is shared.
     order = sorted(judges, key=lambda judge: (judge not in with_class, digest_blob((case.report.key + judge).encode())))
@@ -91,7 +92,7 @@ class _Progress:
     Attributes:
         expires_at: The chain's time at which the accused can no longer be slashed.
         replay: The running `_replay`. It gives up when `stopping` is set, which happens at `deadline`.
-        ruling: Its result, until the feed has it.
+        ruling: The result of the replay. It is posted again until it appears in the feed.
         send_at: The start of this verifier's turn to send the slash.
     """
 
@@ -232,7 +233,7 @@ class Judge:
             _MAX_TURN_SHARE * self._deployment.slashable_period,
         )
         due = []
-        # One slash ends all cases against a lease, so its later cases wait a turn for its first open one.
+        # One slash ends all cases against a lease, so a lease's later cases wait one more turn.
         accused: set[LeaseId] = set()
         for case in cases:
             progress = docket.cases[case.id]
@@ -249,12 +250,14 @@ class Judge:
             elif progress.ruling is not None:
                 self._publish_ruling(case, progress.ruling)
             else:
-                start_at = progress.seen_at + (turns + (case.report.accused in accused)) * turn_seconds
+                if case.report.accused in accused:
+                    turns += 1
+                start_at = progress.seen_at + turns * turn_seconds
                 if progress.replay is None and self._clock.now() >= max(start_at, progress.retry_at):
                     due.append(_DueReplay(case, job, spec, progress))
             if case.outcome == "open":
                 accused.add(case.report.accused)
-        # Enough signatures settle nothing, because a signer can revoke its own by changing its hot key.
+        # A case stays open until its slash, because a signer can revoke its signature by changing its hot key.
         docket.is_settled = not cases
         return due
 
@@ -373,7 +376,7 @@ def _find_bogus_reporters(cases: Collection[Case], judge: str) -> set[str]:
 def _is_authorized(
     signed: Signed[ReportMessage | RulingMessage], job: Job, keys: Mapping[str, Collection[str]]
 ) -> bool:
-    """Return whether an admitted verifier has signed a message in its own name. Only the job's own may report."""
+    """Return whether an admitted verifier has signed a message in its own name. Reporters must serve the job."""
     message = signed.message
     if isinstance(message, RulingMessage):
         return signed.signer in keys.get(message.verifier, ())

@@ -43,7 +43,9 @@ class StorageCheck:
         clock = self._participant.clock
         if not is_reported:
             self.refusal = None
-        if not (is_overdue or is_reported) or clock.now() < self._next_check or self._checkpoints.is_awaited:
+        if not is_overdue and not is_reported:
+            return False
+        if clock.now() < self._next_check or self._checkpoints.is_awaited:
             return False
         try:
             is_lost = self._restore_data() or self._checkpoints.upload_if_lost(snapshot)
@@ -59,11 +61,12 @@ class StorageCheck:
         return is_lost
 
     def _restore_data(self) -> bool:
-        """Upload the job's data if the coordinator lacks it, and return whether so."""
+        """Upload the job's data if the coordinator lacks it, and return whether it was uploaded."""
         session, coordinator = self._context.session, self._participant.coordinator
         if coordinator.has_blob(session.job_id, session.spec.data.digest):
             return False
-        if (data := read_blob(self._participant.directory / session.job_id, session.spec.data.digest)) is not None:
+        data = read_blob(self._participant.directory / session.job_id, session.spec.data.digest)
+        if data is not None:
             coordinator.put_blob(session.job_id, data)
         return data is not None
 

@@ -2,7 +2,7 @@
 
 Each verifier audits other steps, so a majority could pay for a step that only the last one refutes. A verifier
 therefore publishes a *pass* when its audits of a round are over, and votes only once it has the passes of the others.
-A finding convicts nobody. It names a step that this verifier then audits itself.
+A finding proves nothing. It accuses a step that this verifier then audits itself.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ class Peers:
         self._session = context.session
         self._presence = context.presence
         self._own: PassMessage | None = None  # This verifier's newest pass.
-        self._waited: defaultdict[str, float] = defaultdict(float)  # The seconds in that pass's round, by account.
-        self._written_off: set[str] = set()  # They are not awaited again.
-        self._refuted: set[str] = set()  # The findings of these are ignored too.
+        self._waited: defaultdict[str, float] = defaultdict(float)  # Seconds in this round, by account.
+        self._written_off: set[str] = set()  # These verifiers are not awaited again.
+        self._refuted: set[str] = set()  # These verifiers have made a false finding, so their findings are ignored.
 
-    def find_disputed(self, snapshot: JobSnapshot, tracker: ReplicaTracker) -> set[tuple[LeaseId, int]]:
+    def find_accusations(self, snapshot: JobSnapshot, tracker: ReplicaTracker) -> set[tuple[LeaseId, int]]:
         """Return the worker and the cursor of each finding about a replica's round, unless its sender is refuted.
 
         This also refutes the sender of each finding whose step has passed its audit here.
@@ -53,7 +53,8 @@ class Peers:
             if finding.run == plan.run and finding.accused in plan.members and finding.cursor >= plan.cursor
         ]
         for account, (worker, cursor) in findings:
-            if cursor < tracker.cursor and (worker, cursor) not in tracker.unaudited and account not in self._refuted:
+            has_passed_here = cursor < tracker.cursor and (worker, cursor) not in tracker.unaudited
+            if has_passed_here and account not in self._refuted:
                 self._refuted.add(account)
                 number = number_steps(self._session.spec, plan.replica, cursor).start
                 self._write_off(account, f"has refused step {number}, which passes its audit here")
@@ -63,7 +64,7 @@ class Peers:
         """Publish that the audits of these steps have passed, and update `awaited`.
 
         No pass is needed for a record that pays nothing, or that all verifiers must sign. Another verifier's silence
-        counts only for the `watched` seconds since this one's last outage.
+        counts only for the `watched` seconds since this verifier's last outage.
         """
         session, job, plan = self._session, snapshot.job, snapshot.plan
         self.awaited = set()
@@ -72,7 +73,8 @@ class Peers:
         cursors = advance_cursors(plan, results)
         if self._own is None or self._own.parent != plan.parent:
             self._waited.clear()
-        if (own := PassMessage(job=job.id, parent=plan.parent, cursors=cursors)) != self._own:
+        own = PassMessage(job=job.id, parent=plan.parent, cursors=cursors)
+        if own != self._own:
             session.publish(own, label=plan.parent)
             self._own = own
         if job.time >= self._find_deadline(snapshot, results):
@@ -84,11 +86,12 @@ class Peers:
         limit = max_pass_wait_seconds(session.spec)
         contact_seconds = session.participant.chain.network.contact_seconds
         for account, seen in verifier_statuses(job, self._presence.statuses).items():
-            if account in done or seen.status.state != "working" or min(seen.age, watched) > contact_seconds:
+            is_working = seen.status.state == "working" and min(seen.age, watched) <= contact_seconds
+            if account in done or not is_working:
                 continue
             if self._waited[account] < limit:
                 self.awaited.add(account)
-            elif account not in dict(passes):  # One with a pass may only have been a step behind the workers.
+            elif account not in dict(passes):  # A verifier with an older pass may only be a step behind.
                 self._write_off(account, f"has not finished its audits within {limit} s")
 
     def add_wait(self, seconds: float) -> None:
@@ -102,7 +105,7 @@ class Peers:
         return any(self._own is None or not _covers(self._own, other) for other in passes)
 
     def _find_deadline(self, snapshot: JobSnapshot, results: Sequence[ReplicaResult]) -> int:
-        """Return the block time from which nobody is awaited: half of the time in which these workers can be paid."""
+        """Return the block time at which waiting ends. It leaves half of the time in which the workers can be paid."""
         job, slashable_period = snapshot.job, self._session.participant.chain.deployment.slashable_period
         ends = [snapshot.leases[member].ends_at for result in results if result.steps for member in result.plan.members]
         return min((job.closes_at + job.ends_at) // 2, min(ends) + slashable_period // 4)

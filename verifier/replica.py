@@ -1,8 +1,7 @@
 """Follow one replica through a round: collect each step, and check it.
 
-`verifier.loop` makes a tracker for each replica at the start of a round, and calls `check_next_step` on it. A job's
-only replica has a `SoloTracker`, which applies each accepted gradient itself. So it has the workers' weights bit for
-bit without downloading them. Each replica of a swarm has a `verifier.swarm.SwarmTracker`.
+Each round makes a tracker for each replica, and calls `check_next_step` on it. The subclasses are in `verifier.solo`
+and `verifier.swarm`.
 
 With local steps, "the next step" is a whole update: it is checked at once, and advances the cursor by all its steps.
 """
@@ -10,7 +9,6 @@ With local steps, "the next step" is a whole update: it is checked at once, and 
 from __future__ import annotations
 
 import enum
-import secrets
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
@@ -27,15 +25,13 @@ from sentinel_market.protocol.messages import Reason
 from sentinel_market.protocol.rounds import ReplicaPlan, ReplicaResult
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.batches import batch_index
-from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.train.engine.inputs import train_batch, training_config
-from sentinel_market.train.engine.step import train_pipeline_step
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.errors import MalformedError, RewardError
 from sentinel_market.verification.screen_log import ScreenLog
 from verifier.checker import StageFault, StepChecker
 from verifier.collector import ExpectedMessage, SignedStep, StepCollector, StepSource
-from verifier.qualification import Qualifications
+from verifier.qualifying import QualifyingSteps
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,7 +47,7 @@ class JobContext:
     corpus: Corpus
     process: JobProcess
     checker: StepChecker
-    qualifications: Qualifications
+    qualifying_steps: QualifyingSteps
     audit_seconds: float
 
     @property
@@ -61,7 +57,7 @@ class JobContext:
 
 
 class StepStatus(enum.Enum):
-    """The result of checking a replica's next step."""
+    """The result of checking a replica's next step. REFUSED blames a worker, and FAILED blames the job."""
 
     INCOMPLETE = enum.auto()
     ACCEPTED = enum.auto()
@@ -76,14 +72,16 @@ class ReplicaTracker(ABC):
         weights: The trained weights of each stage at the start of the round.
 
     Attributes:
-        replica_plan: The replica's workers, its first cursor, and the most steps that this round pays.
-        members: The lease of each pipeline stage, as the round began.
+        replica_plan: The replica's run, its first cursor, and the most steps that this round pays.
+        replica: The index of the replica.
+        members: The worker of each pipeline stage.
+        leases: The lease of each of those workers when the round began.
         steps: The number of accepted steps.
         audited: The cursors of the steps of which all stages were audited.
         unaudited: The worker and the cursor of each update that was accepted without an audit.
         compute_ms: The milliseconds that each worker states for its newest accepted step.
         fault: The refused step, or None.
-        failure: The job's own failure: here too, the next step gives NaN or Inf, is too slow, or a reward fails.
+        failure: The reason to end the job, if the next step fails or is too slow on this machine too.
         lacks_data: Whether a shard of the next step is missing or malformed. See `verifier.shards`.
     """
 
@@ -91,6 +89,8 @@ class ReplicaTracker(ABC):
         self, context: JobContext, snapshot: JobSnapshot, plan: ReplicaPlan, *, weights: Sequence[Tensor]
     ) -> None:
         self.replica_plan = plan
+        self.replica = plan.replica
+        self.members = plan.members
         self.steps = 0
         self.audited: list[int] = []
         self.unaudited: set[tuple[LeaseId, int]] = set()
@@ -100,7 +100,7 @@ class ReplicaTracker(ABC):
         self.lacks_data = False
         self._tried: tuple[int, int] | None = None
         self._context = context
-        self.members = [snapshot.leases[member] for member in plan.members]
+        self.leases = [snapshot.leases[member] for member in plan.members]
         self._config = training_config(context.session.spec)
         self._newest_updates = plan.previous
         self._weights = weights
@@ -114,14 +114,13 @@ class ReplicaTracker(ABC):
     @property
     def batches(self) -> range:
         """The indices of the batches that the next step reads."""
-        start = batch_index(self.cursor, self.replica_plan.replica, self._config.replicas, self._config.local_steps)
+        start = batch_index(self.cursor, self.replica, self._config.replicas, self._config.local_steps)
         return range(start, start + self._config.local_steps)
 
     @property
     def screen_log(self) -> ScreenLog:
         """The screen's metrics of the newest accepted steps."""
-        plan = self.replica_plan
-        return self._context.checker.get_screen_log(plan.replica, range(plan.cursor, self.cursor))
+        return self._context.checker.get_screen_log(self.replica, range(self.replica_plan.cursor, self.cursor))
 
     @property
     def is_open(self) -> bool:
@@ -133,14 +132,14 @@ class ReplicaTracker(ABC):
     def awaited_worker(self) -> LeaseId | None:
         """The worker that holds up the next step: it has all its inputs, and its output has not arrived. Or None."""
         stage = self._source.choose_awaited(self._missing) if self.is_open else None
-        return None if stage is None else self.replica_plan.members[stage]
+        return None if stage is None else self.members[stage]
 
     @property
-    def dismissed_worker(self) -> LeaseId | None:
-        """The worker whose step is refused for a Python reward, or None. It loses its slot, but not its deposit."""
-        return (
-            self.replica_plan.members[self.fault.stage] if self.fault and self.fault.trigger is Trigger.REWARD else None
-        )
+    def worker_with_reward_mismatch(self) -> LeaseId | None:
+        """The worker whose step is refused for a reward mismatch, or None. It loses its slot, but not its deposit."""
+        if self.fault is None or self.fault.trigger is not Trigger.REWARD:
+            return None
+        return self.members[self.fault.stage]
 
     @property
     def awaited_message(self) -> tuple[int, int]:
@@ -157,14 +156,15 @@ class ReplicaTracker(ABC):
 
         A false step voids them all. Otherwise skipping the last step of each round would risk only that step's pay.
         """
-        steps = 0 if self.fault is not None and self.fault.audit is not None else self.steps
+        has_failed_audit = self.fault is not None and self.fault.audit is not None
+        steps = 0 if has_failed_audit else self.steps
         return ReplicaResult(plan=self.replica_plan, steps=steps, newest_updates=self._newest_updates)
 
-    def check_next_step(self, suspects: Collection[LeaseId]) -> StepStatus:
+    def check_next_step(self, must_audit: Collection[LeaseId]) -> StepStatus:
         """Accept or refuse the next step, if it has arrived.
 
         Args:
-            suspects: Every step of these workers is audited.
+            must_audit: Every step of these workers is audited.
 
         Raises:
             CoordinatorUnavailableError: The coordinator does not answer.
@@ -179,23 +179,26 @@ class ReplicaTracker(ABC):
                 return self._check_reported_failure(step.awaited_stage)
             return StepStatus.INCOMPLETE
 
-        # Screen the step, and audit it if there is a cause.
+        # Screen the step, and audit it if there is a trigger.
         signed_step = step.complete_step()
         updates = signed_step.updates
         try:
-            if fault := self._context.checker.check_step(signed_step, suspects=suspects):
-                return self._refuse(fault)
+            fault = self._context.checker.check_step(signed_step, must_audit=must_audit)
         except RewardError as error:
             self.failure = Reason.from_error(error)
             return StepStatus.FAILED
 
+        # Apply the step, which can still overflow.
+        if fault is None:
+            fault = self._take_step(signed_step)
+        if fault is not None:
+            return self._refuse(fault)
+
         # Accept the step.
         has_passed = [self._context.checker.has_passed(update) for update in updates]
-        if fault := self._take_step(signed_step):
-            return self._refuse(fault)
         if all(has_passed):
             self.audited.append(self.cursor)
-        for stage, member in enumerate(self.replica_plan.members):
+        for stage, member in enumerate(self.members):
             self.compute_ms[member] = step.compute_ms[stage]
             if not has_passed[stage]:
                 self.unaudited.add((member, self.cursor))
@@ -205,7 +208,7 @@ class ReplicaTracker(ABC):
         return StepStatus.ACCEPTED
 
     def audit_awaited_inputs(self) -> StepStatus:
-        """Audit the inputs of the awaited stage before it is dropped. If one is false, the step is refused for that."""
+        """Audit the tensors that the stages have sent so far. If a tensor is false, blame its sender for the step."""
         fault = self._context.checker.audit_tensors(self._step.tensors)
         return StepStatus.INCOMPLETE if fault is None else self._refuse(fault)
 
@@ -218,7 +221,7 @@ class ReplicaTracker(ABC):
         stage = self._step.awaited_stage
         assert stage is not None
         model = self._context.stages[stage]
-        # A worker takes a job only if it has twice its estimated time. A slower verifier gives itself as much.
+        # A worker takes a job only if the job allows twice its estimated time. A slow verifier gets the same margin.
         allowed = max(self._context.session.spec.update_seconds, round(2 * self._context.audit_seconds))
         seconds_before = model.compute_seconds
         if not self._compute_step():
@@ -232,10 +235,6 @@ class ReplicaTracker(ABC):
         return self.audit_awaited_inputs()
 
     @abstractmethod
-    def audit_before_record(self, flag: str, /) -> StepStatus:
-        """Run the audit that precedes a vote, if one is due. `flag` is the result of `find_disagreeing`, or ""."""
-
-    @abstractmethod
     def _take_step(self, step: SignedStep) -> StageFault | None:
         """Take in a step that has passed its checks, or return the fault if it cannot be applied."""
 
@@ -246,7 +245,7 @@ class ReplicaTracker(ABC):
     @property
     def _source(self) -> StepSource:
         """The source of the next step's messages."""
-        return StepSource(self._context.session, self.replica_plan, self.members, self.cursor)
+        return StepSource(self._context.session, self.replica_plan, self.leases, self.cursor)
 
     @property
     def _step(self) -> StepCollector:
@@ -300,62 +299,12 @@ class ReplicaTracker(ABC):
         return self.failure is None
 
     def _make_collector(self, previous: Sequence[str]) -> StepCollector:
-        context, source = self._context, self._source
+        context = self._context
         return StepCollector(
             context.session,
             context.stages,
-            source,
-            batch=train_batch(context.session.spec, context.corpus, self.replica_plan.replica, source.cursor),
+            self._source,
+            batch=train_batch(context.session.spec, context.corpus, self.replica, self._source.cursor),
             weights=self._weights,
             previous=previous,
         )
-
-
-class SoloTracker(ReplicaTracker):
-    """A job's only replica.
-
-    Attributes:
-        states: The weights and the optimizer's state of each pipeline stage after the accepted steps.
-    """
-
-    def __init__(
-        self, context: JobContext, snapshot: JobSnapshot, plan: ReplicaPlan, *, start: Sequence[Checkpoint]
-    ) -> None:
-        super().__init__(context, snapshot, plan, weights=[state.weights for state in start])
-        self.states = list(start)
-        # Since the last `audit_before_record`: the number of steps that were not audited in all stages, and one of
-        # them, chosen uniformly by reservoir sampling. Nothing that a worker can observe depends on that choice.
-        self._num_candidates = 0
-        self._candidate: SignedStep | None = None
-
-    def audit_before_record(self, _flag: str) -> StepStatus:
-        """Audit one unaudited step at random, however many were drawn, since a worker can tell those by their time."""
-        if (candidate := self._candidate) is not None and self.result().steps > 0:
-            if fault := self._context.checker.audit_step(candidate):
-                return self._refuse(fault)
-            self.audited.append(candidate.cursor)
-        # A pass or a vote tells the workers that this audit is over. So later steps get an audit of their own.
-        self._num_candidates = 0
-        self._candidate = None
-        return StepStatus.ACCEPTED
-
-    def _take_step(self, step: SignedStep) -> StageFault | None:
-        """Replay the optimizer with the published gradients."""
-        states = []
-        for model, state, update in zip(self._context.stages, self.states, step.updates, strict=True):
-            gradient = update.claim.update.gradient
-            assert gradient is not None
-            try:
-                states.append(apply_gradient(model, state, gradient, config=self._config, position=self.cursor))
-            except NonFiniteError as error:
-                return StageFault(stage=model.stage, cursor=self.cursor, reason=str(error))
-        self.states, self._weights = states, [state.weights for state in states]
-        if not all(map(self._context.checker.has_passed, step.updates)):
-            self._num_candidates += 1
-            if secrets.randbelow(self._num_candidates) == 0:
-                self._candidate = step
-        return None
-
-    def _run_step(self) -> None:
-        batch = self._step.batch
-        train_pipeline_step(self._context.stages, self.states, batch, config=self._config, position=self.cursor)

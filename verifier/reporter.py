@@ -1,6 +1,6 @@
 """Publish a worker's fault, and report a violation.
 
-`verifier.loop` calls `Reporter.publish` for each step that it refuses. That posts a finding, which makes all verifiers
+A round calls `Reporter.publish` for each step that it refuses. That posts a finding, which makes all verifiers
 audit the step. If the step is a violation, its evidence and a signed report follow, for `verifier.judging`.
 """
 
@@ -15,7 +15,7 @@ from sentinel_market.protocol.rounds import ReplicaPlan, number_steps
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.text import short_address
 from verifier.checker import FailedAudit, StageFault
-from verifier.qualification import Qualifications, pack_step
+from verifier.qualifying import QualifyingSteps, pack_step
 
 log = logging.getLogger(__name__)
 
@@ -27,13 +27,13 @@ class Reporter:
     """The findings of one verifier in one job. It reports each worker once.
 
     Attributes:
-        accused: The workers that it has found at fault.
+        accused: The workers whose steps this verifier has refused.
     """
 
-    def __init__(self, session: JobSession, qualifications: Qualifications) -> None:
+    def __init__(self, session: JobSession, qualifying_steps: QualifyingSteps) -> None:
         self.accused: set[LeaseId] = set()
         self._session = session
-        self._qualifications = qualifications
+        self._qualifying_steps = qualifying_steps
         self._reported: set[LeaseId] = set()
         self._published: set[tuple[LeaseId, ReplicaPlan]] = set()
 
@@ -53,7 +53,8 @@ class Reporter:
             return
         self._published.add((worker, replica))
         self.accused.add(worker)
-        details, reason = to_printable(fault.details), to_printable(fault.reason)
+        details = to_printable(fault.details)
+        reason = to_printable(fault.reason)
         number = number_steps(session.spec, replica.replica, fault.cursor).start
         where = f"Job {session.snapshot.job.number}, step {number}"
         log.warning("%s: rejected %s: %s (%s). %s", where, short_address(lease.worker), reason, fault.trigger, details)
@@ -104,9 +105,10 @@ class Reporter:
         is_slashable = session.participant.chain.network.slashes_in(session.spec.compute_class)
         if audit is None or audit.result is None or not is_slashable:
             return []
-        if (qualification := self._qualifications.read(worker)) is None:
+        qualifying = self._qualifying_steps.read(worker)
+        if qualifying is None:
             return []
-        qualifying_step, qualifying_tensors = qualification
+        qualifying_step, qualifying_tensors = qualifying
         false_step, false_tensors = pack_step(audit.claim)
         index = EvidenceIndex(qualifying_step=qualifying_step, false_step=false_step, result=audit.result)
         return [qualifying_tensors, false_tensors, index.to_bytes()]

@@ -1,4 +1,4 @@
-"""Fetch the shards of each awaited step, so that no worker is blamed for one that is missing or malformed."""
+"""Fetch the shards of each awaited step, so that no worker is blamed for a shard that is missing or malformed."""
 
 from __future__ import annotations
 
@@ -12,9 +12,7 @@ from sentinel_market.train.engine.inputs import list_shards
 from verifier.replica import JobContext
 
 SHARD_WAIT_SECONDS: Final = 600
-"""A job ends when a shard has been missing for this long. Its submitter uploads them while it trains."""
-QUALIFYING_BATCHES: Final = range(1)
-"""A swarm's newcomers qualify on the first batch."""
+"""A job ends when a shard has been missing for this long. Its submitter uploads the shards during training."""
 
 
 class ShardCheck:

@@ -1,130 +1,180 @@
-"""Follow one replica of a swarm through a round, in which it delivers one update for each stage.
+"""The round of a swarm. Start at `SwarmRound.advance`.
 
-The replica's blobs wait on the disk, and are decoded only for a check, an audit or the merge. So a verifier holds the
-tensors of one replica at a time, however many there are.
+Each replica delivers one update for each stage, all from the same weights, and then waits. The verifiers merge the
+updates that precede the cut (see `verifier.cuts`), and their record names the merged update for everybody to apply.
 """
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Collection, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
-from itertools import takewhile
-from pathlib import Path
-from typing import Final
 
 from torch import Tensor
 
-from sentinel_market.node.outbox import read_blob, store_blob
-from sentinel_market.node.session import JobSession
 from sentinel_market.node.snapshot import JobSnapshot
+from sentinel_market.protocol.causes import Cause
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import DivergedMessage, Message, Signed
+from sentinel_market.protocol.messages import Reason
 from sentinel_market.protocol.rounds import ReplicaPlan
-from sentinel_market.train.engine.codecs.gradients import QuantizedGradient
 from sentinel_market.train.engine.inputs import training_config
-from sentinel_market.train.engine.merge import Contribution
-from sentinel_market.train.engine.payloads import decode_gradient, max_output_bytes, max_update_bytes
+from sentinel_market.train.engine.merge import Contribution, apply_merged, merge_updates
+from sentinel_market.train.engine.payloads import encode_merged
 from sentinel_market.train.engine.step import compute_pipeline_updates
-from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError
+from sentinel_market.train.engine.tensors import NonFiniteError
+from sentinel_market.utils.errors import CoordinatorUnavailableError
 from verifier.checker import StageFault
-from verifier.collector import ExpectedMessage, SignedPart, SignedStep, StepSource, list_messages
-from verifier.cuts import find_cut
+from verifier.collector import ExpectedMessage, SignedStep, StepSource
+from verifier.cuts import find_cut, make_cut
+from verifier.decision import Outlook, RoundState
+from verifier.inbox import Inbox
 from verifier.replica import JobContext, ReplicaTracker, StepStatus
-
-_DOWNLOADS: Final = 4
-"""This many blobs are downloaded at a time, so that the link is busy during the round trips."""
-
-
-def clear_spool(session: JobSession) -> None:
-    """Delete the blobs of an earlier round."""
-    shutil.rmtree(_find_spool(session), ignore_errors=True)
+from verifier.round import Round
+from verifier.state import JobState
 
 
-def fetch_spooled(session: JobSession, digest: str, *, max_bytes: int) -> bytes | None:
-    """Like `JobSession.fetch_blob`, but keep the blob on the disk for the rest of the round."""
-    spool = _find_spool(session)
-    if (blob := read_blob(spool, digest)) is None and (
-        blob := session.fetch_blob(digest, max_bytes=max_bytes)
-    ) is not None:
-        spool.mkdir(parents=True, exist_ok=True, mode=0o700)
-        store_blob(spool, blob)
-    return blob
+class SwarmRound(Round["SwarmTracker"]):
+    """One round of a swarm. Only the weights are in memory, and the optimizer's state stays on the disk."""
 
+    def __init__(self, state: JobState) -> None:
+        super().__init__(state, [stage.weights for stage in state.checkpoints.load(state.snapshot)])
+        self._has_posted_cut = False
+        self._has_seen_cut = False  # The feed has the cut.
+        self._is_cut = False  # All messages that precede the cut are checked, too.
+        self._has_diverged = False  # The optimizer step on the merged update has given NaN or Inf.
 
-def _find_spool(session: JobSession) -> Path:
-    return session.participant.directory / session.job_id / "updates"
+    def advance(self) -> bool:
+        # 1. Check the newcomers' qualifying steps. Screen each update, and audit it if it is flagged or drawn.
+        if self._check_steps():
+            return True
 
+        # 2. Decide whether a record is due, and whom it pays and drops. If not, it may be time for the cut.
+        ends = self._find_unsigned_ends()
+        if self._may_vote and not self.due:
+            self._cut_if_due()
 
-class Inbox(StepSource):
-    """The messages of a replica's step that precede the cut, with their blobs on the disk. It decodes none.
+        # 3. Take in an update that has just arrived, and audit the outliers. Either can change the record.
+        if ends:
+            self._session.feed.poll()
+            if self._check_steps() or not self._passes_agreement_audits():
+                return True
 
-    Attributes:
-        missing: The messages that have not arrived, in causal order.
-    """
+        # 4. Wait for the other verifiers' audits, because each of them has drawn other updates.
+        if not self._exchange_passes(ends):
+            return False
 
-    def __init__(self, context: JobContext, snapshot: JobSnapshot, plan: ReplicaPlan) -> None:
-        super().__init__(context.session, plan, [snapshot.leases[member] for member in plan.members], plan.cursor)
-        self._snapshot = snapshot
-        self._stages = context.stages
-        self._config = training_config(context.session.spec)
-        self._expected = self.missing = list_messages(len(plan.members), self._config.num_microbatches)
-        self._arrived: dict[ExpectedMessage, SignedPart] = {}
-        self._oversized: set[ExpectedMessage] = set()
+        for end in ends:
+            # 5. Merge the paid updates, and take the optimizer step.
+            paid = self._list_paid(end)
+            if paid and end.results not in self._manifests:
+                try:
+                    self._manifests[end.results] = self._merge(paid)
+                except NonFiniteError:
+                    self._has_diverged = True
+                    return True
+            # 6. Sign the record, and upload the merged update. The loop sends the record once it has enough votes.
+            flagged = self._context.checker.flagged
+            self._vote(end, flagged=tuple(tracker.replica for tracker in paid if tracker.replica in flagged))
+        return False
 
-    def download(self) -> bool:
-        """Download the blobs that have arrived, and return whether the step can be accepted or refused now.
+    @staticmethod
+    def is_due(spec: JobSpec, state: RoundState, outlook: Outlook) -> bool:
+        """Return whether the round is cut, or no more updates can come and a record would change something."""
+        if state.is_cut:
+            return True
+        # Drops and newcomers wait for the updates that can still come, because ending the round would waste them.
+        if not outlook.all_finished:
+            return False
+        if outlook.steps > 0 or outlook.has_drops:
+            return True
+        # The first round starts with all replicas, or when the missing ones have had time to join.
+        if outlook.starts_training and state.seconds < max(spec.rounds.seconds, spec.rounds.timeout_seconds):
+            return outlook.num_staffed == spec.parallelism.replicas
+        return outlook.num_staffed > 0
+
+    def _check_replicas(self) -> bool:
+        state = self._state
+        newcomers = [] if self._shard_failure else state.newcomers.check(state.snapshot)
+        state.clocks.excuse(newcomers)
+        self._has_seen_cut = find_cut(self._session, state.snapshot) is not None
+        has_progressed = bool(newcomers) or self._has_seen_cut != self._is_cut
+
+        # An error can interrupt the checks, and no update is late until all that precedes the cut is read.
+        self._is_cut = False
+        self.drops.late = set()
+        has_progressed |= super()._check_replicas()
+        if self._has_seen_cut:
+            self._is_cut = True
+            self.drops.late = {tracker.awaited_worker for tracker in self.trackers if tracker.awaited_worker}
+        return has_progressed
+
+    def _check_incomplete_step(self, tracker: SwarmTracker, *, is_accused: bool) -> StepStatus:
+        """Before an update counts as late, look for a false or malformed message that holds its worker up."""
+        is_late_twice = self._has_seen_cut and tracker.awaited_worker in self.drops.late_before
+        if is_accused or is_late_twice:
+            return tracker.audit_awaited_inputs()
+        return tracker.check_incomplete_step() if self._has_seen_cut else StepStatus.INCOMPLETE
+
+    def _summarize(self) -> RoundState:
+        summary = super()._summarize()
+        compute_ms = dict(summary.compute_ms)
+        for tracker in self.trackers:
+            # The neighbours of a late stage count as fast, so the next roster puts them into another pipeline.
+            if self._is_cut and tracker.is_open:
+                compute_ms |= dict.fromkeys(tracker.members, 0)
+        failure = Reason(cause=Cause.DIVERGED) if self._has_diverged else summary.failure
+        return replace(summary, compute_ms=compute_ms, failure=failure, is_cut=self._is_cut, late=self.drops.late)
+
+    def _is_payable(self, tracker: SwarmTracker) -> bool:
+        return super()._is_payable(tracker) and not self._has_diverged
+
+    def _cut_if_due(self) -> None:
+        """Post a cut once the round has an update, and this verifier has watched the round for `rounds.seconds`."""
+        session, snapshot = self._session, self._state.snapshot
+        watched = self._clock.now() - max(self._began_at, self._state.clocks.outage_at)
+        if self._accepted and not self._has_posted_cut and watched >= session.spec.rounds.seconds:
+            session.publish(make_cut(session, snapshot), label=snapshot.plan.parent)
+            self._has_posted_cut = True
+
+    def _passes_agreement_audits(self) -> bool:
+        """Audit the updates that disagree with the others. Return whether all accepted updates still stand."""
+        if not self.can_compute:  # The record ends the job, and no audit is possible.
+            return True
+        directions = {tracker.replica: tracker.directions for tracker in self._accepted}
+        flags = self._context.checker.find_disagreeing(directions)
+        for tracker in self.trackers:
+            status = tracker.audit_if_flagged(flags.get(tracker.replica, ""))
+            if not self._stands_after_audit(tracker, status):
+                return False
+        return True
+
+    def _merge(self, paid: Sequence[SwarmTracker]) -> bytes:
+        """Merge these replicas' updates and take the optimizer step. Return the manifest of the saved result.
 
         Raises:
-            CoordinatorUnavailableError: The coordinator does not answer.
+            NonFiniteError: The optimizer step overflows.
         """
-        posted = {expected: signed for expected in self.missing if (signed := StepSource.find(self, expected))}
-        # The cut is read afterwards, so it is known if it precedes any of those messages.
-        cut_rank = self._find_cut_rank()
-        posted = {expected: signed for expected, signed in posted.items() if self._rank(signed) < cut_rank}
-        if posted:
-            with ThreadPoolExecutor(_DOWNLOADS, "download") as pool:
-                list(pool.map(self._take, posted, posted.values()))
-        self.missing = [expected for expected in self.missing if expected not in self._arrived]
-        if not self.missing or self.find_failure(self.missing[0].stage) is not None:
-            return True
-        # An oversized blob refuses the step, once all messages before it have arrived.
-        return not self._oversized.isdisjoint(takewhile(self._arrived.__contains__, self._expected))
+        checkpoints, snapshot = self._state.checkpoints, self._state.snapshot
+        config = training_config(self._session.spec)
+        position = snapshot.plan.recorded_steps
+        steps = range(position, position + len(paid) * config.local_steps)
+        state_digests, update_digests = [], []
+        for model in self._context.stages:
+            merged = merge_updates([tracker.contributions[model.stage] for tracker in paid], config)
+            state = apply_merged(model, checkpoints.load_stage(snapshot, model), merged, config=config, steps=steps)
+            state_digests.append(checkpoints.write_blob(state.to_bytes()))
+            update_digests.append(checkpoints.write_blob(encode_merged(merged)))
+            del state, merged  # Only one stage is in memory at a time.
+        return checkpoints.write_manifest(state_digests, update_digests)
 
-    def find(self, expected: ExpectedMessage) -> SignedPart | None:
-        return self._arrived.get(expected)
+    @property
+    def _accepted(self) -> list[SwarmTracker]:
+        return [tracker for tracker in self.trackers if tracker.result().steps]
 
-    def find_failure(self, stage: int) -> Signed[DivergedMessage] | None:
-        signed = super().find_failure(stage)
-        return signed if signed is not None and self._rank(signed) < self._find_cut_rank() else None
-
-    def fetch(self, digest: str, max_bytes: int) -> bytes | None:
-        return fetch_spooled(self._session, digest, max_bytes=max_bytes)
-
-    def read_update(self, stage: int) -> QuantizedGradient:
-        """Return a stage's update, once the step is accepted. Raises CoordinatorUnavailableError."""
-        model, digest = self._stages[stage], self._arrived[ExpectedMessage(stage, "update")].message.blob
-        if (blob := self.fetch(digest, max_update_bytes(model, self._config))) is None:
-            raise CoordinatorUnavailableError(f"the coordinator lacks the update {digest[:12]}")
-        return decode_gradient(blob, model, self._config)
-
-    def _take(self, expected: ExpectedMessage, signed: SignedPart) -> None:
-        max_bytes = max_update_bytes if expected.kind == "update" else max_output_bytes
-        try:
-            if self.fetch(signed.message.blob, max_bytes(self._stages[expected.stage], self._config)) is None:
-                return
-        except MalformedError:  # `StepCollector` meets the same error, and blames the stage.
-            self._oversized.add(expected)
-        self._arrived[expected] = signed
-
-    def _rank(self, signed: Signed[Message]) -> float:
-        return self._session.feed.find_rank(signed)
-
-    def _find_cut_rank(self) -> float:
-        cut = find_cut(self._session, self._snapshot)
-        return float("inf") if cut is None else self._rank(cut)
+    def _make_tracker(self, replica: ReplicaPlan) -> SwarmTracker:
+        return SwarmTracker(self._context, self.start, replica, weights=self.weights)
 
 
 class SwarmTracker(ReplicaTracker):
@@ -154,11 +204,11 @@ class SwarmTracker(ReplicaTracker):
     def _missing(self) -> Sequence[ExpectedMessage]:
         return self._inbox.missing
 
-    def check_next_step(self, suspects: Collection[LeaseId]) -> StepStatus:
+    def check_next_step(self, must_audit: Collection[LeaseId]) -> StepStatus:
         if not self._inbox.download():
             return StepStatus.INCOMPLETE
         with self._decoding():
-            return super().check_next_step(suspects)
+            return super().check_next_step(must_audit)
 
     def check_incomplete_step(self) -> StepStatus:
         """Refuse the step if a message so far is malformed. Its sender is to blame, not the stage that waits for it."""
@@ -181,7 +231,7 @@ class SwarmTracker(ReplicaTracker):
         with self._decoding():
             return StepStatus.REFUSED if self._collect() is StepStatus.REFUSED else super().try_awaited_step()
 
-    def audit_before_record(self, flag: str) -> StepStatus:
+    def audit_if_flagged(self, flag: str) -> StepStatus:
         """Audit all stages of the accepted step if it is flagged, unless they have passed.
 
         Raises:
@@ -193,7 +243,8 @@ class SwarmTracker(ReplicaTracker):
         step.collect()
         if step.awaited_stage is not None:
             raise CoordinatorUnavailableError("the coordinator lacks a blob of an accepted step")
-        if fault := self._context.checker.audit_step(step.complete_step(), flag=flag):
+        fault = self._context.checker.audit_step(step.complete_step(), flag=flag)
+        if fault:
             return self._refuse(fault)
         self.audited.append(self.replica_plan.cursor)
         self.unaudited.clear()

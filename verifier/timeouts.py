@@ -1,16 +1,14 @@
-"""Deadlines for silent, slow and departed workers, and their liability.
+"""The clocks and deadlines of awaited workers. `verifier.drops` decides what follows from them.
 
-A timeout costs a worker its slot, and its deposit if it has no pay yet. So time counts only while the verifier is
-*watching*: it is connected, and enough verifiers are working to sign a record. A worker that leaves must still finish
-the round, but only if the verifier has seen it in its slot during that round, and no other member of its replica has
-left before it.
+An overdue worker loses its slot, and its deposit if it has no pay yet. So time counts only while the verifier is
+*watching*: it is connected, and enough verifiers are working to sign a record.
 """
 
 from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Collection, Hashable, Iterable, Sequence
+from collections.abc import Hashable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
@@ -26,7 +24,7 @@ _PERIODS_TO_AGREE: Final = 2
 
 @dataclass(frozen=True)
 class Deadline:
-    """The seconds until the wait for a worker is over, which are negative afterwards, and the cause of a drop."""
+    """The seconds until an awaited worker is overdue (negative afterwards), and the cause for which it is dropped."""
 
     seconds_left: float
     cause: Cause
@@ -46,42 +44,33 @@ def find_deadline(
     Args:
         status: The newest status of its key, if there is one.
         waited: The seconds for which its next message has been awaited.
-        delay: All such seconds so far, less `step_seconds` for each step.
+        delay: The seconds for which the worker has been awaited in total, less `step_seconds` for each accepted step.
         has_left: Whether any member of its replica has left, or the job is closed.
     """
-    slow = rounds.step_seconds + max(rounds.timeout_seconds, contact_seconds) - delay
-    age = math.inf if status is None else status.age
-    silent = contact_seconds - min(age, waited) if 2 * age > contact_seconds else math.inf
-    if not has_left:
-        return Deadline(silent, Cause.LOST_CONTACT) if silent <= max(slow, 0) else Deadline(slow, Cause.TOO_SLOW)
-    has_given_up = status is not None and status.status.state == "skipping"
-    allowed = contact_seconds / RENEWALS_PER_CONTACT_PERIOD if has_given_up else rounds.step_seconds + contact_seconds
-    return Deadline(min(slow, silent, allowed - waited), Cause.LEFT)
+    until_too_slow = rounds.step_seconds + max(rounds.timeout_seconds, contact_seconds) - delay
 
+    # A status is renewed several times in a contact period, so only an old status is a sign of lost contact.
+    status_age = math.inf if status is None else status.age
+    until_lost = math.inf
+    if 2 * status_age > contact_seconds:
+        until_lost = contact_seconds - min(status_age, waited)
 
-def find_liable(members: Sequence[Lease], job: Job, witnessed: Collection[LeaseId]) -> set[LeaseId]:
-    """Return the members of a replica that can be dropped for keeping it waiting.
-
-    Args:
-        witnessed: The workers that the verifier has seen in their slots in this round, and watched since.
-    """
-    holders = job.holders
-    departed = [member for member in members if member.id not in holders]
-    if job.is_closed:  # Workers stop then, and the submitter chooses when.
-        return set()
-    if not departed:
-        return {member.id for member in members}
-    if any(member.id not in witnessed for member in departed):
-        return set()
-    first_departure = min(member.ends_at for member in departed)
-    return {member.id for member in departed if member.ends_at == first_departure}
+    if has_left:
+        allowed: float = rounds.step_seconds + contact_seconds
+        if status is not None and status.status.state == "skipping":  # The worker says that it has given up.
+            allowed = contact_seconds / RENEWALS_PER_CONTACT_PERIOD
+        return Deadline(min(until_too_slow, until_lost, allowed - waited), Cause.LEFT)
+    # If both deadlines have passed, the lost contact is the better explanation.
+    if until_lost <= max(until_too_slow, 0):
+        return Deadline(until_lost, Cause.LOST_CONTACT)
+    return Deadline(until_too_slow, Cause.TOO_SLOW)
 
 
 class WorkerClocks:
     """The accumulated delay of each worker of a job, as this verifier has measured it.
 
     Attributes:
-        witnessed: See `find_liable`.
+        witnessed: The workers that the verifier has seen in their slots in this round, with no outage since.
         outage_at: The last time at which the verifier was observed not to be watching.
     """
 
@@ -97,7 +86,7 @@ class WorkerClocks:
 
     def observe(self, job: Job, *, is_watching: bool) -> None:
         """Record the current holders as witnessed. After a time without watching, workers get a new contact period."""
-        now = self._clock.wall_time()  # A suspension of the machine must show.
+        now = self._clock.wall_time()  # Unlike the monotonic clock, this also advances while the machine sleeps.
         if not is_watching or now - self._observed_at > 2 * self._contact_seconds:
             self.witnessed.clear()
             self._waited.clear()
@@ -138,6 +127,6 @@ class WorkerClocks:
             contact_seconds=self._contact_seconds,
         )
 
-    def is_disputed(self, deadline: Deadline) -> bool:
+    def is_long_past(self, deadline: Deadline) -> bool:
         """Return whether a deadline has passed so long ago that the other verifiers cannot have seen the same."""
         return deadline.seconds_left < -_PERIODS_TO_AGREE * self._contact_seconds

@@ -1,108 +1,31 @@
-"""Vote for a round record, count the votes of all verifiers, and submit the record.
+"""Sign a round record, count the votes of all verifiers, and submit the record.
 
 The Market contract accepts a record once the job's threshold of verifiers has signed it.
 """
 
 from __future__ import annotations
 
-import itertools
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable
 from typing import Final
 
 from sentinel_market.node.feed import Feed
 from sentinel_market.node.participant import Participant
-from sentinel_market.node.session import JobSession
 from sentinel_market.node.snapshot import JobSnapshot, poll_job
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import GAP, NO_CHECKPOINT, Domain, Job, RoundRecord
-from sentinel_market.protocol.messages import Reason, ScreenHistory, Signed, VoteMessage, sign_message
-from sentinel_market.protocol.rounds import RoundPlan, build_record
+from sentinel_market.protocol.messages import Signed, VoteMessage, sign_message
+from sentinel_market.protocol.rounds import build_record
 from sentinel_market.protocol.signing import collect_signatures
-from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ChainUnavailableError, TransactionRejectedError
-from sentinel_market.verification.screen_log import summarize_round
-from verifier.checkpoints import CheckpointManager
-from verifier.decision import RoundEnd
-from verifier.replica import ReplicaTracker
 
 SEND_DELAY_SECONDS: Final = 3.0
 """Verifiers take turns to send a transaction. Each waits this long, plus a poll, for the one before it."""
 
 
-def publish_vote(
-    session: JobSession,
-    plan: RoundPlan,
-    end: RoundEnd,
-    *,
-    manifest: bytes,
-    paid: Sequence[ReplicaTracker],
-    flagged: Collection[int],
-    checkpoints: CheckpointManager,
-) -> None:
-    """Publish this verifier's signature of a round record, with the blobs that its readers need.
-
-    Args:
-        plan: The plan of the round that ends.
-        end: The steps to pay, the workers to drop, and the workers of the next round.
-        manifest: The manifest of the saved checkpoint after those steps.
-        paid: The replicas that have steps among them.
-        flagged: The replicas that the screen has flagged.
-    """
-    # A job that ends before its first roster has no checkpoint, as in the vote of an `IdleJobVoter`.
-    checkpoint = NO_CHECKPOINT if end.last and plan.checkpoint is None else digest_blob(manifest)
-    record = build_record(
-        plan,
-        end.results,
-        checkpoint=checkpoint,
-        roster=end.roster,
-        dropped=end.dropped,
-        faulty=end.faulty,
-        last=end.last,
-    )
-
-    audited = []
-    for tracker in paid:
-        audited += [(tracker.replica_plan.replica, cursor) for cursor in sorted(tracker.audited)]
-    screen = summarize_round(tracker.screen_log for tracker in paid)
-    passed = [tracker.replica_plan.replica for tracker in paid if tracker.replica_plan.replica in flagged]
-    vote = _sign_vote(
-        session.participant,
-        record,
-        audited=audited,
-        flagged=passed if session.spec.is_swarm else (),
-        drops=[end.dropped[worker] for worker in record.dropped],
-        failure=end.failure,
-        screen=screen,
-    )
-    # The submitter needs the last checkpoint, and any other one can be rebuilt from the updates.
-    # The pay of a closed job cannot wait for an upload, so its last checkpoint follows the record.
-    is_result = end.last and not session.snapshot.job.is_closed
-    merged = checkpoints.read_updates(manifest) if paid else ()
-    state = checkpoints.read_blobs(digest_blob(manifest)) if is_result else [manifest]
-    session.publish(vote, label=plan.parent, blobs=itertools.chain(merged, state))
-
-
-def _sign_vote(
-    participant: Participant,
-    record: RoundRecord,
-    *,
-    audited: Iterable[tuple[int, int]] = (),
-    flagged: Iterable[int] = (),
-    drops: Iterable[Reason] = (),
-    failure: Reason | None = None,
-    screen: tuple[ScreenHistory, ...] = (),
-) -> VoteMessage:
-    return VoteMessage(
-        job=record.job,
-        record=record,
-        signature=participant.key.sign(bytes.fromhex(participant.chain.domain.record_digest(record))).hex(),
-        audited=tuple(audited),
-        flagged=tuple(flagged),
-        drops=tuple(drops),
-        failure=failure,
-        screen=screen,
-    )
+def sign_record(participant: Participant, record: RoundRecord) -> str:
+    """Return this verifier's signature of a record, in hex."""
+    return participant.key.sign(bytes.fromhex(participant.chain.domain.record_digest(record))).hex()
 
 
 def find_turn(job: Job, account: str) -> int:
@@ -112,7 +35,7 @@ def find_turn(job: Job, account: str) -> int:
 
 
 class RecordSender:
-    """Sends a record that has enough votes, unless another verifier has done so before it is this one's turn."""
+    """Sends a record that has enough votes, when it is this verifier's turn and no other has sent it."""
 
     def __init__(self, participant: Participant, feed: Feed) -> None:
         self._participant = participant
@@ -122,14 +45,15 @@ class RecordSender:
         self._failure = ("", "")  # The parent of a record that could not be sent, and the reason.
 
     def describe_failure(self, snapshot: JobSnapshot) -> str:
-        """Return the reason that the current round's record could not be sent, or "". It is fit for the public."""
+        """Return why the current round's record could not be sent, or "". The text is safe to publish."""
         parent, reason = self._failure
         return reason if parent == snapshot.plan.parent else ""
 
     def send_if_due(self, snapshot: JobSnapshot) -> None:
         """Count the votes, and send. Raises ChainUnavailableError or TransactionRejectedError."""
         chain, clock = self._participant.chain, self._participant.clock
-        if (quorum := find_quorum(self._feed.messages(VoteMessage), snapshot, chain.domain)) is None:
+        quorum = find_quorum(self._feed.messages(VoteMessage), snapshot, chain.domain)
+        if quorum is None:
             return
         delay = SEND_DELAY_SECONDS + chain.network.poll_seconds
         if self._parent != snapshot.plan.parent:
@@ -164,7 +88,7 @@ class IdleJobVoter:
         self._sender = RecordSender(participant, self._feed)
 
     def advance(self) -> None:
-        """Vote, unless the feed has the vote or no such record is due, and send the record in this verifier's turn.
+        """Vote once for the acceptance or the last record, if either is due. Send the record in this verifier's turn.
 
         Raises:
             RecoverableError, TransactionRejectedError: Try again later.
@@ -172,7 +96,8 @@ class IdleJobVoter:
         participant = self._participant
         snapshot = self._snapshot = poll_job(participant.chain, self._job_id, self._spec, previous=self._snapshot)
         job, plan = snapshot.job, snapshot.plan
-        if job.has_ended or (job.is_accepted and not job.is_closed):
+        is_open = job.is_accepted and not job.is_closed
+        if is_open or job.has_ended:
             return
         gaps = (GAP,) * len(job.slots)
         checkpoint = plan.checkpoint or NO_CHECKPOINT
@@ -181,7 +106,7 @@ class IdleJobVoter:
         self._feed.poll()
         votes = self._feed.messages(VoteMessage)
         if not any(vote.signer == participant.key.address and vote.message.record == record for vote in votes):
-            vote = _sign_vote(participant, record)
+            vote = VoteMessage(job=job.id, record=record, signature=sign_record(participant, record), audited=())
             participant.coordinator.post_message(self._job_id, sign_message(participant.key, vote).envelope)
             self._feed.poll()
         self._sender.send_if_due(snapshot)

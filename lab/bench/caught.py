@@ -81,9 +81,9 @@ class AttackedJob:
     def audit_attack(self, attack: str, honest: Sequence[StepClaim]) -> Outcome:
         """Audit the next step under an attack. `honest` is the same step without it."""
         claims = self.preview_step(attack, self.cheats)
-        guilty = find_guilty_stage(self.stages, claims, self.workload.config)
-        if guilty is not None:
-            return "caught" if guilty == self.cheats[0].stage else "WRONG STAGE"
+        faulty = find_faulty_stage(self.stages, claims, self.workload.config)
+        if faulty is not None:
+            return "caught" if faulty == self.cheats[0].stage else "WRONG STAGE"
         return "no bit changed" if digest_updates(claims) == digest_updates(honest) else "MISSED"
 
     def evaluate(self, batch: Batch) -> float:
@@ -99,7 +99,7 @@ class AttackedJob:
         )
 
 
-def find_guilty_stage(stages: Sequence[StageModel], claims: Sequence[StepClaim], config: TrainingConfig) -> int | None:
+def find_faulty_stage(stages: Sequence[StageModel], claims: Sequence[StepClaim], config: TrainingConfig) -> int | None:
     """Audit a step in the order of its computation. Return the stage of the first false tensor, or None."""
     forward = [(model, _forward_pass(claims[model.stage])) for model in stages[:-1]]
     backward = [(model, claims[model.stage]) for model in reversed(stages)]
@@ -154,7 +154,7 @@ def audit_scenarios(
             while job.checkpoints[0].step < step:
                 job.train_step()
             honest = job.preview_step(None)
-            assert find_guilty_stage(job.stages, honest, workload.config) is None, "an honest step failed its audit"
+            assert find_faulty_stage(job.stages, honest, workload.config) is None, "an honest step failed its audit"
             for scenario in group:
                 outcomes[scenario][job.audit_attack(scenario.attack, honest)] += 1
     return outcomes

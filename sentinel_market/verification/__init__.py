@@ -6,10 +6,10 @@ A step passes through these modules in this order. `verifier.checker` calls them
 2. `rules` refuses a step that is malformed or impossible, and in GRPO grades its completions again.
 3. `screen` flags a step that is statistically unusual. Its metrics are in `screen_metrics` and `agreement`.
 4. `draw` selects further steps at random.
-5. `audit` replays the flagged and the drawn steps, and compares digests. Only an audit can convict.
+5. `audit` replays the flagged and the drawn steps, and compares digests. Only an audit can lead to a slash.
 6. `evidence` packs a step into a file, which other verifiers replay again.
 7. `judge` rules on a report from its `evidence_folder`, and `cases` collects the outcome of each report.
 
-A swarm's newcomer first computes the step of `qualifying`.
+`qualifying` defines the step with which a new worker shows that its machine reproduces the compute class.
 `screen_log` keeps the screen's metrics for plots. Tensor shapes use the letters of `sentinel_market.train.engine`.
 """

@@ -20,7 +20,7 @@ from sentinel_market.train.engine.codecs.gradients import QuantizedGradient
 from sentinel_market.verification.screen import adapt_fence, sample_blocks
 
 FALSE_ALARMS_PER_ROUND: Final = 0.05
-"""The aim of this metric, and that of all others together. So about one round in ten has a false alarm."""
+"""The target rate for this metric. All other metrics share the same rate, so one round in ten has a false alarm."""
 _MIN_REPLICAS: Final = 3
 """Two updates agree equally well with each other."""
 _MAX_BLOCKS: Final = 256

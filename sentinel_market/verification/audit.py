@@ -61,7 +61,8 @@ def audit_claim(model: Stage, claim: StepClaim, config: TrainingConfig) -> Audit
 
 def _replay(model: Stage, claim: StepClaim, config: TrainingConfig) -> Update:
     """Recompute the claimed work: a whole step, or the passes of one microbatch between two stages."""
-    if (signed := claim.update.completions) is not None:
+    signed = claim.update.completions
+    if signed is not None:
         return compute_update(model, claim.weights, claim.batch, config=config, grade=lambda *_: signed.scores)
     if claim.update.gradient is not None:
         return compute_update(model, claim.weights, claim.batch, config=config)
@@ -70,13 +71,14 @@ def _replay(model: Stage, claim: StepClaim, config: TrainingConfig) -> Update:
 
 def _describe_difference(model: Stage, claim: StepClaim, replayed: Update, config: TrainingConfig) -> str:
     """Name the first tensor that differs, with its relative L2 distance."""
-    if (signed := claim.update.completions) is not None and (true := replayed.completions) is not None:
+    signed, true = claim.update.completions, replayed.completions
+    if signed is not None and true is not None:
         for name in ("tokens", "probabilities"):
-            if num_false := int((getattr(signed, name) != getattr(true, name)).any(dim=1).sum()):
+            num_false = int((getattr(signed, name) != getattr(true, name)).any(dim=1).sum())
+            if num_false:
                 return f"the {name} of {num_false} of its {len(true.tokens)} completions differ from the replay"
-    signed_tensors, true_tensors = (
-        _named_tensors(model, claim.batch, update, config) for update in (claim.update, replayed)
-    )
+    signed_tensors = _named_tensors(model, claim.batch, claim.update, config)
+    true_tensors = _named_tensors(model, claim.batch, replayed, config)
     for (name, tensor), (_, true_tensor) in zip(signed_tensors, true_tensors, strict=True):
         if not torch.equal(tensor, true_tensor):
             percent = float(f"{100 * _relative_distance(tensor, true_tensor):.2g}")

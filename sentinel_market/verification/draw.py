@@ -1,13 +1,13 @@
 """The audit draw: a secret, random selection of steps to replay.
 
 With `--audit sample`, a verifier draws each step of a slot independently, by a secret that no worker can predict. A
-worker can tell the past draws from the verifier's timing. So whatever was drawn, `verifier.replica` audits one more
+worker can tell the past draws from the verifier's timing. So whatever was drawn, `verifier.solo` audits one more
 uniformly chosen step before the round record.
 
 A false step voids the round of its replica. So a worker that skips k of a round's n steps is caught with a probability
 of at least k / n, and can expect pay for at most the n - k steps that it has computed.
 
-A swarm's round has no last audit, because all would wait for it. There the slash makes skipping a loss.
+A swarm's round has no last audit, because all replicas would wait for it. There the slash makes skipping a loss.
 """
 
 from __future__ import annotations

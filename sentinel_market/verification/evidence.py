@@ -40,8 +40,8 @@ def decode_evidence(data: bytes, model: Stage, config: TrainingConfig) -> StepCl
         MalformedError: The data is not the evidence of a well-formed step claim.
     """
     payload_bytes = max_payload_bytes(model.section, config, model.size)
-    # The other five are the weights, a reference adapter, `num_targets`, and the gradient's codes and scales. The nine
-    # tensors of prompts and completions take the place of two microbatches, and the four of local steps that of one.
+    # The other five are the weights, a reference adapter, `num_targets`, and the gradient's codes and scales. A step
+    # that samples (nine more tensors) or has local steps (four more) has no microbatches, so it fits this bound too.
     max_tensors = _TENSORS_PER_MICROBATCH * config.batch_size + 5
     tensors = load_tensors(data, max_tensors=max_tensors, max_payload_bytes=payload_bytes)
 
@@ -69,7 +69,8 @@ def decode_evidence(data: bytes, model: Stage, config: TrainingConfig) -> StepCl
     completions = None
     if prompts is not None:
         completions = Completions.from_tensors(pop_prefixed("losses.completions", tensors), model.section, config)
-    if (reference := tensors.pop("batch.reference_adapter", None)) is not None:
+    reference = tensors.pop("batch.reference_adapter", None)
+    if reference is not None:
         require_tensor(reference, "the reference adapter", (model.size,), dtype=torch.float32)
     local_steps = None if config.local_steps == 1 else _decode_local_steps(pop_prefixed("batch.local_steps", tensors))
     step_losses = tensors.pop("losses.step_losses", None)

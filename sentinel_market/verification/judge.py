@@ -40,7 +40,8 @@ from sentinel_market.verification.evidence_folder import (
     read_file,
     read_job_file,
 )
-from sentinel_market.verification.rules import can_qualify, require_signed_claim
+from sentinel_market.verification.qualifying import can_qualify
+from sentinel_market.verification.rules import require_signed_claim
 
 
 @dataclass(frozen=True)
@@ -61,7 +62,7 @@ def judge_evidence(folder: Path, open_stage: Callable[[JobSpec, int], AbstractCo
     """Rule on a report.
 
     Args:
-        open_stage: Builds a stage of the job's model in the job's compute class. Malformed messages need none.
+        open_stage: Builds a stage of the job's model in the job's compute class. It is called at most once.
 
     Raises:
         SentinelError, OSError: A file is damaged, this machine lacks the job's compute class, or it cannot compute the

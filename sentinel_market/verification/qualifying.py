@@ -1,14 +1,15 @@
-"""The step with which a newcomer to a swarm shows that its machine reproduces the job's compute class.
+"""The qualifying step, as far as workers, verifiers and judges share it. `verifier.qualifying` explains its purpose.
 
-It is one step from the initial weights on the first batch, and is neither merged nor paid. All workers of a stage
-compute the same one, so a verifier replays it once in a job, and a newcomer sends only its digests. Copying those
-gains nothing but the risk of a slash.
+In a swarm, it is one step from the initial weights on the first batch, and is neither merged nor paid. All workers of a
+stage compute the same step, so a verifier replays it once in a job, and a newcomer sends only its digests. A newcomer
+that copies another's digests gains nothing but the risk of a slash.
 """
 
 from __future__ import annotations
 
 import math
 from dataclasses import replace
+from typing import Final
 
 import torch
 from torch import Tensor
@@ -25,6 +26,18 @@ from sentinel_market.train.engine.stage import Stage
 from sentinel_market.train.engine.step import compute_update
 from sentinel_market.train.models.initialization import seeded_normals
 from sentinel_market.verification.claims import StepClaim
+
+QUALIFYING_BATCHES: Final = range(1)
+"""A swarm's newcomers qualify on the first batch."""
+
+
+def can_qualify(claim: StepClaim) -> bool:
+    """Return whether a passed audit of this step proves that the worker's machine is in the job's compute class.
+
+    A GRPO step with zero advantages skips the backward pass, so it proves too little.
+    """
+    gradient = claim.update.gradient
+    return claim.update.completions is None or (gradient is not None and not gradient.is_zero())
 
 
 def compute_qualifying_claim(model: Stage, spec: TrainSpec, corpus: Corpus) -> StepClaim:

@@ -63,7 +63,7 @@ def require_signed_claim(
 
 
 def find_broken_rule(model: Stage, claim: StepClaim, config: TrainingConfig) -> str | None:
-    """Return the first rule that a well-formed claim violates, or None. A violation triggers an audit."""
+    """Return the first rule that a well-formed claim breaks, or None. A broken rule triggers an audit."""
     update = claim.update
     gradient = None if update.gradient is None else update.gradient.dequantize()
     broken_rule = TRAINING_OBJECTIVES[config.objective].find_broken_rule(
@@ -74,9 +74,11 @@ def find_broken_rule(model: Stage, claim: StepClaim, config: TrainingConfig) -> 
     if broken_rule or gradient is None:
         return broken_rule
     limit = MAX_NORM_FACTOR * config.clipping_bound(model.num_stages)
-    # The merge bounds a change of weights itself.
-    if claim.batch.local_steps is None and (norm := gradient_norm(gradient)) > limit:
-        return f"the gradient has the norm {norm:.3g}, and at most {limit:.3g} is possible"
+    # After local steps, the update is a change of weights, to which gradient clipping does not apply.
+    if claim.batch.local_steps is None:
+        norm = gradient_norm(gradient)
+        if norm > limit:
+            return f"the gradient has the norm {norm:.3g}, and at most {limit:.3g} is possible"
     # In the flat vector, each parameter is padded to whole quantization blocks.
     if any(gradient[spec.offset + spec.size : spec.offset + spec.padded_size].any() for spec in model.specs):
         return "the gradient is not zero between two parameters"
@@ -100,9 +102,11 @@ def find_false_scores(claim: StepClaim, config: TrainingConfig) -> str | None:
         if not _differs(first, completions.scores).any():
             return None
     second = grade_completions(prompts, completions.tokens, config.sampling)
-    if not (num_false := int(_differs(second, completions.scores).any(dim=1).sum())):
+    num_false = int(_differs(second, completions.scores).any(dim=1).sum())
+    if not num_false:
         return None
-    if first is not None and (varies := _differs(first, second).any(dim=0)).any():
+    if first is not None and _differs(first, second).any():
+        varies = _differs(first, second).any(dim=0)
         reward = config.sampling.rewards[varies.tolist().index(True)]
         function = Source.from_reward(reward).describe()
         raise RewardError(f"{function} has given the same completions different scores in two calls")
@@ -111,15 +115,6 @@ def find_false_scores(claim: StepClaim, config: TrainingConfig) -> str | None:
 
 def _differs(scores: Tensor, other: Tensor) -> Tensor:
     return ~scores.isclose(other, rtol=0, atol=0, equal_nan=True)
-
-
-def can_qualify(claim: StepClaim) -> bool:
-    """Return whether a passed audit of this step proves that the worker's machine is in the job's compute class.
-
-    A GRPO step with zero advantages skips the backward pass, so it proves too little.
-    """
-    gradient = claim.update.gradient
-    return claim.update.completions is None or (gradient is not None and not gradient.is_zero())
 
 
 def require_valid_claim(model: Stage, claim: StepClaim, config: TrainingConfig) -> None:
@@ -134,11 +129,13 @@ def require_valid_claim(model: Stage, claim: StepClaim, config: TrainingConfig) 
     gradient = claim.update.gradient
     if gradient is not None and (gradient.bits != config.bits or gradient.codes.numel() != model.size):
         raise MalformedError(f"the gradient must have {model.size} elements of {config.bits} bits")
-    if (completions := claim.update.completions) is not None:
+    completions = claim.update.completions
+    if completions is not None:
         completions.require_valid(model.section, config)
     if config.sampling is not None and (completions is None or gradient is None):
         raise MalformedError("a step that samples needs its completions and its gradient")
-    if (steps := claim.batch.local_steps) is not None:
+    steps = claim.batch.local_steps
+    if steps is not None:
         num_steps = len(steps.tokens) // config.batch_size
         require_tensor(claim.update.step_losses, "the losses", (num_steps,), dtype=torch.float32)
         if gradient is None:

@@ -48,7 +48,7 @@ TARGET_FALSE_POSITIVE_RATE = 0.01
 """The share of a single replica's honest steps that the screen aims to flag, over all streams together."""
 
 MAX_FENCE = 12.0
-"""The upper limit of `Baseline.fence`. Without one, a cheat could blind the screen by provoking flags."""
+"""The upper limit of `Baseline.fence`. Without a limit, a cheat could blind the screen by provoking flags."""
 
 # The thresholds are computed from the metrics of this many recent tensors of a stream.
 _WINDOW_SIZE = 32
@@ -166,9 +166,10 @@ def screen_step(
         observation = _observe(stream, values, baseline, offset=offset)
         # The gradient of the whole step has no microbatch. Any tainted microbatch taints it.
         is_tainted = bool(tainted) if microbatch is None else microbatch in tainted
+        flag = _find_flag(observation, microbatch)
         if is_tainted:
             withheld.append(observation)
-        elif flag := _find_flag(observation, microbatch):
+        elif flag:
             flags.append(flag)
             withheld.append(observation)
             if microbatch is not None:
@@ -227,7 +228,8 @@ def _adapt_fences(
 
 def adapt_fence(fence: float, *, is_false_alarm: bool, target_rate: float) -> float:
     """Return a fence after one more honest value. It stays level while false alarms come at the target rate."""
-    return min(max(fence * math.pow(_FENCE_GROWTH, is_false_alarm - target_rate), _MIN_FENCE), MAX_FENCE)
+    exponent = 1 - target_rate if is_false_alarm else -target_rate
+    return min(max(fence * math.pow(_FENCE_GROWTH, exponent), _MIN_FENCE), MAX_FENCE)
 
 
 def _tensors_in_causal_order(
@@ -238,7 +240,8 @@ def _tensors_in_causal_order(
     for kind, order in (("activation", stages), ("losses", stages), ("input_gradient", stages[::-1])):
         for stage in order:
             for microbatch, output in enumerate(updates[stage].outputs):
-                if (tensor := getattr(output, kind)) is not None:
+                tensor = getattr(output, kind)
+                if tensor is not None:
                     yield TensorStream(stage, kind), microbatch, tensor
     for stage, update in enumerate(updates):
         if update.step_losses is not None:

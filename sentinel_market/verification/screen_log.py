@@ -1,7 +1,7 @@
 """A log of the screen's recent metrics, for the plots on the web page. No decision depends on it.
 
-`verifier.checker` calls `log_step` for each step. A finding carries the result of `build_history`, and a vote that of
-`summarize_round`.
+`verifier.checker` calls `log_step` for each step. A finding carries the result of `build_history`, and a vote carries
+the result of `summarize_round`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ class MetricValue(NamedTuple):
         if self.thresholds is None or self.usual is None:
             return -math.inf  # A metric in its warm-up ranks below all others.
         lower, upper = self.thresholds
-        return (self.value - self.usual) / ((upper if self.value > self.usual else lower) - self.usual)
+        threshold = upper if self.value > self.usual else lower
+        return (self.value - self.usual) / (threshold - self.usual)
 
 
 ScreenLog = Mapping[int, Mapping[tuple[TensorStream, str], MetricValue]]

@@ -74,10 +74,10 @@ from sentinel_market.verification.qualifying import compute_qualifying_claim
 from tests.support.in_memory import JOB, ManualClock, MemoryChain, MemoryCoordinator, Storage
 from tests.support.models import chats, make_job_spec, with_corpus
 from verifier.checker import StepChecker
+from verifier.inbox import fetch_spooled
 from verifier.loop import JobVerifier
-from verifier.qualification import Qualifications
+from verifier.qualifying import QualifyingSteps
 from verifier.replica import JobContext
-from verifier.swarm import fetch_spooled
 from verifier.votes import IdleJobVoter
 
 M = TypeVar("M", bound=Message)
@@ -208,14 +208,14 @@ class Verifier:
         self.presence = Presence(participant, JOB, "verifier")
         self.presence.set("working")
         self.presence.renew()
-        qualifications = Qualifications(participant.directory / JOB / "qualifications")
+        qualifying_steps = QualifyingSteps(participant.directory / JOB / "qualifying_steps")
         self.context = JobContext(
             session=self.session,
             presence=self.presence,
             corpus=job.open_corpus(partial(fetch_spooled, self.session)),
             process=SimpleNamespace(stages=self.stages, describe_mismatch=lambda: "Compare the machines."),
-            checker=StepChecker(job.spec, self.stages, qualifications, participant.directory / JOB / "audits"),
-            qualifications=qualifications,
+            checker=StepChecker(job.spec, self.stages, qualifying_steps, participant.directory / JOB / "audits"),
+            qualifying_steps=qualifying_steps,
             audit_seconds=audit_seconds,
         )
         self.loop = JobVerifier(self.context)

@@ -28,7 +28,8 @@ from sentinel_market.utils.errors import ConfigError
 from tests.support.jobs_on_chain import accept_job
 from tests.support.market import Market, make_spec
 from tests.unit.train.output.test_folder import forge_record
-from verifier.replica import SoloTracker, StepStatus
+from verifier.replica import StepStatus
+from verifier.solo import SoloTracker
 from worker.trainer import StageTrainer
 
 pytestmark = [pytest.mark.chain, pytest.mark.live]
@@ -51,7 +52,7 @@ class LocalStepsCheat(StageTrainer):
 @pytest.fixture
 def no_audit_before_records(monkeypatch: pytest.MonkeyPatch) -> None:
     """Rounds of a test are so short that their one audit would leave few steps unaudited, and by chance."""
-    monkeypatch.setattr(SoloTracker, "audit_before_record", lambda *_: StepStatus.ACCEPTED)
+    monkeypatch.setattr(SoloTracker, "run_last_audit", lambda *_: StepStatus.ACCEPTED)
 
 
 def follow(market: Market, job_id: str) -> JobHistory:

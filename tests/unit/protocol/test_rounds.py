@@ -7,12 +7,16 @@ from typing import Any
 
 import pytest
 
+from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import GAP, Job, LeaseId, Work
+from sentinel_market.protocol.messages import Reason
 from sentinel_market.protocol.rounds import ReplicaResult, RoundPlan, build_record, build_roster, plan_round
 from sentinel_market.utils.errors import MalformedError
 from tests.unit.protocol.support import JOB, PARENT, first_leases, make_job, make_record, make_spec
 from verifier.decision import RoundEnd, RoundState, decide_round_ends
+from verifier.solo import SoloRound
+from verifier.swarm import SwarmRound
 
 
 def make_plan(spec: JobSpec, roster: tuple[LeaseId, ...], cursors: tuple[int, ...]) -> RoundPlan:
@@ -23,15 +27,16 @@ def decide_ends(spec: JobSpec, plan: RoundPlan, job: Job, steps: list[int], **ov
     pairs = zip(plan.replicas, steps, strict=True)
     results = [ReplicaResult(plan=replica, steps=count, newest_updates=replica.previous) for replica, count in pairs]
     defaults = {
-        "faulty": {},
-        "admitted": job.holders.keys(),
+        "drops": {},
+        "eligible": job.holders.keys(),
         "expected": job.holders.keys(),
-        "timed_out": {},
         "compute_ms": {},
         "failure": None,
         "seconds": 0,
     }
-    return decide_round_ends(spec, plan, job, state=RoundState(results=results, **(defaults | overrides)))
+    state = RoundState(results=results, **(defaults | overrides))
+    is_due = SwarmRound.is_due if spec.is_swarm else SoloRound.is_due
+    return decide_round_ends(spec, plan, job, state=state, is_due=is_due)
 
 
 def test_the_last_updates_of_a_swarm_go_to_the_replicas_that_have_read_least() -> None:
@@ -135,11 +140,11 @@ def test_a_swarms_record_is_due_when_all_have_delivered_or_at_the_cut() -> None:
 def test_neither_a_newcomer_nor_a_drop_ends_a_swarms_round_early() -> None:
     spec = make_spec(replicas=3)
     plan, job = make_plan(spec, (*first_leases(0, 1), GAP), (0, 0, 0)), make_job(spec, first_leases(0, 1, 2))
-    faulty = {LeaseId(0, 1): "false"}
+    faulty = {LeaseId(0, 1): Reason(cause=Cause.FAULT)}
 
     assert not decide_ends(spec, plan, job, [0, 0])
-    assert not decide_ends(spec, plan, job, [0, 0], faulty=faulty)
-    assert decide_ends(spec, plan, job, [0, 1], faulty=faulty)[0].roster == (*first_leases(1), GAP, *first_leases(2))
+    assert not decide_ends(spec, plan, job, [0, 0], drops=faulty)
+    assert decide_ends(spec, plan, job, [0, 1], drops=faulty)[0].roster == (*first_leases(1), GAP, *first_leases(2))
 
 
 def test_a_worker_that_has_left_stays_on_the_roster_until_its_steps_are_paid() -> None:
@@ -154,7 +159,9 @@ def test_a_verifier_that_saw_a_timeout_also_signs_the_record_without_it() -> Non
     spec = make_spec(replicas=2)
     plan, job = make_plan(spec, first_leases(0, 1), (0, 0)), make_job(spec, first_leases(0, 1))
 
-    strict, lenient = decide_ends(spec, plan, job, [1, 0], is_cut=True, timed_out={LeaseId(1, 1): "silent"})
+    strict, lenient = decide_ends(
+        spec, plan, job, [1, 0], is_cut=True, drops={LeaseId(1, 1): Reason(cause=Cause.LOST_CONTACT)}
+    )
 
     assert [lenient] == decide_ends(spec, plan, job, [1, 0], is_cut=True)
     assert list(strict.dropped) == [LeaseId(1, 1)]
@@ -166,7 +173,7 @@ def test_a_drop_takes_only_its_own_slot_off_the_roster() -> None:
     job = make_job(spec, first_leases(0, 1), account="same")
 
     (end,) = decide_ends(
-        spec, make_plan(spec, first_leases(0, 1), (0, 0)), job, [1, 1], faulty={LeaseId(0, 1): "false"}
+        spec, make_plan(spec, first_leases(0, 1), (0, 0)), job, [1, 1], drops={LeaseId(0, 1): Reason(cause=Cause.FAULT)}
     )
 
     assert end.roster == (*first_leases(1), GAP)

@@ -107,7 +107,7 @@ def test_a_replay_that_differs_from_the_reporters_decides_nothing(trial: Trial) 
     assert ruling.outcome == "undecided"
 
 
-def test_a_machine_that_has_never_matched_the_class_is_not_convicted(trial: Trial) -> None:
+def test_a_machine_that_has_never_matched_the_class_is_not_slashed(trial: Trial) -> None:
     assert trial.judge(trial.sign(trial.false, 0), trial.sign(trial.false, 1)).outcome == "undecided"
 
 

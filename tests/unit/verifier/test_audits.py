@@ -34,7 +34,7 @@ from tests.support.scripted_job import (
 from verifier import checker
 from verifier.checker import StepChecker
 from verifier.collector import SECOND_COPY, SignedStep, StepCollector, StepSource
-from verifier.loop import MAX_PROCESS_FAILURES
+from verifier.round import MAX_PROCESS_FAILURES
 
 LONG_ROUNDS = replace(ROUNDS, steps=20)
 SECOND, THIRD = LeaseId(1, 1), LeaseId(2, 1)
@@ -51,7 +51,7 @@ def spoil(**changes: Any) -> Any:
 def choose_round_audit(monkeypatch: pytest.MonkeyPatch, number: int) -> Mock:
     """Let the audit before a record take the n-th unaudited step, counted from 1."""
     randbelow = Mock(side_effect=lambda count: 0 if count in (1, number) else 1)
-    monkeypatch.setattr("verifier.replica.secrets", SimpleNamespace(randbelow=randbelow))
+    monkeypatch.setattr("verifier.solo.secrets", SimpleNamespace(randbelow=randbelow))
     return randbelow
 
 
@@ -75,7 +75,7 @@ def collect_first_step(job: ScriptedJob, **options: Any) -> SignedStep:
 
 def new_checker(job: ScriptedJob) -> StepChecker:
     context = job.verifiers[0].context
-    return StepChecker(job.spec, context.stages, context.qualifications, job.parties[0].directory / JOB / "audits")
+    return StepChecker(job.spec, context.stages, context.qualifying_steps, job.parties[0].directory / JOB / "audits")
 
 
 def list_draws(step_checker: StepChecker, step: SignedStep, **changes: Any) -> list[bool]:
@@ -236,7 +236,7 @@ def test_each_verifier_screens_rows_of_its_own(start_job: StartJob, monkeypatch:
     step, own = collect_first_step(job), new_checker(job)
     monkeypatch.setattr(checker, "screen_step", screen_step)
     for step_checker in (own, own, new_checker(job)):
-        step_checker.check_step(step, suspects=())
+        step_checker.check_step(step, must_audit=())
 
     first, again, other = (call.kwargs["offset"] for call in screen_step.call_args_list)
     assert first == again != other
@@ -320,7 +320,7 @@ def test_after_any_fault_all_unrecorded_steps_of_the_worker_are_audited(start_jo
     assert job.paid_steps() == 0
 
 
-def test_only_a_verifier_can_dispute_a_step_and_an_honest_worker_is_paid(start_job: StartJob) -> None:
+def test_only_a_verifier_can_accuse_a_step_and_an_honest_worker_is_paid(start_job: StartJob) -> None:
     job = start_job(num_verifiers=3, stages=2)
     job.train(2)
     job.accuse(job.workers[SECOND], cursor=1)
@@ -415,7 +415,7 @@ def test_a_gradient_that_the_optimizer_cannot_apply_is_refused(
 ) -> None:
     job = start_job()
     job.train()
-    monkeypatch.setattr("verifier.replica.apply_gradient", lambda *_, **__: overflow(torch.zeros(1)))
+    monkeypatch.setattr("verifier.solo.apply_gradient", lambda *_, **__: overflow(torch.zeros(1)))
     job.train()
 
     assert job.dropped == {FIRST}
@@ -439,7 +439,7 @@ def test_a_job_that_diverges_ends_with_its_finite_steps_and_no_drop(start_job: S
     job = start_job(stages=stages)
     states = job.train(3)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("verifier.replica.train_pipeline_step", lambda *_, **__: overflow(torch.zeros(1)))
+        patch.setattr("verifier.solo.train_pipeline_step", lambda *_, **__: overflow(torch.zeros(1)))
         job.train(lies={stages - 1: ("gradient", overflow)})
 
     assert job.records[-1].last
@@ -480,7 +480,7 @@ def test_a_verifier_ends_the_job_only_after_three_failures_of_its_process(start_
     assert not job.dropped
 
 
-def test_the_steps_of_a_suspect_are_not_paid_if_they_cannot_be_audited(start_job: StartJob) -> None:
+def test_the_steps_of_an_accused_worker_are_not_paid_if_they_cannot_be_audited(start_job: StartJob) -> None:
     job = start_job(replicas=2)
     job.train(replica=1)
     job.verifiers[0].stages[0].lie = ("gradient", Mock(side_effect=ProcessFailedError("it has crashed")))
@@ -528,7 +528,7 @@ def test_in_a_gpu_class_a_cheat_is_reported_only_if_the_network_slashes_there(
 def test_without_an_intact_qualifying_step_a_cheat_is_only_dropped(start_job: StartJob, damage: str) -> None:
     job = start_job(audit="all")
     job.train()
-    (path,) = (job.parties[0].directory / JOB / "qualifications").glob(damage)
+    (path,) = (job.parties[0].directory / JOB / "qualifying_steps").glob(damage)
     path.write_bytes(b"damaged")
     job.train(lies=SMALL_LIE)
 
@@ -540,7 +540,7 @@ def test_a_step_that_cannot_qualify_is_followed_by_another_first_step(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job = start_job()
-    monkeypatch.setattr("verifier.qualification.can_qualify", lambda _: False)
+    monkeypatch.setattr("verifier.qualifying.can_qualify", lambda _: False)
     job.train()
     job.train(lies=SMALL_LIE)
 

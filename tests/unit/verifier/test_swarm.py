@@ -13,7 +13,14 @@ import torch
 from sentinel_market.node.catch_up import CachedState, CheckpointSource
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import CutMessage, HeldOutLossMessage, Reason, UpdateMessage, VoteMessage
+from sentinel_market.protocol.messages import (
+    CutMessage,
+    DivergedMessage,
+    HeldOutLossMessage,
+    Reason,
+    UpdateMessage,
+    VoteMessage,
+)
 from sentinel_market.train.config.manifest import CheckpointManifest, with_manifest
 from sentinel_market.train.config.spec import StartSection
 from sentinel_market.train.engine.checkpoint import Checkpoint
@@ -157,6 +164,24 @@ def test_verifiers_agree_on_the_updates_before_the_thresholds_cut(start_job: Sta
     job.train(replica=2)
 
     assert job.records[-1].cursors == (1, 1, 0)
+
+
+@pytest.mark.parametrize(("precedes_cut", "faulty"), [(True, (SECOND,)), (False, ())])
+def test_a_report_of_nan_counts_only_before_the_cut(
+    start_job: StartJob, precedes_cut: bool, faulty: tuple[LeaseId, ...]
+) -> None:
+    job = start_job(replicas=2)
+    run = job.snapshot.plan.find_replica(SECOND).run
+    false_report = job.workers[SECOND], DivergedMessage(job=JOB, worker=SECOND, run=run, replica=1, cursor=0)
+    cut = job.parties[0], make_cut(job.verifiers[0].session, job.snapshot)
+    job.train(replica=0, settle=False)
+
+    for sender, message in (false_report, cut) if precedes_cut else (cut, false_report):
+        job.post(sender, message)
+    job.settle()
+
+    assert job.records[-1].cursors == (1, 0)
+    assert job.records[-1].faulty == faulty
 
 
 def test_a_worker_that_is_awaited_at_two_cuts_in_a_row_loses_its_slot(start_job: StartJob) -> None:
@@ -349,7 +374,7 @@ def test_a_job_whose_qualifying_step_overflows_ends_without_a_drop(post_job: Sta
 
 def test_a_merge_that_overflows_ends_the_job(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
     job = start_job(replicas=2)
-    monkeypatch.setattr("verifier.checkpoints.apply_merged", Mock(side_effect=NonFiniteError("it overflows")))
+    monkeypatch.setattr("verifier.swarm.apply_merged", Mock(side_effect=NonFiniteError("it overflows")))
     job.train_round()
 
     assert job.records[-1].last

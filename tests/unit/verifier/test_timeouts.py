@@ -17,7 +17,8 @@ from sentinel_market.protocol.status import Awaited
 from tests.support.in_memory import CONTACT_SECONDS, JOB, SLASHABLE_SECONDS
 from tests.support.scripted_job import FIRST, ROUNDS, SMALL_LIE, ScriptedJob, StartJob, overflow, scale
 from tests.unit.worker.support import accepted_job, worker_status
-from verifier.timeouts import Deadline, WorkerClocks, find_deadline, find_liable
+from verifier.drops import find_droppable
+from verifier.timeouts import Deadline, WorkerClocks, find_deadline
 
 SECOND = LeaseId(1, 1)
 SLOW_SECONDS = ROUNDS.step_seconds + ROUNDS.timeout_seconds
@@ -79,16 +80,16 @@ def test_only_the_status_of_its_own_key_keeps_a_worker_in_contact_and_each_messa
     assert clocks.deadline(lease, "second", [own], has_left=False) == Deadline(SLOW_SECONDS - 50, Cause.TOO_SLOW)
 
 
-def test_only_the_first_to_leave_a_replica_is_liable_and_nobody_in_a_closed_job() -> None:
+def test_only_the_first_to_leave_a_replica_is_blamed_and_nobody_in_a_closed_job() -> None:
     staffed = accepted_job([0, 1, 2], stages=3)
     first, second, third = staffed.holders.values()
     members = [replace(first, ends_at=995), replace(second, ends_at=996), third]
     everybody, deserted = set(staffed.holders), accepted_job([2], stages=3)
 
-    assert find_liable([first, second, third], staffed, everybody) == everybody
-    assert find_liable(members, deserted, everybody) == {first.id}
-    assert find_liable(members, deserted, {first.id, third.id}) == set()
-    assert find_liable([first, second, third], replace(staffed, closes_at=999), everybody) == set()
+    assert find_droppable([first, second, third], staffed, everybody) == everybody
+    assert find_droppable(members, deserted, everybody) == {first.id}
+    assert find_droppable(members, deserted, {first.id, third.id}) == set()
+    assert find_droppable([first, second, third], replace(staffed, closes_at=999), everybody) == set()
 
 
 def test_a_worker_out_of_contact_is_dropped_after_a_period_and_paid_for_its_steps(start_job: StartJob) -> None:

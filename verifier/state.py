@@ -1,0 +1,39 @@
+"""What a verifier keeps from one round of a job to the next."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from verifier.checkpoints import CheckpointManager
+from verifier.evaluation import HeldOutEvaluator
+from verifier.obstacles import StorageCheck
+from verifier.peers import Peers
+from verifier.qualifying import Newcomers
+from verifier.replica import JobContext
+from verifier.reporter import Reporter
+from verifier.shards import ShardCheck
+from verifier.timeouts import WorkerClocks
+
+
+class JobState:
+    """The parts of a job's verifier that outlive a round.
+
+    Attributes:
+        snapshot: The job on the chain. The loop replaces it once per iteration, so that a decision sees only one block.
+    """
+
+    def __init__(self, context: JobContext) -> None:
+        session = context.session
+        self.context = context
+        self.snapshot = session.snapshot
+        self.checkpoints = CheckpointManager(session, context.stages)
+        self.evaluator = HeldOutEvaluator(context, self.checkpoints)
+        self.storage = StorageCheck(context, self.checkpoints)
+        self.shards = ShardCheck(context)
+        self.peers = Peers(context)
+        self.reporter = Reporter(session, context.qualifying_steps)
+        self.newcomers = Newcomers(session, context.process, context.corpus, context.qualifying_steps)
+        # The clocks wait for messages, and one update covers all its local steps.
+        timeouts = replace(session.spec.rounds, step_seconds=session.spec.update_seconds)
+        participant = session.participant
+        self.clocks = WorkerClocks(timeouts, participant.chain.network.contact_seconds, participant.clock)
