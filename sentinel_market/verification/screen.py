@@ -123,18 +123,12 @@ class Screening:
 
     Attributes:
         flags: With any flag, all stages of the step must be audited.
-        clean: The observations that are neither flagged nor tainted.
-        withheld: Flagged or tainted observations. They enter the baselines only after the step has passed its audit.
+        observations: The measurements of all tensors. After a flag, they may enter the baselines only once the step has
+            passed its audit.
     """
 
     flags: tuple[ScreenFlag, ...]
-    clean: tuple[Observation, ...]
-    withheld: tuple[Observation, ...]
-
-    @property
-    def observations(self) -> tuple[Observation, ...]:
-        """The measurements of all tensors of the step."""
-        return self.clean + self.withheld
+    observations: tuple[Observation, ...]
 
 
 def screen_step(
@@ -157,26 +151,21 @@ def screen_step(
         decode: Returns the values of an output from its kind, its microbatch and its codes, if those are not floats.
     """
     flags = []
-    clean = []
-    withheld = []
+    observations = []
     tainted: set[int] = set()
     for stream, microbatch, tensor in _tensors_in_causal_order(updates, offset):
         baseline = baselines.get(stream)
         values = tensor.float() if decode is None or microbatch is None else decode(stream.kind, microbatch, tensor)
         observation = _observe(stream, values, baseline, offset=offset)
+        observations.append(observation)
         # The gradient of the whole step has no microbatch. Any tainted microbatch taints it.
         is_tainted = bool(tainted) if microbatch is None else microbatch in tainted
         flag = _find_flag(observation, microbatch)
-        if is_tainted:
-            withheld.append(observation)
-        elif flag:
+        if flag and not is_tainted:
             flags.append(flag)
-            withheld.append(observation)
             if microbatch is not None:
                 tainted.add(microbatch)
-        else:
-            clean.append(observation)
-    return Screening(tuple(flags), tuple(clean), tuple(withheld))
+    return Screening(tuple(flags), tuple(observations))
 
 
 def update_baselines(

@@ -25,7 +25,7 @@ def learn(steps: list[list[Update]], baselines: Baselines | None = None) -> tupl
     flagged = []
     for updates in steps:
         screening = screen_step(baselines, updates)
-        baselines = update_baselines(baselines, screening.clean + screening.withheld)
+        baselines = update_baselines(baselines, screening.observations)
         flagged.append(bool(screening.flags))
     return baselines, flagged
 
@@ -94,20 +94,15 @@ def test_the_first_false_tensor_is_flagged_and_taints_what_follows(
     claims = job.claims(Lie(stage, kind, lambda tensor: factor * tensor))
     screening = screen_step(baselines, [claim.update for claim in claims])
     assert {flag.stream for flag in screening.flags} == {TensorStream(stage, kind)}
-    clean = {observation.stream for observation in screening.clean}
-    assert TensorStream(0, "activation") in clean
-    assert TensorStream(stage, kind) not in clean
-    assert (TensorStream(0, "gradient") in clean) == (kind == "gradient")
 
 
 def test_a_flag_does_not_taint_other_microbatches(warm: tuple[HonestReplica, Baselines]) -> None:
     job, baselines = warm
     updates = [claim.update for claim in job.claims()]
-    first, second = updates[0].outputs
-    updates[0] = replace(updates[0], outputs=(replace(first, activation=first.activation * 100), second))
+    outputs = tuple(replace(output, activation=output.activation * 100) for output in updates[0].outputs)
+    updates[0] = replace(updates[0], outputs=outputs)
     screening = screen_step(baselines, updates)
-    assert [flag.microbatch for flag in screening.flags] == [0]
-    assert len(screening.clean) == 5
+    assert [flag.microbatch for flag in screening.flags] == [0, 1]
 
 
 def test_nothing_is_flagged_in_the_warm_up() -> None:
@@ -140,7 +135,7 @@ def test_a_lie_between_the_rows_of_one_offset_is_flagged_with_the_others(offset:
     for _ in range(WARMUP_VALUES + 2):
         screening = screen_step(baselines, gradient_step(torch.randn(shape)), offset=offset)
         assert not screening.flags
-        baselines = update_baselines(baselines, screening.clean)
+        baselines = update_baselines(baselines, screening.observations)
     lie = torch.zeros(shape)
     lie[::3] = torch.randn(shape)[::3]
     assert bool(screen_step(baselines, gradient_step(lie), offset=offset).flags) == (offset != 0)

@@ -40,7 +40,7 @@ def log_steps(steps: Sequence[Sequence[Update]]) -> tuple[ScreenLog, Screening]:
     for cursor, updates in enumerate(steps):
         screening = screen_step(baselines, updates)
         log = log_step(log, cursor, screening)
-        baselines = update_baselines(baselines, screening.clean)
+        baselines = update_baselines(baselines, screening.observations)
     return log, screening
 
 
