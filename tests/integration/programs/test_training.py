@@ -17,7 +17,7 @@ pytestmark = pytest.mark.chain
 
 
 @pytest.mark.usefixtures("frequent_maintenance")
-@pytest.mark.live
+@pytest.mark.soak
 def test_the_default_job_is_exact_and_everybody_gets_the_money(market: Market, model: ModelSection) -> None:
     verifier, worker = market.start_verifier(), market.start_worker()
     wallets = [market.chain.token.balance_of(program.party.account) for program in (worker, verifier)]

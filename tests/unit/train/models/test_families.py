@@ -35,7 +35,7 @@ from sentinel_market.train.output.weights import (
 )
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.verification.audit import audit_claim
-from tests.support.models import ALL_CONFIGS, CONFIGS, IMAGE_ENCODERS, load_test_model, to_state_dict, write_model
+from tests.support.models import ALL_CONFIGS, IMAGE_ENCODERS, load_test_model, to_state_dict, write_model
 from tests.unit.support import HonestReplica
 
 TOKENS, TARGETS = torch.randint(272, (2, 2, 16), generator=torch.Generator().manual_seed(0))
@@ -45,7 +45,7 @@ PACKED[0, SECOND_DOCUMENT] = ~PACKED[0, SECOND_DOCUMENT]
 
 
 ONLY_ADAPTERS = [name for name, config in ALL_CONFIGS.items() if "num_experts" in config or "gemma-4" in name]
-QUICK = (*CONFIGS, "phi-4-mini", "gemma-3-4b", "gemma-4-e2b", "qwen3-moe", "qwen3.5")
+QUICK = ("llama-3.2", "gemma-3", "gpt-2", "phi-4-mini", "gemma-4-e2b", "qwen3-moe", "qwen3.5")
 """The others share most of their code with one of these or have another case, so they run only in `make soak`."""
 VARIANTS: dict[str, dict[str, Any]] = {
     "lora": {},
