@@ -174,6 +174,7 @@ class CheckpointManager:
             if all(map(source.is_complete, routes)):
                 self._uploaded_steps = min(route.base_steps for route in routes)
                 return False
+        log.warning("Job %d: the coordinator has lost blobs. Uploading the newest checkpoint.", snapshot.job.number)
         self._start_upload(snapshot, is_needed=True)
         return True
 

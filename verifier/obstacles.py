@@ -5,6 +5,7 @@ A worker is excused only for what the verifier finds itself, so a status that na
 
 from __future__ import annotations
 
+import logging
 import math
 
 from sentinel_market.network.transport.client import RequestRefusedError
@@ -14,6 +15,8 @@ from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.train.engine.payloads import max_update_bytes
 from verifier.checkpoints import CheckpointManager
 from verifier.replica import JobContext
+
+log = logging.getLogger(__name__)
 
 
 class StorageCheck:
@@ -67,6 +70,7 @@ class StorageCheck:
             return False
         data = read_blob(self._participant.directory / session.job_id, session.spec.data.digest)
         if data is not None:
+            log.warning("Job %d: the coordinator has lost the data. Uploading it again.", session.snapshot.job.number)
             coordinator.put_blob(session.job_id, data)
         return data is not None
 

@@ -62,7 +62,8 @@ class RecordSender:
         if clock.now() < self._send_at:
             return
         try:
-            chain.market.close_round(*quorum)
+            receipt = chain.market.close_round(*quorum)
+            self._feed.announce_block(receipt.block)
         except ChainUnavailableError:
             self._failure = self._parent, "the chain does not take its transaction with the record"
             raise

@@ -64,12 +64,18 @@ def create_app(coordinator: Coordinator, gateway: Gateway) -> FastAPI:
         gateway: The rate limits, the JSON-RPC relay and the faucet.
     """
 
+    def on_chain_change(job_id: str | None) -> None:
+        # The parties read the job as soon as they wake, so no cache may hide the change from them.
+        gateway.relay.clear_shared_reads()
+        coordinator.chain.expire_job(job_id)
+        coordinator.feeds.wake(job_id)
+
     @contextlib.asynccontextmanager
     async def lifespan(_: FastAPI) -> AsyncIterator[None]:
         tasks = [
             asyncio.create_task(run_retention(coordinator)),
             asyncio.create_task(coordinator.follow_other_coordinators()),
-            asyncio.create_task(coordinator.chain.watcher.run(coordinator.feeds.wake)),
+            asyncio.create_task(coordinator.chain.watcher.run(on_chain_change)),
             asyncio.create_task(coordinator.indexer.run(coordinator.chain.block_seconds)),
         ]
         yield

@@ -12,6 +12,7 @@ import math
 import threading
 from collections import Counter
 from collections.abc import Hashable, Sequence
+from contextlib import suppress
 from typing import Final, Generic, TypeVar, cast
 
 from sentinel_market.network.transport.api import UNKNOWN_BLOCK
@@ -97,6 +98,11 @@ class Feed:
             if not page.more:
                 self.is_current = True
                 return
+
+    def announce_block(self, block: int) -> None:
+        """Tell the coordinator that a verifier has changed the job in this block, so that it wakes all parties."""
+        with suppress(CoordinatorUnavailableError):  # Its next poll of the chain finds the block anyway.
+            self._coordinator.read_feed(self._job_id, after=self._position, changed_block=block)
 
     def find_step_message(
         self,

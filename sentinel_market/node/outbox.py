@@ -140,10 +140,10 @@ class Outbox:
             if path.name not in needed and path.is_file():
                 path.unlink()
 
-    def is_empty(self, feed_id: str | None) -> bool:
-        """Return whether this feed has received all uploads."""
+    def is_empty(self, feed_id: str | None, *, wait: float = 0.0) -> bool:
+        """Return whether this feed has received all uploads. If not, wait up to `wait` seconds for that."""
         with self._lock:
-            return all(upload.sent_to == feed_id for upload in self._uploads)
+            return self._lock.wait_for(lambda: all(upload.sent_to == feed_id for upload in self._uploads), wait)
 
     def is_sent(self, label: object) -> bool:
         """Return whether no upload with this label still waits to be sent."""

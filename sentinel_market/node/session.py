@@ -8,14 +8,13 @@ from __future__ import annotations
 import logging
 import shutil
 import threading
-import time
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
 from typing import Final, Self
 
 from sentinel_market.network.retry import WarningLog
-from sentinel_market.network.transport.api import MAX_WAIT_SECONDS
+from sentinel_market.network.transport.api import MAX_WAIT_SECONDS, UNKNOWN_BLOCK
 from sentinel_market.network.transport.client import parse_job_file
 from sentinel_market.node.feed import Feed
 from sentinel_market.node.outbox import Outbox, read_blob
@@ -79,8 +78,8 @@ class JobSession:
         self.outbox = Outbox(participant.coordinator, job_id, participant.directory / job_id)
         self._has_changed = threading.Event()
         self._closed = threading.Event()
-        self._is_read_due = threading.Event()  # It ends the pause between two polls of the chain.
-        self._hurried_at = -1  # The snapshot's block when it was last set. So hints add at most one read to a block.
+        self._hint = threading.Condition()  # It is notified when the feed may have announced a change on the chain.
+        self._hurried_at = -1  # The snapshot's block at the time of the last hint that caused a read.
         self._chain_is_current = True
         self._changed_block: int | None = None  # The coordinator's hint at the time of the last read of the job.
         self._quiet_polls = 0
@@ -97,7 +96,6 @@ class JobSession:
 
     def __exit__(self, *_: object) -> None:
         self._closed.set()
-        self._is_read_due.set()
         if self.snapshot.job.has_ended:
             shutil.rmtree(self.participant.directory / self.job_id, ignore_errors=True)
 
@@ -113,6 +111,7 @@ class JobSession:
         else:
             self.feed = self._open_feed(topic)
             self._start_polling(self.feed)
+        self._notify_hint()
 
     def wait(self) -> float:
         """Wait at most a second for a change on the chain or in the feed. Return the seconds that passed.
@@ -145,11 +144,10 @@ class JobSession:
     def flush(self, seconds: float = FLUSH_SECONDS) -> None:
         """Wait until the outbox is empty, but at most this many seconds."""
         deadline = self.participant.clock.now() + seconds
-        while not self.outbox.is_empty(self.feed.id):
+        while not self.outbox.is_empty(self.feed.id, wait=RETRY_SECONDS):
             if self.participant.clock.now() > deadline or self._failure is not None:
                 log.warning("Job %d: the last uploads did not reach the coordinator.", self.snapshot.job.number)
                 return
-            time.sleep(0.05)
 
     def fetch_blob(self, digest: str, *, max_bytes: int) -> bytes | None:
         """Return a blob from this machine or from the coordinator, or None if neither has it.
@@ -163,7 +161,8 @@ class JobSession:
 
     def require_blob(self, digest: str, description: str, *, max_bytes: int) -> bytes:
         """Like `fetch_blob`, but an absent blob raises CoordinatorUnavailableError, with `description` in it."""
-        if (data := self.fetch_blob(digest, max_bytes=max_bytes)) is None:
+        data = self.fetch_blob(digest, max_bytes=max_bytes)
+        if data is None:
             raise CoordinatorUnavailableError(f"the coordinator lacks {description} of job {self.snapshot.job.number}")
         return data
 
@@ -188,12 +187,14 @@ class JobSession:
                     warnings.warn(error)
             except Exception as error:  # noqa: BLE001 (`wait` raises it in the program's own thread)
                 self._failure = error
+                self.wake()
                 return
 
     def _poll_chain(self) -> None:
-        """Replace `snapshot` after a poll interval or a hint. Wake `wait` if the round or the workers have changed."""
-        self._is_read_due.wait(self.participant.chain.network.poll_seconds)
-        self._is_read_due.clear()
+        """Replace `snapshot` after a poll interval or a hint. Wake `wait` if the job has changed."""
+        with self._hint:
+            if self._hint.wait_for(self._is_change_announced, self.participant.chain.network.poll_seconds):
+                self._hurried_at = self.snapshot.job.block
         if self._closed.is_set():
             return
         previous = self.snapshot
@@ -206,15 +207,32 @@ class JobSession:
         self.snapshot = snapshot
         if snapshot.plan is not previous.plan:
             self.feed.forget_recorded(snapshot.plan.cursors)
-        if snapshot.plan is not previous.plan or snapshot.job.holders.keys() != previous.job.holders.keys():
-            self._has_changed.set()
+            self.wake()
+        elif snapshot.job.holders.keys() != previous.job.holders.keys() or snapshot.job.ends_at != previous.job.ends_at:
+            self.wake()
+
+    def _is_change_announced(self) -> bool:
+        """Return whether the coordinator hints at a change that the snapshot lacks.
+
+        A hint counts only once per block, so a hostile coordinator cannot flood this party's RPC node.
+        """
+        block = self.snapshot.job.block
+        is_newer = block < self.feed.changed_block < UNKNOWN_BLOCK
+        return is_newer and self._hurried_at < block
+
+    def _notify_hint(self) -> None:
+        with self._hint:
+            self._hint.notify()
 
     def _read_snapshot(self, previous: JobSnapshot) -> JobSnapshot:
         """Refresh the snapshot if the coordinator reports a change or is unreachable, and periodically in any case."""
-        chain, job, changed_block = self.participant.chain, previous.job, self.feed.changed_block
-        is_quiet = self.is_connected and self._changed_block == changed_block <= job.block
+        chain, job = self.participant.chain, previous.job
+        changed_block = self.feed.changed_block
+        has_news = changed_block != self._changed_block or changed_block > job.block
+        is_quiet = self.is_connected and not has_news
         self._quiet_polls += 1
-        # A worker mostly reads only the time. It reads a job with many slots even less often, since that is larger.
+        # A verifier (which has no topic) reads the whole job now and then. Workers are many, so they mostly read only
+        # the chain's time. The more slots a job has, the larger it is, and the less often they read it.
         max_quiet_polls = _QUIET_POLLS if self.feed.topic is None else max(3 * _QUIET_POLLS, len(job.slots))
         if is_quiet and self._quiet_polls < max_quiet_polls:
             if self._quiet_polls % _QUIET_POLLS:
@@ -226,15 +244,12 @@ class JobSession:
         return snapshot
 
     def _poll_feed(self, feed: Feed) -> None:
+        feed_id = feed.id
         feed.poll(MAX_WAIT_SECONDS)
-        # A swarm stands still until its workers have seen the record.
-        if (
-            not self.spec.rules.runs_ahead
-            and self._hurried_at < (block := self.snapshot.job.block) < feed.changed_block
-        ):
-            self._hurried_at = block
-            self._is_read_due.set()
-        self._has_changed.set()
+        if feed.id != feed_id:
+            log.warning("Job %d: the coordinator has lost its feed. Uploading again.", self.snapshot.job.number)
+        self._notify_hint()
+        self.wake()
 
     def _upload(self, *, is_urgent: bool = False) -> None:
         self.outbox.upload_next(self.feed.id, is_urgent=is_urgent, wait=RETRY_SECONDS)

@@ -638,6 +638,7 @@ class Client:
         data = self._store.read(spec.data.digest)
         if data:
             blobs.insert(0, data)
+        log.warning("Job %d: the coordinator lacks the job's files. Uploading them again.", job.number)
         transfers.upload_files(self.coordinator, job.id, blobs, job_file=job_file)
 
     def _upload_shards(self, job: Job, spec: JobSpec, *, seconds: float) -> None:

@@ -190,7 +190,7 @@ class MemoryChain:
     def close_job(self, job_id: str) -> None:
         self._closes_at, self._ends_at = self._time, self._time + GRACE_SECONDS
 
-    def close_round(self, record: RoundRecord, signatures: Sequence[bytes]) -> None:
+    def close_round(self, record: RoundRecord, signatures: Sequence[bytes]) -> SimpleNamespace:
         _require(self._time < self._ends_at, "JobHasEnded")
         _require(record.parent == self._newest_record, "WrongParent")
         lists = record.work, record.roster, record.cursors, record.dropped, record.faulty
@@ -199,6 +199,7 @@ class MemoryChain:
         signed = {account: entry for account, entry in zip(self.terms.verifiers, signatures, strict=True) if entry}
         self._require_signed(digest, signed, self.terms.threshold)
         self.append(record)
+        return SimpleNamespace(block=self.confirmed_block())
 
     def append(self, record: RoundRecord) -> None:
         """Take a record without signatures, as faulty verifiers could make it."""

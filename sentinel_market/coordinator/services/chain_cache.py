@@ -98,6 +98,13 @@ class ChainCache:
             max_age = max(max_age or 0, _QUIET_JOB_POLLS * self.client.network.poll_seconds)
         return await self._read_cached(("job", job_id), lambda: self.client.market.find_job(job_id), max_age)
 
+    def expire_job(self, job_id: str | None) -> None:
+        """Let the next request read a job that has changed, without the usual pause between two reads."""
+        entry = self._jobs.entries.get(("job", job_id))
+        if entry is not None:
+            entry.read_at -= self.block_seconds
+            entry.tried_at -= self.block_seconds
+
     def peek_job(self, job_id: str) -> Job | None:
         """Return the cached job, however stale, without reading the chain."""
         entry = self._jobs.entries.get(("job", job_id))

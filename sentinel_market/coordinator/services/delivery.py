@@ -78,14 +78,16 @@ async def _is_released(coordinator: Coordinator, access: JobAccess, digest: str)
     if await _is_shard(coordinator, access, digest):
         return True
 
-    job = await coordinator.chain.get_job(job.id, FRESH) or job
-    read_at = time.monotonic()
-    # Try the newest checkpoint first. A running swarm needs only that, and must not wait while a long history is read.
-    record = await coordinator.chain.get_newest_record(job)
-    if record is not None and record.checkpoint not in paid.digests:
-        await coordinator.blobs.run_in_thread(_add_checkpoints, coordinator, job, paid, [record.checkpoint])
-    if digest in paid.digests:
-        return True
+    # The workers of a running swarm need only the newest record, and must not wait while a long history is read.
+    # The cached job usually has that record already, and a fresh read may have to wait for its turn.
+    for max_age in (None, FRESH):
+        job = await coordinator.chain.get_job(job.id, max_age) or job
+        read_at = time.monotonic()
+        record = await coordinator.chain.get_newest_record(job)
+        if record is not None and record.checkpoint not in paid.digests:
+            await coordinator.blobs.run_in_thread(_add_checkpoints, coordinator, job, paid, [record.checkpoint])
+        if digest in paid.digests:
+            return True
     async with paid.lock:
         if paid.listed_at < read_at:  # Requests that wait together share one refresh.
             began_at = time.monotonic()

@@ -131,9 +131,12 @@ class FeedService:
 
         Args:
             topic: Return only the messages of this topic.
-            changed_block: Also stop waiting when the job's `changed_block` differs from this.
+            changed_block: Also stop waiting when the job's `changed_block` differs from this. A verifier that has
+                sent a record passes the record's block, which makes the coordinator read the chain at once.
         """
         job_id = access.job.id
+        if changed_block is not None and access.party.role is Role.VERIFIER:
+            self._watcher.announce_block(changed_block)
         deadline = asyncio.get_running_loop().time() + wait
         while True:
             # Take the event before the read, so that no message is missed.

@@ -10,6 +10,7 @@ import logging
 import math
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from sentinel_market.coordinator.gateway.rpc_filter import MAX_LOG_BLOCKS
@@ -33,6 +34,15 @@ class ChainWatcher:
         self._head_time = 0
         self._blocks = {_ALL_JOBS: UNKNOWN_BLOCK}
         self._asked_at = -math.inf
+        self._is_read_due = asyncio.Event()
+        self._hurried_at = -1  # The head at the time of the last announcement that caused a read.
+
+    def announce_block(self, block: int) -> None:
+        """Read the chain now if this block is new. False announcements add at most one read per block."""
+        is_new = self._head < block < UNKNOWN_BLOCK
+        if is_new and self._hurried_at < self._head:
+            self._hurried_at = self._head
+            self._is_read_due.set()
 
     def get_changed_block(self, job_id: str) -> int:
         """Return a block after which the job has had no event, or UNKNOWN_BLOCK while the chain cannot be read."""
@@ -42,7 +52,10 @@ class ChainWatcher:
     async def run(self, on_change: Callable[[str | None], None]) -> None:
         """Poll until the task is cancelled. `on_change` gets the id of a job that has changed, or None for all."""
         while True:
-            await asyncio.sleep(self._chain.network.poll_seconds)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._chain.network.poll_seconds):
+                    await self._is_read_due.wait()
+            self._is_read_due.clear()
             changes = {_ALL_JOBS: UNKNOWN_BLOCK}
             try:
                 if time.monotonic() - self._asked_at < 2 * MAX_WAIT_SECONDS:

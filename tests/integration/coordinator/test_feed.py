@@ -8,12 +8,16 @@ from pathlib import Path
 
 import pytest
 
+from sentinel_market.coordinator.services import chain_cache
+from sentinel_market.coordinator.services.watcher import ChainWatcher
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.node import session as session_module
+from sentinel_market.node.feed import Feed
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.session import JobSession
 from sentinel_market.protocol.messages import EMPTY_TOPIC, VERDICTS_TOPIC, stage_topic
 from tests.integration.coordinator.support import Parties, Server, wait_until
+from tests.support.jobs_on_chain import close_round
 from tests.unit.coordinator.support import DIGEST
 
 pytestmark = pytest.mark.chain
@@ -43,6 +47,26 @@ def test_a_topic_has_the_inputs_and_the_updates_of_one_stage_in_one_run(parties:
     server.running.stop()
     server.running.start()  # Now they come from the database.
     assert {topic: read(topic) for topic in expected} == expected
+
+
+def test_an_announced_record_reaches_a_worker_although_nobody_polls_the_chain(
+    parties: Parties, server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job, worker = parties.post_job(), parties.workers[0]
+    lease = job.claim(worker, 0)
+    chain = ChainClient.connect(replace(parties.net.network, poll_seconds=3600))
+    server.running.stop()
+    monkeypatch.setattr(chain_cache, "ChainWatcher", lambda _: ChainWatcher(chain))
+    server.running.start()
+    verifier_feed = Feed(server.client(parties.verifiers[0]), job.id)
+    verifier_feed.poll()
+    participant = Participant(
+        chain=chain, coordinator=server.client(worker), key=worker.key, account=worker.account, directory=tmp_path
+    )
+    with JobSession(participant, job.id, job.spec, topic=EMPTY_TOPIC) as session:
+        close_round(job.id, parties.verifiers, lease, 1)
+        verifier_feed.announce_block(chain.block_number())
+        wait_until(lambda: session.snapshot.job.recorded_steps == 1)
 
 
 def test_a_session_reads_a_quiet_job_only_when_it_changes(

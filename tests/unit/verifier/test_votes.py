@@ -91,7 +91,7 @@ def test_a_verifier_sends_in_its_turn_and_pauses_after_a_rejection(post_job: Sta
     job = post_job(num_verifiers=3)
     votes = [vote(job, party.key, make_record(job)) for party in job.parties]
     sender = RecordSender(job.parties[2], Mock(messages=lambda _: votes))
-    job.chain.close_round = Mock(side_effect=[TransactionRejectedError(error, "no"), None])
+    job.chain.close_round = Mock(side_effect=[TransactionRejectedError(error, "no"), Mock()])
     sent, raised = [], []
 
     for seconds in range(int(3 * TURN_SECONDS) + 1):

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from unittest.mock import Mock
-
 import pytest
 
-from sentinel_market.node.session import JobSession
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import UpdateMessage
 from tests.support.in_memory import JOB
-from tests.support.scripted_job import FIRST, ScriptedJob, StartJob
+from tests.support.scripted_job import ScriptedJob, StartJob
 from tests.unit.worker.holder import Holder
 from worker.member import SwarmMember
 
@@ -70,15 +67,3 @@ def test_a_worker_catches_up_although_the_coordinator_has_lost_the_merged_update
 
     assert member.catch_up(holder.session.snapshot) is None
     assert member.catch_up(holder.session.snapshot).digest() == expected.digest()
-
-
-def test_a_hint_of_the_coordinator_hastens_one_read_of_the_chain_in_a_block(start_job: StartJob) -> None:
-    job = start_job(replicas=2)
-    session = JobSession(job.workers[FIRST], JOB, job.spec)
-    block, is_due = session.snapshot.job.block, []
-    for changed_block in (block, block + 1, block + 2):
-        session._poll_feed(Mock(changed_block=changed_block))
-        is_due.append(session._is_read_due.is_set())
-        session._is_read_due.clear()
-
-    assert is_due == [False, True, False]
