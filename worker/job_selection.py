@@ -51,7 +51,7 @@ class Opening:
 
     Attributes:
         number: The job's number.
-        missing: The workers that the replica lacks, with the one for this slot.
+        missing: The workers that the replica lacks, including this slot's worker.
         waiting: The workers that it has.
         is_queued: Whether the job's verifiers have no room for it.
         hourly_pay: In base units. It is 0 for an unmeasured machine.
@@ -67,9 +67,10 @@ class Opening:
     def order(self) -> tuple[bool, int, int, int]:
         """The key by which the best opening sorts first.
 
-        Pay differs between machines. So it counts only where one worker is enough, and elsewhere all workers agree.
+        Pay differs between machines. It is ignored if several workers are missing, so that all choose the same job.
         """
-        return self.is_queued, self.missing, -self.hourly_pay if self.missing == 1 else 0, self.number
+        pay = self.hourly_pay if self.missing == 1 else 0
+        return self.is_queued, self.missing, -pay, self.number
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -79,7 +80,7 @@ class Standstill:
     Attributes:
         number: The job's number.
         missing: The workers that its replica lacks. With 0, the job is queued.
-        waiting: The workers that its replica has, with this one.
+        waiting: The workers that its replica has, including this worker.
         seconds: The time since its claim.
         full_verifiers: The job's verifiers that have no room for it.
     """
@@ -98,7 +99,7 @@ def require_worthwhile(
 
     Args:
         max_deposit: The network's deposit, in base units. The contract also allows a higher one.
-        grace_period: That of the network, in seconds.
+        grace_period: The seconds for which the network takes records after a job is closed.
 
     Raises:
         ConfigError: This worker will never take the job.
@@ -120,7 +121,8 @@ def require_worthwhile(
             f"this machine needs about {step_seconds:,.0f} s to compute and upload a step, and the job drops a worker "
             f"that needs {spec.rounds.step_seconds:,} s, or more than {spec.rounds.timeout_seconds:,} s to catch up"
         )
-    if obstacle := find_missed_round(workload_on(spec, machine), spec, grace_period=grace_period):
+    obstacle = find_missed_round(workload_on(spec, machine), spec, grace_period=grace_period)
+    if obstacle:
         raise ConfigError(f"this machine is {obstacle.reason}")
     pay = PayEstimate(min_price=step_price(policy.hourly_price, step_seconds), step_seconds=step_seconds)
     if terms.highest_price < pay.min_price:
@@ -168,13 +170,14 @@ def find_standstill(job: Job, plan: RoundPlan, own: Lease, statuses: Sequence[Se
     counts = workers_by_stage(job)
     stages, num_complete = len(counts), min(counts)
     stage = own.id.slot % stages
-    # If a stage has more workers than there are complete replicas, those outside the roster are spare. Until there is
-    # a roster, those in the last slots are.
-    earlier = sum(holder.slot % stages == stage and holder < own.id for holder in holders)
-    if replica is not None:
-        is_spare = counts[stage] > num_complete and not holders.keys() >= set(replica.members)
-    else:
-        is_spare = counts[stage] > num_complete and max(earlier, len(plan.replicas)) >= num_complete
+    # A worker is spare if its stage has more workers than there are complete replicas, and it is in none of those.
+    if counts[stage] == num_complete:
+        is_spare = False
+    elif replica is not None:
+        is_spare = any(member not in holders for member in replica.members)
+    else:  # The places go to the workers on the roster, or before the first roster to the lowest slots.
+        num_earlier = sum(holder.slot % stages == stage and holder < own.id for holder in holders)
+        is_spare = max(num_earlier, len(plan.replicas)) >= num_complete
     full_verifiers = _find_full_verifiers(job, statuses)
     if not (is_spare or _is_queued(job, full_verifiers)):
         return None
@@ -195,15 +198,20 @@ def should_switch(own: Standstill, other: Opening, *, max_wait_seconds: int, has
     the other's replica, only the one in the later job moves, so they do not swap places.
 
     Args:
-        max_wait_seconds: After this many seconds in its slot, a worker no longer expects the other one to move.
-        has_left_before: Whether this worker has already left the other job for a third one, or for this one.
+        max_wait_seconds: After this time in its slot, a worker no longer expects the other job's workers to come.
+        has_left_before: Whether this worker has left the other job before.
     """
-    if other.is_queued or (other.missing > 1 and (has_left_before or own.missing == 0)):
+    if other.is_queued:
         return False
-    if own.missing == 0 or (other.missing, other.number) < (own.missing, own.number):
+    if own.missing == 0:  # This job only waits in a queue, so leave it only for a job that starts at once.
+        return other.missing == 1
+    if has_left_before and other.missing > 1:
+        return False
+    if (other.missing, other.number) < (own.missing, own.number):
         return True
     # The workers that wait here all come to the same decision, so together they can start a shorter pipeline.
-    return other.missing <= own.waiting and (other.waiting == 0 or own.seconds >= max_wait_seconds)
+    is_nobody_coming = other.waiting == 0 or own.seconds >= max_wait_seconds
+    return is_nobody_coming and other.missing <= own.waiting
 
 
 def _find_full_verifiers(job: Job, statuses: Sequence[SeenStatus]) -> frozenset[str]:

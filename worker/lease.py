@@ -2,7 +2,7 @@
 
 Verifiers drop a worker that goes silent, or that leaves before it has done its part of a round. So a worker that wants
 to leave stays in contact, waits for the minimum hold, leaves on the chain, and then delivers the steps of the current
-round. `worker.loop` and `worker.service` call `LeaseManager.update` between steps and while they wait.
+round. The training loop calls `LeaseManager.update` between steps and while they wait.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.protocol.status import RENEWALS_PER_CONTACT_PERIOD, SeenStatus
 from sentinel_market.protocol.waits import CONTACT_PERIODS_TO_LEAVE, Wait, verifier_silence
 from sentinel_market.utils.errors import JobUnavailableError, RecoverableError, StoppedError, TransactionRejectedError
+from sentinel_market.utils.text import format_duration
 from worker.job_selection import Standstill, find_standstill
 from worker.pay_tracker import JobNotWorthwhileError, PayTracker
 
@@ -87,7 +88,7 @@ class LeaseManager:
         self._next_verdicts = 0.0
         blocks = BlockClock(participant.chain.network, participant.clock.now, participant.clock.wall_time)
         self._watch = StallWatch(job, blocks, record_times=[job.time])
-        self._wait = Wait()  # The one that was logged last.
+        self._wait = Wait()  # The wait that was logged last.
 
     @property
     def last_cursor(self) -> int | None:
@@ -100,6 +101,11 @@ class LeaseManager:
         # After a reorganization of the chain, the same id can belong to another worker.
         return holder is not None and holder.key == self.lease.key
 
+    @property
+    def _hold_seconds_left(self) -> int:
+        """The seconds until the contract lets the worker leave. A closed job has no minimum hold."""
+        return 0 if self.job.is_closed else max(0, self._hold_ends_at - self.job.time)
+
     def leave(self, reason: Exception) -> None:
         """Decide to leave. The first reason counts."""
         if self.reason is None:
@@ -107,7 +113,7 @@ class LeaseManager:
             log.info("Job %d: leaving slot %d: %s.", self.job.number, self.lease.id.slot, reason)
 
     def report_obstacle(self, error: str | None) -> None:
-        """Publish the error of a download or an upload that holds this worker up, or None. The verifiers test it."""
+        """Publish the error of a transfer that holds this worker up, so that the verifiers check it. None clears it."""
         self._presence.set("working", error or "")
 
     def excuse(self) -> None:
@@ -123,9 +129,10 @@ class LeaseManager:
         self.job = job = snapshot.job
         self.num_steps = pay.num_steps
         replica = snapshot.plan.find_replica(self.lease.id)
-        is_held = self._is_held
-        if self._abandoning.is_set() or (not is_held and self.reason is None):
+        if self._abandoning.is_set():
             return False
+        if not self._is_held and self.reason is None:
+            return False  # The worker has not chosen to leave, so it was dropped or the job has ended.
         # By then the verifiers would have dropped any neighbour that holds this worker up.
         drop_seconds = spec.update_seconds + max(spec.rounds.timeout_seconds, self._contact_seconds)
         if job.is_closed:  # A swarm's last record pays the round that has begun.
@@ -133,37 +140,40 @@ class LeaseManager:
             return is_round_open and self._finishes_round(replica, pay, drop_seconds)
 
         statuses = self._presence.statuses if self._presence.is_current else None
-        is_verified = statuses is not None and verifier_silence(job, statuses) <= self._contact_seconds
         standstill = find_standstill(job, snapshot.plan, self.lease, statuses or ())
+        can_train = replica is not None and standstill is None
+        has_verifiers = statuses is not None and verifier_silence(job, statuses) <= self._contact_seconds
+
+        # Each of these checks may find a reason to leave.
+        if standstill is not None:
+            pay.excuse_wait()
         try:
-            if standstill is not None:
-                pay.excuse_wait()
-            pay.update(snapshot, is_training=replica is not None and standstill is None and is_verified)
+            pay.update(snapshot, is_training=can_train and has_verifiers)
         except JobNotWorthwhileError as error:
             self.leave(error)
-        self._watch_verifiers(are_missing=statuses is not None and not is_verified)
-        if spec.has_code and is_held and not job.holders[self.lease.id].earned:
-            self._leave_if_dismissed(snapshot)
-        if self._participant.stopping.is_set():
-            self._stop()
-        elif (pause := self._availability.reason) is not None:
+        self._leave_if_verifiers_stay_away(are_missing=statuses is not None and not has_verifiers)
+        if spec.has_code:
+            self._leave_after_reward_mismatch(snapshot)
+        self._leave_if_stopped()
+        pause = self._availability.reason
+        if pause is not None:
             self.leave(StoppedError(pause))
-        if is_held:
-            self._log_wait(spec, statuses)
-        if self.reason is None:
-            self._search(standstill)
-            if self.reason is None:
-                return True
+        if self.reason is None and standstill is not None:
+            self._leave_for_other_work(standstill)
 
-        if is_held:  # The worker trains on until the chain shows that it has left.
-            # Verifiers give a worker that has left no time to catch up, so it stays until its first step has arrived.
-            is_catching_up = (
-                replica is not None and standstill is None and not (has_delivered or spec.rules.qualifies_newcomers)
-            )
-            if not (isinstance(self.reason, StoppedError) and is_catching_up and pay.seconds_since_step < drop_seconds):
-                self.try_to_leave()
-            return not self._is_excused
-        return self._finishes_round(replica, pay, drop_seconds)
+        if not self._is_held:
+            return self._finishes_round(replica, pay, drop_seconds)
+        self._log_wait(spec, statuses)
+        if self.reason is None:
+            return True
+
+        # Verifiers give a worker that has left no time to catch up. So a stopped worker stays until its first update
+        # has arrived, or is overdue. A swarm's worker has caught up before it is on the roster.
+        is_catching_up = can_train and not has_delivered and not spec.rules.qualifies_newcomers
+        must_stay = is_catching_up and isinstance(self.reason, StoppedError) and pay.seconds_since_step < drop_seconds
+        if not must_stay:
+            self.try_to_leave()
+        return not self._is_excused  # The worker trains on until the chain shows that it has left.
 
     def _finishes_round(self, replica: ReplicaPlan | None, pay: PayTracker, drop_seconds: int) -> bool:
         """Return whether the worker still owes steps of the round in which it has left, or the job was closed."""
@@ -185,33 +195,37 @@ class LeaseManager:
                 self._warnings.warn(error)
             if not self._is_held:
                 return
-            if self._participant.stopping.is_set():
-                self._stop()
+            self._leave_if_stopped()
             if self.try_to_leave() or self._abandoning.wait(self._participant.idle_seconds):
                 return
 
     def try_to_leave(self) -> bool:
         """Leave the slot on the chain, unless the minimum hold lasts. Return whether the worker has left."""
-        if not self._has_left and (self.job.is_closed or self.job.time >= self._hold_ends_at):
+        if not self._has_left and self._hold_seconds_left == 0:
             try:
                 self._participant.chain.market.leave_slot(self.job.id, self.lease.id)
                 self._has_left = True
             except RecoverableError as error:
                 self._warnings.warn(error)
             except TransactionRejectedError as error:
-                if error.name != "LeaseHasEnded":  # It has ended a moment ago, or an earlier try has arrived.
+                if error.name != "LeaseHasEnded":  # The lease has just ended, or an earlier try has arrived.
                     self._warnings.warn(error)
         return self._has_left
 
-    def _stop(self) -> None:
-        if self.reason is None:
-            self.leave(StoppedError("its owner has stopped the worker"))
-            log.info("Finishing the round to avoid a drop. Press Ctrl-C again to stop at once.")
+    def _leave_if_stopped(self) -> None:
+        if self.reason is not None or not self._participant.stopping.is_set():
+            return
+        self.leave(StoppedError("its owner has stopped the worker"))
+        cause = "Finishing the round to avoid a drop"
+        if self._hold_seconds_left > 0:
+            time_left = format_duration(self._hold_seconds_left)
+            cause = f"The slot's minimum hold ends in {time_left}. The worker then finishes its round to avoid a drop"
+        log.info("%s. Press Ctrl-C again to stop at once.", cause)
 
-    def _watch_verifiers(self, *, are_missing: bool) -> None:
+    def _leave_if_verifiers_stay_away(self, *, are_missing: bool) -> None:
         """Leave when the verifiers stay away. Only a time in which this worker reaches the coordinator counts."""
         now = self._participant.clock.now()
-        may_leave = self.job.time >= self._hold_ends_at  # Until then it would block the slot without training.
+        may_leave = self._hold_seconds_left == 0  # Until then it would block the slot without training.
         if not are_missing:
             self._verifiers_missed_at = None
         elif self._verifiers_missed_at is None:
@@ -220,8 +234,10 @@ class LeaseManager:
             self.leave(JobIdleError("too few of its verifiers are in contact"))
             self.excuse()
 
-    def _leave_if_dismissed(self, snapshot: JobSnapshot) -> None:
-        """Leave once enough verifiers have refused a step for a reward. A drop would burn an unpaid lease's deposit."""
+    def _leave_after_reward_mismatch(self, snapshot: JobSnapshot) -> None:
+        """Leave once enough verifiers have refused a step for a reward mismatch, if a drop would burn the deposit."""
+        if not self._is_held or self.job.holders[self.lease.id].earned:
+            return  # A lease with any pay keeps its deposit after such a drop.
         if self.reason is not None or self._participant.clock.now() < self._next_verdicts:
             return
         with suppress(RecoverableError):
@@ -237,7 +253,8 @@ class LeaseManager:
 
     def _log_wait(self, spec: JobSpec, statuses: Sequence[SeenStatus] | None) -> None:
         wait = self._watch.explain(self.job, spec, "The coordinator does not answer." if statuses is None else statuses)
-        if statuses is None and not wait.is_stalled:  # The session warns of that, and the first renewal takes a moment.
+        # The session already warns of an absent coordinator, and the first statuses take a moment to arrive.
+        if statuses is None and not wait.is_stalled:
             wait = Wait()
         if self._wait.is_stalled and not wait.is_stalled:
             log.info("Job %d is no longer stalled.", self.job.number)
@@ -245,16 +262,13 @@ class LeaseManager:
             log.log(logging.WARNING if wait.is_stalled else logging.INFO, "Job %d: %s", self.job.number, wait.text)
         self._wait = wait
 
-    def _search(self, standstill: Standstill | None) -> None:
-        """Look for other work now and then, while this job cannot start."""
-        if (
-            standstill is None
-            or self.job.time < self._hold_ends_at
-            or self._participant.clock.now() < self._next_search
-        ):
+    def _leave_for_other_work(self, standstill: Standstill) -> None:
+        """Look for a better job now and then, while this job cannot start."""
+        if self._hold_seconds_left > 0 or self._participant.clock.now() < self._next_search:
             return
         try:
-            if (number := self._find_other_work(standstill)) is not None:
+            number = self._find_other_work(standstill)
+            if number is not None:
                 self.leave(JobIdleError(f"it cannot start yet, and job {number} is closer to starting"))
         except RecoverableError as error:
             self._warnings.warn(error)

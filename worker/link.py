@@ -1,7 +1,7 @@
 """A worker's connection to the neighbouring pipeline stages. All tensors travel through the coordinator.
 
-Threads download and decode the neighbours' tensors ahead of their use, and another thread codes and signs the stage's
-own. So the device waits for neither.
+Threads download and decode the neighbours' tensors ahead of their use, and another thread encodes and signs the
+stage's outputs. So the device does not wait for that work.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ class StepLink(PipelineLink):
     def send(self, direction: Direction, index: int, output: MicrobatchOutput) -> None:
         inputs = self._coded_inputs(index)
         if direction == "forward":
-            inputs = replace(inputs, output_gradient=None)  # A neighbour can send one before it is due.
+            inputs = replace(inputs, output_gradient=None)  # A neighbour can send its gradient before it is due.
         self._sent.append(self._sender.submit(self._publish, direction, index, inputs, output))
 
     def wait(self) -> None:
@@ -136,7 +136,7 @@ class StepLink(PipelineLink):
         )
 
     def _publish(self, direction: Direction, index: int, inputs: Microbatch, output: MicrobatchOutput) -> None:
-        """Code the output of a pass, sign it, and queue its upload.
+        """Encode the output of a pass, sign it, and queue its upload.
 
         A tensor that is in the feed from before a restart is never reused. It may come from other weights, and a worker
         must sign only what it has computed from the weights that it signs.
@@ -148,7 +148,7 @@ class StepLink(PipelineLink):
             # The claim of a backward pass also covers the activation that was sent earlier.
             self._outputs[index] = replace(sent, activation=self._outputs[index].activation)
         else:
-            return  # The activation could not be coded, so there is no claim to sign.
+            return  # The activation could not be encoded, so there is no claim to sign.
         if direction == "backward" and self._model.is_first:
             return
         blob = save_output(sent)
@@ -159,7 +159,7 @@ class StepLink(PipelineLink):
         self._session.publish(message, label=self._step, blobs=[blob])
 
     def _fetch(self, direction: Direction, index: int) -> _Received | None:
-        """Wait for a neighbour's tensor, and decode it. A malformed one counts as one that never arrives."""
+        """Wait for a neighbour's tensor, and decode it. A malformed tensor is treated as if it never arrived."""
         sender, feed, step = self._senders[direction], self._session.feed, self._step
         microbatch, replica, part = self._batch.microbatches[index], self._fields["replica"], (direction, index)
         try:
@@ -171,7 +171,8 @@ class StepLink(PipelineLink):
                     continue
                 with suppress(CoordinatorUnavailableError):
                     max_bytes = max_output_bytes(self._model, self._config)
-                    if (blob := self._session.fetch_blob(signed.message.blob, max_bytes=max_bytes)) is not None:
+                    blob = self._session.fetch_blob(signed.message.blob, max_bytes=max_bytes)
+                    if blob is not None:
                         return self._decode(blob, direction, microbatch)
                 self._closed.wait(RETRY_SECONDS)
         except MalformedError as error:

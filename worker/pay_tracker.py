@@ -1,6 +1,6 @@
 """Compare the steps that a worker has computed with those that the chain has paid, to limit its unpaid work.
 
-A worker computes first, and a round record pays it later. `worker.loop` pauses while too many steps wait for a record.
+A worker computes first, and a round record pays it later. Training pauses while too many steps wait for a record.
 The worker leaves a job that stalls, does not pay, or pays much less for an hour than it promised.
 """
 
@@ -56,7 +56,7 @@ class PayTracker:
     """The unpaid and the paid steps of one worker, from its claim of a slot until it leaves.
 
     A step is unrecorded until the cursor of a round record passes it, or its run ends. Then it is settled. A settled
-    step is paid only if the record also lists it under `work`. An update's local steps share the `StepId` of the first.
+    step is paid only if the record also lists it under `work`. An update has the `StepId` of its first local step.
 
     Args:
         promised_seconds: The time of a step that follows from the job file, or None for an unmeasured machine.
@@ -84,7 +84,7 @@ class PayTracker:
 
     @property
     def seconds_since_step(self) -> float:
-        """The time since the newest step, or since the worker was last unable to train through nobody's fault."""
+        """The seconds since the newest step, or since the last call of `excuse_wait` if that is later."""
         return self._clock.now() - self._step_time
 
     @property
@@ -128,11 +128,12 @@ class PayTracker:
         self._update_time = now
         self._settle_steps(snapshot)
         self._log_progress(snapshot)
-        if now - self._progress_time > (limit := max_stall_seconds(self._spec)):
+        limit = max_stall_seconds(self._spec)
+        if now - self._progress_time > limit:
             raise JobNotWorthwhileError(f"it has stood still for {limit // 60} minutes")
         if self._promised_seconds is not None and is_underpaid(
             price=self._price,
-            steps=self.num_steps + self._spec.training.local_steps - 1,  # These may be in progress.
+            steps=self.num_steps + self._spec.training.local_steps - 1,  # Count the local steps in progress too.
             seconds=self._training_seconds,
             promised_seconds=self._promised_seconds,
             min_hourly_pay=self._min_hourly_pay,
@@ -154,17 +155,18 @@ class PayTracker:
             if replica is None or step.run != replica.run or step.cursor < replica.cursor:
                 self._settled_steps += self._spec.training.local_steps
                 self._settled_seconds += self._unrecorded.pop(step)
-        if (paid_steps := snapshot.paid_steps.get(self._worker, 0)) > self._paid_steps:
+        paid_steps = snapshot.paid_steps.get(self._worker, 0)
+        if paid_steps > self._paid_steps:
             self._paid_steps = paid_steps
             self._progress_time = self._clock.now()
 
         # `limit` is the most steps that may be unrecorded at once, by count and by time at the mean speed so far.
         limit = max_unrecorded_steps(self._spec)
         if self._settled_seconds > 0:
-            limit = min(
-                limit, 1 + int(max_unrecorded_seconds(self._spec) * self._settled_steps / self._settled_seconds)
-            )
+            steps_in_time = int(max_unrecorded_seconds(self._spec) * self._settled_steps / self._settled_seconds)
+            limit = min(limit, 1 + steps_in_time)
         unpaid = self._settled_steps - self._paid_steps
+        # A swarm's cuts discard honest updates for as long as it runs, so no fixed limit would do.
         missed = self._paid_steps * self._spec.rules.missed_percent // 100
         # Tolerate `limit` unpaid steps, and one more for every two paid steps, up to twice the limit.
         if unpaid - missed > limit + min(limit, self._paid_steps // 2):
@@ -172,7 +174,8 @@ class PayTracker:
 
     def _log_progress(self, snapshot: JobSnapshot) -> None:
         """Log a line after the first step, and then once a minute."""
-        if (seconds := self._newest_step_seconds) is None or self._clock.now() < self._next_log_time:
+        seconds = self._newest_step_seconds
+        if seconds is None or self._clock.now() < self._next_log_time:
             return
         self._next_log_time = self._clock.now() + _LOG_SECONDS
         steps = snapshot.job.terms.steps

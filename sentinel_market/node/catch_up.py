@@ -1,4 +1,4 @@
-"""Rebuild a recorded checkpoint from an earlier one and the updates since, because most are never uploaded.
+"""Rebuild a recorded checkpoint from an earlier checkpoint and the updates since. Most are never uploaded.
 
 A record names its checkpoint's manifest and each worker's newest update, and each update names the one before it. In a
 swarm, the manifest names the merged update. So everything here is found by a digest that leads back to the chain, and
@@ -91,14 +91,16 @@ class CheckpointSource:
         """Rebuild the state of a stage.
 
         Args:
-            cached: An earlier state, from which the rebuild starts if the updates since lead to the record's.
+            cached: An earlier state, from which the rebuild starts if possible.
             after_step: It is called after each update, and may raise to cancel.
         """
+        # Each of the three attempts below reads the records from the newest on.
         records, same_records, recent_records = tee(records, 3)
         if cached is not None:
             # The updates may be deleted, or the chain may have undone a record.
             with suppress(BlobMissingError, MalformedError):
-                if (route := self._find_route_from(cached, model.stage, recent_records)) is not None:
+                route = self._find_route_from(cached, model.stage, recent_records)
+                if route is not None:
                     return self._apply_updates(model, cached.state, route, after_step)
         try:
             return self._follow_route(model, self.find_route(model.stage, records), after_step)
@@ -143,9 +145,10 @@ class CheckpointSource:
             if self._has(base):
                 break
             passed.append(record)
-        else:
+        else:  # No recorded checkpoint is stored, so the route begins at the job's start.
             start = self.spec.start.checkpoint
-            base, base_steps = self._read_stage_digest(start, stage) if start else None, 0
+            base = self._read_stage_digest(start, stage) if start else None
+            base_steps = 0
         return self._make_route(stage, passed, base=base, base_steps=base_steps)
 
     def _find_route_from(self, cached: CachedState, stage: int, records: Iterable[RoundRecord]) -> Route | None:
@@ -153,8 +156,11 @@ class CheckpointSource:
         passed = []
         for record in records:
             passed.append(record)
-            if (start := self._find_steps(record).start) <= cached.steps:
-                return self._make_route(stage, passed, base=None, base_steps=start) if start == cached.steps else None
+            start = self._find_steps(record).start
+            if start == cached.steps:
+                return self._make_route(stage, passed, base=None, base_steps=start)
+            if start < cached.steps:
+                break
         return None
 
     def _make_route(self, stage: int, passed: Sequence[RoundRecord], *, base: str | None, base_steps: int) -> Route:
@@ -193,7 +199,8 @@ class CheckpointSource:
         blobs = []
         digest = work.newest_update
         for _ in range(work.steps):
-            if (signed := self.coordinator.get_message(self.job_id, digest)) is None:
+            signed = self.coordinator.get_message(self.job_id, digest)
+            if signed is None:
                 raise self._missing(digest)
             if not isinstance(signed.message, UpdateMessage):
                 raise MalformedError("a record pays for a message that is not an update")
@@ -210,7 +217,8 @@ class CheckpointSource:
 
     def _read(self, digest: str, max_bytes: int) -> bytes:
         data = None if self.directory is None else read_blob(self.directory, digest)
-        if (data := data or self._download(digest, max_bytes)) is None:
+        data = data or self._download(digest, max_bytes)
+        if data is None:
             raise self._missing(digest)
         return data
 

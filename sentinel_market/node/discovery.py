@@ -66,7 +66,8 @@ class ListingHeartbeat:
 
     def _renew_until_closed(self) -> None:
         """Publish this machine's listing at regular intervals, and delete it at the end."""
-        if (machine := self._policy.machine) is None:
+        machine = self._policy.machine
+        if machine is None:
             return
         participant = self._participant
         warnings = WarningLog(log)
@@ -77,7 +78,7 @@ class ListingHeartbeat:
                     participant.coordinator.put_listing(self._build_listing(machine))
                 else:
                     participant.coordinator.delete_listing(self._role)
-            except ProtocolMismatchError:  # The program's own thread finds that too, and ends with the message.
+            except ProtocolMismatchError:  # The main thread gets the same error, and reports it.
                 return
             except (RecoverableError, TransactionRejectedError) as error:
                 warnings.warn(error)
@@ -106,7 +107,8 @@ class ListingHeartbeat:
         """Return the most stake that this program would reserve for a job, in base units. Only workers list any."""
         if self._role != "worker":
             return 0
-        if (stake := self._stake) is None:
+        stake = self._stake
+        if stake is None:
             stake = self._stake = self._participant.reservable_stake()
         stake = min(stake, MAX_AMOUNT - 1)
         return stake if self._policy.max_stake is None else min(stake, self._policy.max_stake)

@@ -41,7 +41,8 @@ def pull_evidence(chain: ChainClient, coordinator: CoordinatorClient, report: Re
         SpecError: The job file is not one of this version.
     """
     job = chain.market.get_job(report.job)
-    if (spec := coordinator.get_job_file(job)) is None:
+    spec = coordinator.get_job_file(job)
+    if spec is None:
         raise CoordinatorUnavailableError(f"the coordinator lacks the file of job {job.number}")
     index = _download(coordinator, report.job, report.evidence, max_bytes=MAX_INDEX_BYTES)
     try:

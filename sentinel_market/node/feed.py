@@ -2,7 +2,7 @@
 
 `Feed.poll` downloads new messages, and the other methods look them up in memory. A step is identified by its cursor and
 its *run*, an unbroken series of steps by the same workers. If a worker signs two messages about the same part of a
-step, the first one counts, and none counts after its report of divergence in that step.
+step, the first message counts. Once it has reported that a step diverged, its later messages about it are ignored.
 """
 
 from __future__ import annotations
@@ -132,13 +132,13 @@ class Feed:
             return cast("Signed[M] | None", self._steps.messages.get((kind, worker.key, worker.id)))
 
     def find_rank(self, signed: Signed[Message]) -> float:
-        """Return a number that orders the messages as the feed does, or infinity for one that is no longer cached."""
+        """Return a number that orders the messages as the feed does, or infinity if it is no longer cached."""
         key = signed.signer, signed.digest
         with self._lock:
             return self._steps.ranks.get(key, self._others.ranks.get(key, math.inf))
 
     def has_signed_twice(self, worker: Lease) -> bool:
-        """Return whether a worker has signed conflicting updates for one step, as two copies of it do."""
+        """Return whether a worker has signed conflicting updates for one step, as when it runs twice."""
         with self._lock:
             return (worker.key, worker.id) in self._signed_twice
 
@@ -181,7 +181,8 @@ class Feed:
         rank = next(self._ranks)
         if isinstance(message, StepMessage):
             part = (message.direction, message.microbatch) if isinstance(message, TensorMessage) else None
-            # With the replica in the key, a record removes a message together with all that it has hidden.
+            # The key includes the replica, whose cursor decides when a message is obsolete. So a message and its
+            # ignored duplicates always become obsolete together.
             step = (signed.signer, message.worker, message.run, message.replica, message.cursor)
             if (DivergedMessage, *step, None) in self._steps.messages:
                 return  # Otherwise the verifiers' verdicts would depend on when each has read the feed.
@@ -208,12 +209,12 @@ class Feed:
 
 
 class _Index(Generic[K]):
-    """A size-bounded dictionary of messages. It evicts the oldest ones of the signer that has the most bytes."""
+    """A size-bounded dictionary of messages. When it is full, the signer with the most bytes loses its oldest."""
 
     def __init__(self) -> None:
         self.messages: dict[K, Signed[Message]] = {}
         self.ranks: dict[tuple[str, str], int] = {}  # The key is the signer and the digest.
-        self.evicted_cursors: dict[str, int] = {}  # For each signer, the highest one of an evicted message.
+        self.evicted_cursors: dict[str, int] = {}  # The highest cursor among each signer's evicted messages.
         self._sizes: Counter[str] = Counter()
 
     def add(self, key: K, signed: Signed[Message], rank: int) -> None:

@@ -28,9 +28,9 @@ class WorkingHours:
 
     @classmethod
     def parse(cls, windows: Iterable[str]) -> WorkingHours:
-        """Return the union of windows such as `22:00-07:00`, `sat,sun` or `mon-fri 18:00-08:00`, or always for none.
+        """Return the union of windows such as `22:00-07:00`, `sat,sun` or `mon-fri 18:00-08:00`.
 
-        A window that passes midnight belongs to the day on which it begins.
+        Without any window, the machine always works. A window that passes midnight belongs to its first day.
 
         Raises:
             ConfigError: A window is not valid.
@@ -60,6 +60,7 @@ def _list_minutes(window: str) -> Iterator[int]:
     if match is None or not match[0]:
         raise ConfigError(f"--hours is {window!r}; write it like 22:00-07:00, sat,sun or 'mon-fri 18:00-08:00'")
     start, end = _parse_time(match["start"] or "00:00"), _parse_time(match["end"] or "24:00")
+    # A window whose end equals its start lasts a whole day. Both times and days can wrap around.
     length = (end - start) % _DAY_MINUTES or _DAY_MINUTES
     for days in (match["days"] or "mon-sun").split(","):
         first, last = _DAYS.index(days[:3]), _DAYS.index(days[-3:])

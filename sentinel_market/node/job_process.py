@@ -1,4 +1,4 @@
-"""Run a job's model in a child process, in the job's compute class, with a timeout and on a CPU a memory limit.
+"""Run a job's model in a child process, in the job's compute class, with a timeout and (on a CPU) a memory limit.
 
 Workers and verifiers open a `JobProcess`, and pass its `stages` to the functions of `train.engine.step`. The child
 runs the functions of `rank`. The program itself never builds a model, and never touches a GPU.
@@ -198,8 +198,8 @@ class JobProcess:
         """Return a diagnostic for a qualifying step that differs from its replay, with this machine's class fields."""
         fields = "; ".join(f"{name} {value}" for name, value in self._class_fields.items())
         return (
-            "A first step that differs is not paid, and is not a violation. Either one machine is faulty, or the two "
-            f"differ in a way that the class {self.compute_class} does not capture. Compare the output of "
+            "A qualifying step that differs is not paid, and is not a violation. Either one machine is broken, or the "
+            f"two differ in a way that the class {self.compute_class} does not capture. Compare the output of "
             f"`sentinel doctor --device {self.rank_devices[0]}` on both. This machine has: {fields}."
         )
 
@@ -221,7 +221,8 @@ class JobProcess:
             )
         first = self._children[:1]
         [self.memory_plan] = self._call(first, rank.admit_job, spec, self._policy, self._role, len(self._children))
-        if (group := self.memory_plan.group) != RESIDENT:
+        group = self.memory_plan.group
+        if group != RESIDENT:
             log.info("The model does not fit in memory, so its layers are streamed from the disk.")
         only_stage = self._indices[0] if len(self._indices) == 1 else None
         timeout: float = _DOWNLOAD_SECONDS
@@ -258,10 +259,11 @@ def max_pass_seconds(spec: JobSpec) -> float:
 
 
 def choose_rank_devices(spec: JobSpec, devices: Devices) -> list[str]:
-    """Return the device of each rank. The class fixes the degree of tensor parallelism, and the owner that of FSDP2."""
+    """Return the device of each rank. The class fixes the tensor parallelism, and the owner chooses FSDP2."""
     count = spec.compute_class.tensor_parallel
-    can_shard = spec.compute_class.kind != "portable" and spec.model.method == "lora" and spec.training.sampling is None
-    if count == 1 and can_shard and spec.training.local_steps == 1:
+    is_native_lora = spec.compute_class.kind != "portable" and spec.model.method == "lora"
+    has_plain_steps = spec.training.sampling is None and spec.training.local_steps == 1
+    if count == 1 and is_native_lora and has_plain_steps:  # FSDP2 supports only these jobs.
         count = devices.count
     return devices.rank_names(count)
 
@@ -288,7 +290,7 @@ def list_classes(devices: Devices, stopping: threading.Event | None = None) -> t
 
 
 def require_working_devices(devices: Devices, listed: Sequence[ComputeClass] = ()) -> None:
-    """Test the disks and the devices after a job's process has failed, so that no job is blamed for a broken one.
+    """Test the disks and the devices after a job's process has failed, so that no job is blamed for broken hardware.
 
     Args:
         listed: The classes that the program advertises, if it does.
@@ -317,6 +319,7 @@ def _probe_devices(devices: Devices, threads: int | None) -> ComputeClass:
         run_isolated(probe_native_class, name, threads or 0, degree, timeout=START_SECONDS, builds_models=False)
         for name in devices.rank_names(devices.count)
     )
-    if different := [other for other in others if other != first]:
+    different = [other for other in others if other != first]
+    if different:
         raise ConfigError(f"the devices are {first} and {different[0]}; select equal ones with CUDA_VISIBLE_DEVICES")
     return first

@@ -17,11 +17,16 @@ log = logging.getLogger(__name__)
 
 @disk_errors()
 def collect_money(participant: Participant) -> Account:
-    """Withdraw the balance and the unbonded stake, and return the account before that. Raises RecoverableError."""
+    """Withdraw the balance and the unbonded stake, and return the account as it was before.
+
+    Raises:
+        RecoverableError: The chain does not answer, or the disk has failed.
+    """
     chain = participant.chain
     block = chain.block_number()
     account = chain.vault.get_account(participant.account, block=block)
-    if balance := account.withdrawable(chain.reader.block_time(block)):
+    balance = account.withdrawable(chain.reader.block_time(block))
+    if balance:
         try:
             chain.vault.withdraw(participant.account)
             log.info("Withdrew %s.", show_amount(balance))

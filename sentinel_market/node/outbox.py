@@ -217,7 +217,8 @@ class Outbox:
         is_worth_asking = upload.envelope is None or is_large
         if skip_stored and is_worth_asking and self._coordinator.has_blob(self._job_id, digest):
             return
-        if (data := read_blob(self._directory, digest)) is None:
+        data = read_blob(self._directory, digest)
+        if data is None:
             raise CoordinatorUnavailableError(
                 f"the blob {digest[:16]} in {self._directory} cannot be uploaded: it is damaged"
             )

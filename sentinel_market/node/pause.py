@@ -1,4 +1,4 @@
-"""The flag file with which `sentinel pause` pauses a worker or a verifier, whether that runs now or starts later."""
+"""The flag file with which `sentinel pause` pauses a worker or a verifier, even before the program starts."""
 
 from __future__ import annotations
 

@@ -64,7 +64,8 @@ class JobPolicy:
 
     def __post_init__(self) -> None:
         # The listing and all estimates read `machine`, so none of them can count on more than the limit.
-        if self.machine is not None and (limit := self.max_bandwidth) is not None:
+        limit = self.max_bandwidth
+        if self.machine is not None and limit is not None:
             speeds = {"uplink": min(self.machine.uplink, limit), "max_downlink": limit}
             object.__setattr__(self, "machine", self.machine.model_copy(update=speeds))
 
@@ -109,7 +110,7 @@ class JobPolicy:
         return () if self.machine is None else self.machine.classes
 
     def require_class(self, wanted: ComputeClass) -> None:
-        """Raise ConfigError if the program advertises classes, and this is none of them."""
+        """Raise ConfigError if the program advertises classes, and `wanted` is not among them."""
         if self.listed_classes and wanted not in self.listed_classes:
             own = " and ".join(map(str, self.listed_classes))
             raise ConfigError(f"it needs the compute class {wanted}, and this machine has {own}")

@@ -1,4 +1,4 @@
-"""The heartbeat of a participant in a job, which renews its status and fetches those of the others."""
+"""The heartbeat of a participant in a job, which renews its status and fetches the other parties' statuses."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Presence:
     Nothing is sent before the first call of `set`. A change that is not sent yet is sent on exit.
 
     Attributes:
-        statuses: The statuses of the last successful read. Their ages are those of that moment.
+        statuses: The statuses of the last successful read. Their ages do not advance between reads.
     """
 
     def __init__(self, participant: Participant, job_id: str, role: ListedRole) -> None:
@@ -76,20 +76,21 @@ class Presence:
     def renew(self) -> None:
         """Send the status once, and read the others."""
         started_at = self._clock.now()
-        if (status := self._status) is None:
+        status = self._status
+        if status is None:
             return
-        try:
-            self.statuses = self._participant.coordinator.put_status(self._job_id, status)
-            self._sent = status
-            self._renewed_at = started_at
-        except (CoordinatorUnavailableError, ProtocolMismatchError) as error:  # The job's session raises the latter.
+        statuses = _put_status(self._participant, self._job_id, status)
+        if statuses is None:
             self._renewed_at = -math.inf
-            log.debug("The status cannot be renewed: %s", error)
+            return
+        self.statuses = statuses
+        self._sent = status
+        self._renewed_at = started_at
 
 
 def send_status(participant: Participant, job_id: str, role: ListedRole, state: State, reason: str = "") -> bool:
     """Publish a status without retrying, and return whether that succeeded."""
-    return _put_status(participant, job_id, _build_status(participant, role, state, reason=reason))
+    return _put_status(participant, job_id, _build_status(participant, role, state, reason=reason)) is not None
 
 
 def _build_status(
@@ -104,10 +105,10 @@ def _build_status(
     )
 
 
-def _put_status(participant: Participant, job_id: str, status: Status) -> bool:
+def _put_status(participant: Participant, job_id: str, status: Status) -> tuple[SeenStatus, ...] | None:
+    """Send a status. Return the statuses in the answer, or None after a failure, which the job's session reports."""
     try:
-        participant.coordinator.put_status(job_id, status)
+        return participant.coordinator.put_status(job_id, status)
     except (CoordinatorUnavailableError, ProtocolMismatchError) as error:
         log.debug("The status cannot be sent: %s", error)
-        return False
-    return True
+        return None

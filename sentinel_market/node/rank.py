@@ -57,10 +57,10 @@ _stages: dict[int, StageModel] = {}
 def enter_class(
     wanted: ComputeClass, device: str, implementation: Implementation | None
 ) -> tuple[ComputeClass, dict[str, str]]:
-    """Apply the settings of a class, and return the class that this process is in then, with its fields.
+    """Apply the settings of a class, and return the class that this process then detects, with its fields.
 
     Args:
-        implementation: For the portable class, the one that has passed the self-test. Its kernels are compiled here.
+        implementation: The portable class's implementation that has passed the self-test, or None for a native class.
 
     Raises:
         ConfigError: The process is in another class.
@@ -93,7 +93,7 @@ def enter_class(
 
 
 def admit_job(spec: JobSpec, policy: ModelPolicy | None, role: Role, num_ranks: int) -> MemoryPlan:
-    """Check that this machine may and can hold the job's model, and return how it will.
+    """Check that the owner allows the job's model and that it fits in memory. Return the memory plan.
 
     Raises:
         ConfigError: The model is not public, or cannot be trained. The subclass JobUnavailableError means that too
@@ -111,7 +111,7 @@ def admit_job(spec: JobSpec, policy: ModelPolicy | None, role: Role, num_ranks: 
 
 
 def fetch_base_model(spec: JobSpec, stage: int | None, policy: ModelPolicy | None) -> None:
-    """Put the weights of one stage, or with None of all, into the store. See `require_base_model`."""
+    """Put the weights of one stage into the store, or of all stages if it is None. See `require_base_model`."""
     require_base_model(
         spec.model,
         stage,
@@ -155,7 +155,7 @@ def build_stage(
     """Put this rank's part of a stage on its device, and return the stage's trained parameters.
 
     Args:
-        group: That of the `MemoryPlan`.
+        group: The value of `MemoryPlan.group`.
     """
     if dist.is_initialized():
         from sentinel_market.train.engine.sharding import ShardedStage

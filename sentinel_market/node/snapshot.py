@@ -26,7 +26,7 @@ class JobSnapshot:
     """A job, and the plan of its current round.
 
     Attributes:
-        leases: The newest lease of each slot, and all that work in the plan.
+        leases: The newest lease of each slot, and any older lease that is still in the plan.
         paid_steps: The steps that records have paid to each lease since this program began to follow the job.
         verifier_keys: For each verifier, in the order of `job.terms.verifiers`, the keys that may sign for it.
             A removed verifier has none.
@@ -45,7 +45,7 @@ class JobSnapshot:
         return any(key in keys for keys in self.verifier_keys)
 
     def count_verifiers(self, signers: AbstractSet[str]) -> int:
-        """Return how many verifiers these keys sign for. Each counts once, and so does a key that several name."""
+        """Return how many verifiers these keys sign for. Each verifier and each key counts at most once."""
         num_accounts = sum(not signers.isdisjoint(keys) for keys in self.verifier_keys)
         return min(num_accounts, sum(map(self.is_verifier, signers)))
 
@@ -118,6 +118,6 @@ def _read_leases(
 def read_signing_keys(chain: ChainClient, accounts: Sequence[str]) -> SigningKeys:
     """Return the addresses that may sign for each account.
 
-    These are its own and that of its hot key. Several accounts may share a hot key.
+    These are the account's own address and its hot key. Several accounts may share a hot key.
     """
     return tuple({account, chain.vault.get_account(account).hot_key or account} for account in accounts)

@@ -67,7 +67,7 @@ class RoundsSection:
         step_seconds: A worker may keep its verifiers waiting this long for each step.
         timeout_seconds: A worker is dropped when its delays beyond `step_seconds` add up to this time.
         audit_seconds: The planned time of one audit. Workers price their waits by it, and time limits grow with it.
-        record_seconds: The same for a swarm's wait from its last update to the next round, without the audits.
+        record_seconds: A swarm's planned time from its last update to the next round, without the audits.
         checkpoint_steps: The checkpoint of the first record after each multiple of this many steps is uploaded.
         keep_history: Whether the coordinator keeps the earlier checkpoints and updates once it has that checkpoint.
     """
@@ -88,7 +88,7 @@ class JobSpec(TrainSpec):
     """The content of a job file. Its `digest` is stored on the chain with the job's terms.
 
     Attributes:
-        sandbox: The version of the sandbox for its Python rewards. It extends the compute class of such a job only.
+        sandbox: The version of the sandbox for its Python rewards. It is empty if the job has none.
     """
 
     version: int = PROTOCOL_VERSION
@@ -269,7 +269,9 @@ def is_slashable(compute_class: ComputeClass, named_ids: Collection[str], *, tes
     A class that GPUs can join must be among `named_ids`. With a test token, the portable class need not be.
     """
     kind = compute_class.kind
-    return kind == "cpu" or (kind == "portable" and test_token) or compute_class.id in named_ids
+    if kind == "portable" and test_token:
+        return True
+    return kind == "cpu" or compute_class.id in named_ids
 
 
 def require_current_version(version: int) -> None:

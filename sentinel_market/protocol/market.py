@@ -80,7 +80,7 @@ class RoundRecord:
         roster: The workers of the next round, by replica and then by stage.
         cursors: How many batches each replica has read. Their sum is the number of recorded steps.
         dropped: The leases that lose their slots: silent, false, or gone while awaited. Their workers may claim again.
-        faulty: Those among them with a false or malformed step. They lose their deposits, like those without any pay.
+        faulty: The dropped leases with a false or malformed step. A drop burns a faulty or unpaid lease's deposit.
         last: Whether the job ends with this record.
     """
 
@@ -175,7 +175,7 @@ class Lease:
         claimed_at: The start time.
         earned: Its total pay from round records.
         dropped: Whether a round record has dropped it.
-        burnt: Whether that has burnt its deposit, because it was faulty or had no pay.
+        burnt: Whether the drop has burnt its deposit, because it was faulty or had no pay.
     """
 
     job: str

@@ -45,7 +45,7 @@ MAX_MESSAGE_BYTES: Final = 1 << 20
 
 Signature = Annotated[str, Field(pattern=r"^[0-9a-f]{130}$")]
 _LOCAL_PATH: Final = re.compile(r"""(?<![\w:/)\]])~?/(?=[^ ])([^/'"(),;:]*[^/ '"(),;:]/)*[^ '"(),;:]*""")
-"""An absolute path, whose folders may have spaces in their names. A URL, a fraction and a model's name are none."""
+"""An absolute path, whose folders may have spaces in their names. URLs, fractions and model names do not match."""
 PrintableText = Annotated[str, Field(max_length=1000, pattern=r"^[ -~]*$")]
 """Printable ASCII, so untrusted text cannot control a terminal."""
 Loss = Annotated[int, Field(ge=0, lt=2**53)]
@@ -151,7 +151,7 @@ class StepMessage(WorkerMessage):
 class UpdateMessage(StepMessage):
     """A worker publishes the gradient that its pipeline stage has computed in one step.
 
-    With local steps, it is the change of the weights in all of them, and `cursor` is that of the first.
+    With local steps, the update is the change of the weights over all of them, and `cursor` names the first step.
 
     Attributes:
         previous: The digest of the worker's previous update in this run, or of the record with which the run began.

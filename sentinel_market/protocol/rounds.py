@@ -21,10 +21,10 @@ from sentinel_market.utils.errors import MalformedError
 MAX_UNRECORDED_SECONDS: Final = 15 * 60
 """A worker stops when it has computed this long without a record that pays it, unless the job has long rounds."""
 _UNRECORDED_ROUNDS: Final = 3
-"""A worker computes one round while a verifier checks the previous one, and has one more to spare."""
+"""A worker computes a round while a verifier checks the previous round. The third round is a margin."""
 _MIN_UNRECORDED_STEPS: Final = 16
 _AWAITED_AUDITS: Final = 8
-"""The audits of a round vary in number, because the draw and the screen choose them."""
+"""Time limits allow for this many extra audits in a round, because the draw and the screen make their number vary."""
 _UNKNOWN_COMPUTE_MS: Final = 2**32
 """This is slower than any time that a worker can report."""
 
@@ -59,14 +59,14 @@ def count_round_audits(spec: JobSpec) -> int:
 
 
 def max_record_seconds(spec: JobSpec, contact_seconds: int) -> int:
-    """Return the longest normal time between two records: a round, a step up to its worker's drop, and the audits."""
+    """Return the longest normal time between two records: a round, the timeout of a worker, and the audits."""
     drop_seconds = max(spec.rounds.timeout_seconds, contact_seconds)
     num_audits = _AWAITED_AUDITS + count_round_audits(spec)
     return spec.rules.max_training_seconds() + drop_seconds + num_audits * spec.rounds.audit_seconds
 
 
 def max_pass_wait_seconds(spec: JobSpec) -> int:
-    """Return how long a verifier waits in a round for another's audits. That one may have begun the round later."""
+    """Return how long a verifier waits in a round for the audits of a peer, which may have begun it later."""
     audits = _AWAITED_AUDITS * spec.parallelism.stages * spec.rounds.audit_seconds + spec.rounds.record_seconds
     return min(spec.rounds.seconds + spec.rounds.timeout_seconds + audits, max_stall_seconds(spec) // 2)
 
@@ -101,7 +101,7 @@ class RoundPlan:
 
     Attributes:
         parent: The digest of the parent record, or the job's id before the first record.
-        checkpoint: The parent's checkpoint. It is None until the first roster, so nobody works without one.
+        checkpoint: The parent's checkpoint. It is None until the first roster, before which nobody trains.
         cursors: The number of batches that each replica has read before the round.
         replicas: The plans of the replicas that have a worker for each stage, and steps to do.
         parent_steps: The steps that the parent record has added.
@@ -137,7 +137,8 @@ def plan_round(job_id: str, spec: JobSpec, record: RoundRecord | None, record_di
 
     remaining = spec.training.steps - sum(record.cursors)
     replicas = []
-    for replica in [] if record.last else choose_replicas(spec, record.roster, record.cursors):
+    working = [] if record.last else choose_replicas(spec, record.roster, record.cursors)
+    for replica in working:
         members = record.roster[replica * num_stages : (replica + 1) * num_stages]
         continues_run = spec.rules.runs_ahead and tuple(work.worker for work in record.work) == members
         if continues_run:
@@ -167,14 +168,16 @@ def plan_round(job_id: str, spec: JobSpec, record: RoundRecord | None, record_di
 
 
 def choose_replicas(spec: JobSpec, roster: Sequence[LeaseId], cursors: Sequence[int]) -> list[int]:
-    """Return the replicas that work after a record. The last updates go to those that have read the fewest batches.
+    """Return the replicas that work after a record.
 
-    One that has read its share rests, so a worker that keeps another behind cannot push it past the job's data.
+    Near the job's end, the remaining updates go to the replicas that have read the fewest batches. A replica that has
+    read its share of the batches rests. Otherwise it could read past the job's data while another is held back.
     """
     steps = spec.training.steps
     unfinished = [index for index in list_staffed_replicas(spec, roster) if cursors[index] * len(cursors) < steps]
     num_updates = (steps - sum(cursors)) // spec.training.local_steps
-    return sorted(sorted(unfinished, key=cursors.__getitem__)[:num_updates])
+    unfinished.sort(key=cursors.__getitem__)
+    return sorted(unfinished[:num_updates])
 
 
 def count_paid_steps(record: RoundRecord, num_stages: int) -> int:
@@ -240,14 +243,15 @@ def build_roster(
 
     Args:
         cursors: The cursor of each replica in the record.
-        compute_ms: The milliseconds that each worker takes for an update. Those without a known speed come after them.
+        compute_ms: The milliseconds that each worker takes for an update. Unlisted workers count as the slowest.
         late: The workers that were awaited at the cut. They come last.
     """
     num_stages = spec.parallelism.stages
 
     def slowness(worker: LeaseId) -> tuple[bool, int]:
         # Round the time to a power of two, so that small differences do not change the roster.
-        return worker in late, compute_ms.get(worker, _UNKNOWN_COMPUTE_MS).bit_length() if num_stages > 1 else 0
+        rounded_time = compute_ms.get(worker, _UNKNOWN_COMPUTE_MS).bit_length() if num_stages > 1 else 0
+        return worker in late, rounded_time
 
     replicas = sorted(range(len(cursors)), key=cursors.__getitem__)
     roster = [GAP] * (num_stages * len(replicas))
@@ -306,10 +310,11 @@ def audit_rate(spec: JobSpec) -> float:
 def audited_share(spec: JobSpec) -> float:
     """Return the expected share of steps that one verifier audits at random, with the last audit of each round.
 
-    First steps and flagged steps come on top, and so do the audits of rounds that end early. A swarm has no last audit.
+    Qualifying steps, flagged steps and the audits of rounds that end early come on top.
     """
     rate = audit_rate(spec)
     if not spec.rules.has_last_audit:
         return rate
     round_steps = max_round_steps(spec)
+    # The last audit adds one step to a round, unless all of its steps were drawn already.
     return rate + (1.0 - rate**round_steps) / round_steps

@@ -23,7 +23,7 @@ CONTACT_PERIODS_TO_LEAVE: Final = 3
 MAX_IDLE_RECORDS: Final = 4
 """This many records in a row without a step still count as progress. Replacing a worker takes two."""
 MAX_RECORD_TIMES: Final = 50
-"""A reader looks this many records back for the last progress. Beyond them it counts as long past."""
+"""A reader looks this many records back for the last progress. If they show none, the job counts as stalled."""
 _MAX_REASONS: Final = 3
 _MAX_REASON_LENGTH: Final = 300
 _MINUTES: Final = (1, 2, 5, 10, 20, 30)
@@ -48,7 +48,7 @@ def find_progress_time(record_times: Sequence[int]) -> int:
 
 
 def is_stalled(job: Job, spec: JobSpec | None, *, recorded_at: int, halt: int, contact_seconds: int) -> bool:
-    """Return whether an open job's next record is overdue. A late step shows as that too, since a record drops for it.
+    """Return whether an open job's next record is overdue. That includes a record that should drop a worker.
 
     No record is due before a replica is complete. The first roster then takes a queue and a download, and gets an hour.
 
@@ -102,7 +102,8 @@ def explain_wait(
         reasons = [describe_wait(job, statuses, contact_seconds=contact_seconds, step_seconds=step_seconds)]
         verifiers = verifier_statuses(job, statuses).values()
         unable = [seen for seen in verifiers if seen.status.reason and seen.status.state in ("accepted", "working")]
-        if stalled or len(unable) == len(verifiers):  # One verifier can send for all.
+        # Any verifier can send a record, so a verifier's trouble matters only if all have some, or the job is stalled.
+        if stalled or len(unable) == len(verifiers):
             reasons += [f"Verifier {short_address(seen.status.account)} says: {_reason(seen)}." for seen in unable]
     text = " ".join(filter(None, reasons))
     if stalled:
@@ -126,11 +127,12 @@ def describe_wait(
         return _describe_acceptance(job, verifiers, contact_seconds)
     if job.is_closed:
         return f"The job is closed. It ends with its last record, or {_within(job.ends_at - job.time)}."
-    # A verifier is called absent before anybody acts on it.
+    # A verifier is shown as absent after half a contact period, so that users are warned before workers leave.
     present = {account: seen for account, seen in verifiers.items() if 2 * seen.age <= contact_seconds}
     serving = {account: seen for account, seen in present.items() if seen.status.state != "refused"}
     is_staffed = min(workers_by_stage(job)) > 0
-    if len(serving) < job.terms.threshold and (is_staffed or verifier_silence(job, statuses) > contact_seconds):
+    is_absence_blocking = is_staffed or verifier_silence(job, statuses) > contact_seconds
+    if len(serving) < job.terms.threshold and is_absence_blocking:
         return _describe_absence(job, verifiers, serving, contact_seconds)
     if not is_staffed:
         return _describe_vacancy(job, statuses)
@@ -146,7 +148,8 @@ def describe_wait(
         if len({worker.slot % job.terms.stages for worker in paid}) == job.terms.stages:
             awaited = [entry for entry in awaited if entry.worker in paid]
     for entry in sorted(awaited, key=lambda entry: entry.seconds_left):
-        if line := _describe_awaited(job, entry, statuses, contact_seconds, step_seconds):
+        line = _describe_awaited(job, entry, statuses, contact_seconds, step_seconds)
+        if line:
             return line
     return None
 
@@ -161,8 +164,8 @@ def verifier_statuses(job: Job, statuses: Iterable[SeenStatus]) -> dict[str, See
 def select_for_worker(job: Job, statuses: Sequence[SeenStatus], key: str) -> list[SeenStatus]:
     """Return the statuses that the worker with this key needs. Their size does not depend on the job's slots.
 
-    They are its own, the verifiers', and those of skipping workers. Each verifier names only the awaited worker that
-    is closest to being dropped, whose status is included.
+    These are the statuses of that worker, of the verifiers, and of the workers that skip the job. Each verifier's list
+    of awaited workers is cut to the worker that is closest to a drop, and that worker's status is included too.
     """
     verifiers = []
     keys = {key}
@@ -170,7 +173,8 @@ def select_for_worker(job: Job, statuses: Sequence[SeenStatus], key: str) -> lis
         awaited = tuple(sorted(seen.status.awaited, key=lambda entry: entry.seconds_left)[:1])
         verifiers.append(seen.model_copy(update={"status": seen.status.model_copy(update={"awaited": awaited})}))
         for entry in awaited:
-            if job.has_lease(entry.worker) and (newest := job.slots[entry.worker.slot].newest):
+            newest = job.slots[entry.worker.slot].newest if job.has_lease(entry.worker) else None
+            if newest is not None:
                 keys.add(newest.key)
     workers = [seen for seen in statuses if seen.status.role == "worker"]
     return verifiers + [seen for seen in workers if seen.key in keys or seen.status.state == "skipping"]

@@ -536,7 +536,7 @@ def digest_checkpoint(states: Sequence[Checkpoint]) -> str:
 
 @dataclass
 class _ScriptedStep:
-    """One step of all stages of a replica, with the messages that `worker.loop` and `worker.link` send."""
+    """One step of all stages of a replica, with the messages that `worker.run` and `worker.link` send."""
 
     job: ScriptedJob
     replica: ReplicaPlan

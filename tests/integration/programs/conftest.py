@@ -12,7 +12,7 @@ from sentinel_market.train.config.spec import ModelSection
 from tests.support.localnet import LocalNet
 from tests.support.market import Market, run_market
 from tests.support.models import load_test_model, write_model
-from worker.loop import TrainingRun
+from worker.run import TrainingRun
 
 
 @pytest.fixture(scope="session")
@@ -50,6 +50,7 @@ def _only_live_tests_train(request: pytest.FixtureRequest, monkeypatch: pytest.M
     """Fail a test that trains without the mark `live`, so that `pytest --collect-only -m live` lists all such tests."""
     runs = Mock(wraps=TrainingRun)
     if not any(map(request.node.get_closest_marker, ("live", "soak"))):
-        monkeypatch.setattr("worker.service.TrainingRun", runs)
+        monkeypatch.setattr("worker.solo.TrainingRun", runs)
+        monkeypatch.setattr("worker.swarm.TrainingRun", runs)
     yield
     assert not runs.called, "a worker has trained: test the decision directly, or mark the test as `live`"

@@ -119,7 +119,7 @@ def test_a_worker_claims_only_with_room_for_a_round(post_job: StartJob, monkeypa
     job = post_job()
     participant = job.add_participant()
     worker = make_worker(participant, private_submitters=("*",))
-    worker._open_jobs.job_ids.return_value = [JOB]
+    worker._search.open_jobs.job_ids.return_value = [JOB]
     offer(job)
     monkeypatch.setattr(worker, "_prepare_trainer", Mock())
     monkeypatch.setattr(worker, "_hold_slot", Mock())

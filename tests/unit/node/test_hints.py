@@ -29,7 +29,7 @@ def test_a_hint_that_arrives_with_a_new_topic_is_not_lost(start_job: StartJob) -
     session = JobSession(job.workers[FIRST], JOB, job.spec, topic=EMPTY_TOPIC)
     session._start_polling = Mock()
     job.train(4)
-    job.chain.network.poll_seconds = NEVER
+    job.chain.network = replace(job.chain.network, poll_seconds=NEVER)
     poll = threading.Thread(target=session._poll_chain, daemon=True)
     poll.start()
     hint_at(session, job.chain.confirmed_block())

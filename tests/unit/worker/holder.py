@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 from unittest.mock import Mock
 
@@ -17,8 +18,10 @@ from sentinel_market.protocol.market import NO_CHECKPOINT, LeaseId, RoundRecord,
 from tests.support.in_memory import JOB
 from tests.support.scripted_job import FIRST, ScriptedJob, SteppedSession
 from worker.lease import LeaseManager
-from worker.loop import TrainingRun
 from worker.pay_tracker import PayTracker
+from worker.run import LeaseContext, RunEndedError
+from worker.solo import train_run
+from worker.swarm import SwarmMember
 
 
 def make_availability(participant: Participant) -> Availability:
@@ -43,6 +46,7 @@ class Holder:
         self.job = job
         self.participant = participant = job.workers[FIRST]
         self.session = SteppedSession(participant, JOB, job.spec)
+        self.session.follow = Mock()  # It follows all topics, without a thread.
         self.presence = Presence(participant, JOB, "worker")
         self.presence.set("working")
         self.availability = make_availability(participant)
@@ -84,11 +88,19 @@ class Holder:
 
         self.session.on_wait = wait
         self.session.sync()
-        parts = {
-            "lease_manager": self.lease_manager,
-            "trainer": self.stage,
-            "corpus": self.job.open_corpus(self.session.fetch_blob),
-            "pay_tracker": self.pay,
-        }
-        TrainingRun(self.session, self.session.snapshot, **parts).train()
+        with suppress(RunEndedError):
+            if self.job.spec.rules.merges_updates:
+                SwarmMember(self.make_context()).train_round(self.session.snapshot)
+            else:
+                train_run(self.make_context(), self.session.snapshot)
         self.session.sync()
+
+    def make_context(self) -> LeaseContext:
+        corpus = self.job.open_corpus(self.session.fetch_blob)
+        return LeaseContext(
+            session=self.session,
+            lease_manager=self.lease_manager,
+            pay_tracker=self.pay,
+            trainer=self.stage,
+            corpus=corpus,
+        )

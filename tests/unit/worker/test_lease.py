@@ -50,6 +50,18 @@ def test_a_worker_that_is_stopped_waits_for_the_hold_and_owes_its_round(start_jo
     assert not holder.update()
 
 
+@pytest.mark.parametrize(("seconds_left", "cause"), [(45, "hold ends in 45 seconds"), (0, "Finishing the round")])
+def test_a_worker_that_is_stopped_says_what_it_waits_for(
+    start_job: StartJob, caplog: pytest.LogCaptureFixture, seconds_left: int, cause: str
+) -> None:
+    holder = Holder(start_job())
+    holder.participant.stopping.set()
+    with caplog.at_level("INFO", logger="worker"):
+        holder.update(MIN_HOLD_SECONDS - seconds_left)
+
+    assert cause in caplog.text
+
+
 def test_a_worker_that_is_stopped_stays_until_its_first_step_has_arrived_or_would_be_too_late(
     start_job: StartJob,
 ) -> None:

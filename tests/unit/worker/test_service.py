@@ -24,8 +24,8 @@ from tests.support.models import cpu_class
 from tests.support.scripted_job import FIRST, PRICE, SMALL_LIE, ScriptedJob, StartJob, SteppedSession
 from tests.unit.worker.holder import append_record, make_availability
 from worker.job_selection import MAX_LOSSES
-from worker.loop import TrainingRun
 from worker.pay_tracker import StepId
+from worker.run import LeaseContext, RunEndedError
 from worker.service import Worker, WorkerOptions
 from worker.trainer import StageTrainer
 
@@ -69,7 +69,7 @@ def test_a_worker_tells_the_submitter_why_it_skips_a_job(
     participant = job.add_participant()
     offer(job, **terms)
 
-    assert make_worker(participant, **policy).find_candidates([JOB]) == []
+    assert make_worker(participant, **policy)._search.find_candidates([JOB]) == []
     assert reason in read_reason(job, participant) if reason else read_reason(job, participant) is None
 
 
@@ -77,20 +77,20 @@ def test_a_worker_takes_only_an_accepted_open_job_whose_verifiers_are_in_contact
     job = post_job()
     participant = job.add_participant()
     worker = make_worker(participant, max_stake=job.chain.terms.stake)
-    assert not worker.find_candidates([JOB])
+    assert not worker._search.find_candidates([JOB])
 
     offer(job, allowed_workers=(participant.account,))
     job.clock.advance(CONTACT_SECONDS)
-    (candidate,) = worker.find_candidates([JOB])
+    (candidate,) = worker._search.find_candidates([JOB])
     assert candidate.opening.hourly_pay == hourly_price(PRICE, worker_seconds(job.spec, CPU))
     job.clock.advance(1)
-    assert not worker.find_candidates([JOB])
+    assert not worker._search.find_candidates([JOB])
     assert "verifiers" in read_reason(job, participant)
 
     job.clock.advance(CONTACT_SECONDS)
     offer(job)
     job.chain.close_job(JOB)
-    assert not worker.find_candidates([JOB])
+    assert not worker._search.find_candidates([JOB])
 
 
 def test_the_stake_of_the_slot_that_a_worker_would_leave_counts(post_job: StartJob) -> None:
@@ -99,7 +99,7 @@ def test_the_stake_of_the_slot_that_a_worker_would_leave_counts(post_job: StartJ
     participant = job.add_participant()
     job.chain.stakes[participant.account] -= 5
 
-    assert [bool(make_worker(participant).find_candidates([JOB], freed_stake=freed)) for freed in (4, 5)] == [
+    assert [bool(make_worker(participant)._search.find_candidates([JOB], freed_stake=freed)) for freed in (4, 5)] == [
         False,
         True,
     ]
@@ -110,14 +110,14 @@ def test_a_worker_claims_when_the_auction_reaches_its_price(post_job: StartJob) 
     price, participant = step_price(10**12, worker_seconds(job.spec, CPU)), job.add_participant()
     worker = make_worker(participant, hourly_price=10**12)
     offer(job, opening_price=price - 1, highest_price=price, auction_period=10)
-    assert not worker.find_candidates([JOB])
+    assert not worker._search.find_candidates([JOB])
     assert "not yet risen" in read_reason(job, participant)
 
     offer(job, opening_price=price)
     job.clock.advance(9)
-    assert not worker.find_candidates([JOB])  # It does not read the chain again until then.
+    assert not worker._search.find_candidates([JOB])  # It does not read the chain again until then.
     job.clock.advance(1)
-    assert worker.find_candidates([JOB])
+    assert worker._search.find_candidates([JOB])
 
 
 @pytest.mark.parametrize("honest_steps", [0, 1])
@@ -129,7 +129,9 @@ def test_a_worker_never_returns_after_a_refused_step(
     job.train(lies=SMALL_LIE)
 
     with pytest.raises(ConfigError, match=f"step {honest_steps + 1} was refused"):
-        make_worker(job.workers[FIRST]).explain_end(job.snapshot.job, job.chain.get_lease(JOB, FIRST), "Run doctor.")
+        make_worker(job.workers[FIRST])._history.explain_end(
+            job.snapshot.job, job.chain.get_lease(JOB, FIRST), "Run doctor."
+        )
     assert ("Run doctor." in caplog.messages) == (honest_steps == 0)
 
 
@@ -139,7 +141,7 @@ def test_a_drop_that_cannot_be_read_is_explained_later_unless_the_chain_has_undo
 ) -> None:
     job = start_job()
     worker = make_worker(job.workers[FIRST])
-    worker._open_jobs.job_ids.return_value = []
+    worker._search.open_jobs.job_ids.return_value = []
 
     def lose_slot(*_: object) -> str:
         job.wait_for_record()
@@ -169,7 +171,7 @@ def test_a_worker_returns_after_a_drop_until_it_has_lost_too_many_deposits(
     job.chain.terms = replace(job.chain.terms, deposit=2 * PRICE)
     participant, lease = job.workers[FIRST], FIRST
     worker = make_worker(participant)
-    worker.explain_end(job.snapshot.job, job.chain.get_lease(JOB, lease), "")  # It was not dropped.
+    worker._history.explain_end(job.snapshot.job, job.chain.get_lease(JOB, lease), "")  # It was not dropped.
     fields = {"replica": 0, "cursor": 0, "trigger": Trigger.RULE, "details": "", "reason": "", "evidence": None}
     job.post(
         job.add_participant(), FindingMessage(job=JOB, accused=FIRST, run=JOB, **fields)
@@ -180,7 +182,7 @@ def test_a_worker_returns_after_a_drop_until_it_has_lost_too_many_deposits(
         job.train(steps)
         job.worker_states.clear()
         job.wait_for_record()
-        worker.explain_end(job.snapshot.job, job.chain.get_lease(JOB, lease), "")
+        worker._history.explain_end(job.snapshot.job, job.chain.get_lease(JOB, lease), "")
         lease = job.claim(0, participant)
         job.settle()
 
@@ -209,7 +211,7 @@ def test_a_restarted_worker_leaves_a_job_whose_record_is_unfit_and_does_not_retu
 
     offer(job)
     assert not job.chain.get_job().holders
-    assert not worker.find_candidates([JOB])
+    assert not worker._search.find_candidates([JOB])
     assert "record" in read_reason(job, participant)
 
 
@@ -220,17 +222,18 @@ def test_a_worker_stops_returning_to_a_job_that_pays_few_of_its_steps_and_drops_
     job = post_job()
     participant = job.add_participant()
     worker = make_worker(participant, private_submitters=("*",))
-    worker._open_jobs.job_ids.return_value = [JOB]
+    worker._search.open_jobs.job_ids.return_value = [JOB]
     offer(job)
 
-    def train(run: TrainingRun, _state: None) -> None:
-        lease, cursor = run._worker.id, job.chain.get_job().recorded_steps
+    def train(context: LeaseContext, _snapshot: object) -> None:
+        lease, cursor = context.lease_manager.lease.id, job.chain.get_job().recorded_steps
         for step in range(16):
-            run._pay_tracker.add_step(StepId(JOB, cursor + step), 1.0)
+            context.pay_tracker.add_step(StepId(JOB, cursor + step), 1.0)
         work = (Work(**vars(lease), steps=paid, newest_update=JOB),)
         record = replace(job.records[-1], parent=job.chain.get_job().newest_record, cursors=(cursor + paid,))
         job.chain.append(replace(record, work=work, roster=(GAP,), dropped=(lease,)))
-        run._session.sync()
+        context.session.sync()
+        raise RunEndedError
 
     def claim_slot(*args: Any) -> LeaseId:
         lease = MemoryChain.claim_slot(job.chain, *args)
@@ -240,9 +243,8 @@ def test_a_worker_stops_returning_to_a_job_that_pays_few_of_its_steps_and_drops_
 
     job.chain.claim_slot = claim_slot
     monkeypatch.setattr(worker, "_prepare_trainer", Mock(return_value=Mock(stage=0)))
-    monkeypatch.setattr(TrainingRun, "train", train)
+    monkeypatch.setattr("worker.loop.train_run", train)
     monkeypatch.setattr(SteppedSession, "__enter__", lambda session: session)
-    monkeypatch.setattr(SteppedSession, "follow", Mock())
     monkeypatch.setattr("worker.service.JobSession", SteppedSession)
 
     assert [worker.serve_best_job() for _ in range(MAX_LOSSES + 1)] == [True] * MAX_LOSSES + [returns]

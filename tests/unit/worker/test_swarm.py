@@ -9,14 +9,10 @@ from sentinel_market.protocol.messages import UpdateMessage
 from tests.support.in_memory import JOB
 from tests.support.scripted_job import ScriptedJob, StartJob
 from tests.unit.worker.holder import Holder
-from worker.member import SwarmMember
+from worker.run import RunEndedError
+from worker.swarm import SwarmMember
 
 SECOND = LeaseId(1, 1)
-
-
-def make_member(holder: Holder) -> SwarmMember:
-    parts = {"lease_manager": holder.lease_manager, "trainer": holder.stage, "corpus": holder.job.corpus}
-    return SwarmMember(holder.session, pay_tracker=holder.pay, **parts)
 
 
 def train_other(job: ScriptedJob) -> None:
@@ -50,20 +46,21 @@ def test_a_worker_that_restarts_after_its_update_does_not_compute_it_again(start
     holder = Holder(job)
     holder.train(lambda: train_other(job))
 
-    assert holder.stage.num_runs == 0
+    assert holder.stage.num_runs == 1  # That is its qualifying step.
     assert len(job.messages(UpdateMessage)) == 2
     assert job.paid_steps() == 2
 
 
 def test_a_worker_catches_up_although_the_coordinator_has_lost_the_merged_update(start_job: StartJob) -> None:
     holder = Holder(job := start_job(replicas=2, local_steps=2))
-    member = make_member(holder)
-    member.catch_up(holder.session.snapshot)
+    member = SwarmMember(holder.make_context())
+    member.apply_merged_updates(holder.session.snapshot)
     job.train_round()
     (expected,) = job.rebuild()
     job.storage.lose()
     holder.session.on_wait = job.settle
     holder.session.sync()
 
-    assert member.catch_up(holder.session.snapshot) is None
-    assert member.catch_up(holder.session.snapshot).digest() == expected.digest()
+    with pytest.raises(RunEndedError):
+        member.apply_merged_updates(holder.session.snapshot)
+    assert member.apply_merged_updates(holder.session.snapshot).digest() == expected.digest()

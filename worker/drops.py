@@ -1,0 +1,94 @@
+"""Tell a worker's owner how a lease has ended, and decide whether the worker may return to that job."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+
+from sentinel_market.node.feed import Feed
+from sentinel_market.node.participant import Participant
+from sentinel_market.node.snapshot import read_signing_keys
+from sentinel_market.protocol.causes import Cause, Trigger
+from sentinel_market.protocol.market import Job, Lease
+from sentinel_market.protocol.messages import (
+    VERDICTS_TOPIC,
+    FindingMessage,
+    VoteMessage,
+    collect_drops,
+)
+from sentinel_market.utils.amounts import show_amount
+from sentinel_market.utils.errors import (
+    ConfigError,
+    CoordinatorUnavailableError,
+    JobUnavailableError,
+)
+from worker.job_selection import (
+    MAX_LOSSES,
+)
+from worker.lease import OTHER_REWARDS
+
+log = logging.getLogger(__name__)
+
+
+class LeaseHistory:
+    """Counts the leases in each job that have cost this worker its deposit, or the pay of most steps."""
+
+    def __init__(self, participant: Participant) -> None:
+        self._participant = participant
+        self._losses: Counter[str] = Counter()
+
+    def explain_end(self, job: Job, lease: Lease, mismatch: str, *, num_steps: int = 0) -> None:
+        """Log the earnings of a lease that has computed `num_steps`, and the cause of its drop if it was dropped.
+
+        Args:
+            mismatch: The advice for a qualifying step that differs from its replay, or "" if there is none.
+
+        Raises:
+            JobUnavailableError: The worker may claim a slot in this job again, but not yet.
+            ConfigError: The worker must never claim a slot in this job again.
+        """
+        lease = self._participant.chain.market.get_lease(job.id, lease.id)
+        log.info("Job %d: released slot %d, %s earned so far.", job.number, lease.id.slot, show_amount(lease.earned))
+        finding = None
+        has_lost_stake = lease.burnt or lease.slashed
+        if has_lost_stake:
+            cause, reason, finding = _read_drop(self._participant, job, lease)
+            loss = f"The deposit of {show_amount(job.terms.deposit)} is burnt" if lease.burnt else "It is slashed"
+            log.warning("Job %d: this worker was dropped: %s. %s.", job.number, reason, loss)
+            # A swarm drops a newcomer for its qualifying step. In a single replica, that step gets a finding.
+            is_qualifying_finding = finding is not None and finding.trigger is Trigger.QUALIFYING_STEP
+            if mismatch and (cause is Cause.QUALIFYING_STEP or is_qualifying_finding):
+                log.warning("%s", mismatch)
+            if cause is Cause.QUALIFYING_STEP:
+                raise ConfigError("this worker's qualifying step was refused")
+            if finding is not None:
+                step = "update" if job.terms.rules.merges_updates else f"step {finding.cursor + 1}"
+                raise ConfigError(f"this worker's {step} was refused: {finding.reason}")
+        elif lease.dropped:
+            _, reason, finding = _read_drop(self._participant, job, lease)
+            log.warning("Job %d: this worker was dropped: %s. It keeps its deposit.", job.number, reason)
+
+        # `PayTracker` limits the unpaid steps of one lease. This count stops a job that ends leases to get more.
+        is_mostly_unpaid = 2 * lease.earned < num_steps * lease.price
+        if has_lost_stake or is_mostly_unpaid:
+            self._losses[job.id] += 1
+        if self._losses[job.id] >= MAX_LOSSES:
+            raise ConfigError(f"it has burnt this worker's deposit, or left most steps unpaid, {MAX_LOSSES} times")
+        if finding is not None and finding.trigger is Trigger.REWARD:  # Another machine should get the slot first.
+            raise JobUnavailableError(OTHER_REWARDS)
+
+
+def _read_drop(participant: Participant, job: Job, lease: Lease) -> tuple[Cause | None, str, FindingMessage | None]:
+    """Return the cause of a lease's drop, a sentence for the log, and the finding if a step was refused."""
+    feed = Feed(participant.coordinator, job.id, VERDICTS_TOPIC)
+    try:
+        feed.poll()
+    except CoordinatorUnavailableError as error:
+        return None, f"the reason cannot be read, because {error}", None
+    keys = set[str]().union(*read_signing_keys(participant.chain, job.terms.verifiers))
+    findings = [signed.message for signed in feed.messages(FindingMessage) if signed.signer in keys]
+    finding = next((finding for finding in findings if finding.accused == lease.id), None)
+    drops = collect_drops(signed.message for signed in feed.messages(VoteMessage) if signed.signer in keys)
+    if lease.id in drops:
+        return drops[lease.id].cause, drops[lease.id].describe(), finding
+    return None, "no verifier has published a reason" if finding is None else finding.reason, finding

@@ -1,0 +1,280 @@
+"""The operations from which `worker.solo` and `worker.swarm` build their rounds: read, compute, publish and wait.
+
+A worker trains one pipeline stage of one replica (a copy of the model). A *run* is an unbroken series of steps by the
+same workers. A single replica's run lasts for many rounds, and a swarm's run is one update.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, NoReturn, TypeVar
+
+import torch
+
+from sentinel_market.network.retry import WarningLog
+from sentinel_market.node.session import JobSession
+from sentinel_market.node.snapshot import JobSnapshot
+from sentinel_market.protocol.market import Lease
+from sentinel_market.protocol.messages import (
+    ClaimDigests,
+    DivergedMessage,
+    UpdateMessage,
+    encode_metric,
+    encode_metrics,
+    stage_topic,
+)
+from sentinel_market.protocol.rounds import ReplicaPlan, number_steps
+from sentinel_market.train.config.boundaries import Direction
+from sentinel_market.train.data.corpus import Corpus, Sequences
+from sentinel_market.train.data.shards import ShardError
+from sentinel_market.train.engine.batches import Batch
+from sentinel_market.train.engine.codecs.gradients import QuantizedGradient
+from sentinel_market.train.engine.inputs import train_batch, training_config
+from sentinel_market.train.engine.metrics import step_metrics
+from sentinel_market.train.engine.payloads import decode_update, encode_update, max_update_bytes
+from sentinel_market.train.engine.step import Update, compute_update
+from sentinel_market.train.engine.tensors import NonFiniteError
+from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.errors import (
+    RecoverableError,
+    RewardError,
+)
+from worker.lease import LeaseManager
+from worker.link import StepLink
+from worker.pay_tracker import PayTracker, StepId
+from worker.trainer import StageTrainer
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+
+class RunEndedError(Exception):
+    """The run has ended: a record has changed the plan, the job is closed, or the worker has left."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class LeaseContext:
+    """The objects that all runs of one lease share."""
+
+    session: JobSession
+    lease_manager: LeaseManager
+    pay_tracker: PayTracker
+    trainer: StageTrainer
+    corpus: Corpus
+
+
+class TrainingRun:
+    """One stage's part in a run. Any method that waits or computes raises RunEndedError once the run is over.
+
+    Args:
+        snapshot: The job on the chain at the start of the run.
+        replica: The worker's replica in the snapshot's plan.
+
+    Attributes:
+        cursor: The number of batches that the replica has read before the current step.
+    """
+
+    def __init__(self, context: LeaseContext, snapshot: JobSnapshot, replica: ReplicaPlan) -> None:
+        self.model = context.trainer
+        self.config = training_config(context.session.spec)
+        self.cursor = replica.cursor
+        self._session = context.session
+        self._lease_manager = context.lease_manager
+        self._pay_tracker = context.pay_tracker
+        self._corpus = context.corpus
+        self._clock = context.session.participant.clock
+        self._lease = context.lease_manager.lease
+        self._replica = replica
+        self._members = [snapshot.leases[member] for member in replica.members]
+        self._first_step = self._step_id()
+        # Each update names the digest of the update before it, so the updates form a hash chain.
+        self._previous_digest = replica.previous[self.model.stage]
+        self._step_began_at = 0.0
+        self._download_error: str | None = None
+        self._warnings = WarningLog(log)
+        self._session.follow(stage_topic(replica.run, self.model.stage))
+
+    def wait_until_step_is_due(self) -> None:
+        """Wait while the job has no further step, or while too many steps still wait for a round record."""
+        while True:
+            self._require_more_work()
+            if self._lease_manager.last_cursor is not None:
+                return  # A worker that has left owes the rest of its round, however many steps are unpaid.
+            if self.cursor < self.config.steps and self._pay_tracker.may_start_step():
+                return
+            self._session.wait()
+
+    def read_batch(self) -> Batch:
+        """Return the current step's batch. It follows from the job and the cursor, so verifiers build the same."""
+        corpus = replace(self._corpus, read_shard=self._await_shard)
+        return train_batch(self._session.spec, corpus, self._replica.replica, self.cursor)
+
+    def reuse_published_update(self, batch: Batch) -> QuantizedGradient | None:
+        """If the feed has this step's update already, advance the cursor and return the update's gradient."""
+        session, replica = self._session, self._replica
+        signed = session.feed.find_step_message(
+            UpdateMessage, self._lease, replica.run, replica=replica.replica, cursor=self.cursor
+        )
+        if signed is None:
+            return None
+        max_bytes = max_update_bytes(self.model, self.config)
+        blob = self.retry(lambda: session.require_blob(signed.message.blob, "an update", max_bytes=max_bytes))
+        # Keep the update in the outbox, so that it is uploaded again if the coordinator loses the feed.
+        session.outbox.add(self._step_id(), blobs=[blob], envelope=signed.envelope, sent_to=session.feed.id)
+        self._advance(signed.digest, signed.message.compute_ms / 1000)
+        return decode_update(blob, self.model, batch, config=self.config).gradient
+
+    def compute_update(self, weights: torch.Tensor, batch: Batch) -> tuple[Update, ClaimDigests]:
+        """Run the forward and backward passes. Return the update, and the digests of the step's inputs and outputs.
+
+        Args:
+            weights: The stage's trained parameters: fp32, shape [N].
+
+        Raises:
+            NonFiniteError, RewardError: The step has failed. See `reporting_divergence`.
+        """
+        model = self.model
+        model.cursor = self.cursor
+        self._step_began_at = self._clock.now()
+        senders: dict[Direction, Lease] = {}
+        if not model.is_first:
+            senders["forward"] = self._members[model.stage - 1]
+        if not model.is_last:
+            senders["backward"] = self._members[model.stage + 1]
+        link = StepLink(
+            self._session,
+            model,
+            weights,
+            batch,
+            senders=senders,
+            fields=self._step_fields(),
+            wait=self._wait_for_neighbours,
+        )
+        with link:
+            update = compute_update(
+                model, weights, batch, config=self.config, link=link, after_local_step=lambda _: self.require_running()
+            )
+        return update, link.digest_step(update)
+
+    @contextmanager
+    def reporting_divergence(self) -> Iterator[None]:
+        """Tell the verifiers if the step gives NaN or Inf, or a reward fails. Their next record then ends the run."""
+        try:
+            yield
+        except (NonFiniteError, RewardError) as error:
+            number = number_steps(self._session.spec, self._replica.replica, self.cursor).start
+            log.warning("Job %d: step %d has failed: %s.", self._lease_manager.job.number, number, error)
+            self._session.publish(DivergedMessage(**self._step_fields()), label=self._step_id())
+            while True:  # `wait_for_end` would delete this step's uploads, because no record can pay the step.
+                self._wait()
+
+    def publish_update(self, update: Update, claim: ClaimDigests) -> None:
+        """Sign the result of `compute_update`, upload it in the background, and advance the cursor."""
+        seconds = self._clock.now() - self._step_began_at
+        blob = encode_update(update)
+        loss, metrics = encode_metrics(step_metrics(update, self.config))
+        message = UpdateMessage(
+            **self._step_fields(),
+            previous=self._previous_digest,
+            claim=claim,
+            blob=digest_blob(blob),
+            loss=loss,
+            metrics=metrics,
+            grad_norm=encode_metric(update.grad_norm),
+            compute_ms=max(0, round(1000 * seconds)),
+        )
+        signed = self._session.publish(message, label=self._step_id(), blobs=[blob])
+        self._advance(signed.digest, seconds)
+
+    def wait_for_end(self) -> NoReturn:
+        """Wait until a record ends the run, or until the worker has left and owes no further step."""
+        while True:
+            self._require_more_work()
+            self._session.wait()
+
+    def retry(self, download: Callable[[], T]) -> T:
+        """Return the result of a download. Try again after a transient error, for as long as the run lasts."""
+        while True:
+            try:
+                return download()
+            except (RecoverableError, ShardError) as error:
+                self.wait_after_error(error)
+
+    def wait_after_error(self, error: Exception) -> None:
+        """Publish the error of a download, and wait before the next try."""
+        self._warnings.warn(error)
+        self._download_error = str(error)
+        self._wait()
+        self._download_error = None
+
+    def require_running(self) -> None:
+        """Raise RunEndedError unless the newest plan continues this run, and the worker stays in it."""
+        session = self._session
+        snapshot = session.snapshot
+        replica = snapshot.plan.find_replica(self._lease.id)
+        if replica is None or replica.run != self._replica.run:
+            raise RunEndedError
+        if replica.cursor > self.cursor:
+            raise RunEndedError  # A record is ahead of this worker, which has restarted.
+        if replica.cursor < self._replica.cursor:
+            raise RunEndedError  # The chain has undone the record from which this run started.
+        self._lease_manager.report_obstacle(self._download_error or session.outbox.refusal)
+        has_delivered = self.cursor > self._first_step.cursor and session.outbox.is_sent(self._first_step)
+        if not self._lease_manager.update(snapshot, session.spec, self._pay_tracker, has_delivered=has_delivered):
+            raise RunEndedError
+
+    def _require_more_work(self) -> None:
+        """Like `require_running`, but also end the run of a worker that has left and has finished its last round."""
+        self.require_running()
+        self._release_settled_uploads()
+        last_cursor = self._lease_manager.last_cursor
+        if last_cursor is not None and self.cursor >= last_cursor:
+            self._lease_manager.excuse()
+            raise RunEndedError
+
+    def _release_settled_uploads(self) -> None:
+        """Delete the uploads of the steps that a record has paid or discarded."""
+        outbox = self._session.outbox
+        steps = (label for label in outbox.labels() if isinstance(label, StepId))
+        settled = {step for step in steps if not self._pay_tracker.is_unrecorded(step)}
+        if settled:
+            outbox.release(settled)
+
+    def _advance(self, digest: str, seconds: float) -> None:
+        """Move past a published update, given the digest of its message and its compute time."""
+        self._previous_digest = digest
+        self._pay_tracker.add_step(self._step_id(), seconds)
+        self.cursor += self.config.local_steps
+
+    def _wait_for_neighbours(self) -> None:
+        start = self._clock.now()
+        self._wait()
+        self._step_began_at += self._clock.now() - start  # Waiting does not count as compute time.
+
+    def _await_shard(self, digest: str) -> Sequences:
+        """Return a shard. If the verifiers cannot get it either, they wait too, or end the job."""
+        assert self._corpus.read_shard is not None
+        return self.retry(partial(self._corpus.read_shard, digest))
+
+    def _wait(self) -> None:
+        """Wait for a change on the chain or in the feed, unless the run has ended."""
+        self.require_running()
+        self._session.wait()
+
+    def _step_id(self) -> StepId:
+        return StepId(self._replica.run, self.cursor)
+
+    def _step_fields(self) -> dict[str, Any]:
+        """Return the fields that all messages about the current step share. See `StepMessage`."""
+        return {
+            "job": self._lease.job,
+            "worker": self._lease.id,
+            "run": self._replica.run,
+            "replica": self._replica.replica,
+            "cursor": self.cursor,
+        }

@@ -1,0 +1,236 @@
+"""Find the slots that a worker would claim, and remember the jobs that it skips.
+
+This module reads the chain and the coordinator, and `worker.job_selection` has the rules. Whenever the worker skips or
+leaves a job, it publishes the reason in a status, which the job's submitter sees.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Final
+
+from sentinel_market.network.retry import SkippedJobs
+from sentinel_market.node.discovery import OpenJobsPoller
+from sentinel_market.node.participant import Participant
+from sentinel_market.node.policy import JobPolicy
+from sentinel_market.node.presence import send_status
+from sentinel_market.protocol.job import JobSpec, require_current_version
+from sentinel_market.protocol.market import Job
+from sentinel_market.protocol.waits import verifier_silence
+from sentinel_market.utils.amounts import brief_amount, show_amount
+from sentinel_market.utils.errors import (
+    DeviceError,
+    DiskError,
+    FatalError,
+    RecoverableError,
+    SentinelError,
+    StoppedError,
+    TransactionRejectedError,
+)
+from sentinel_market.utils.files import disk_errors
+from worker.job_selection import (
+    Opening,
+    Standstill,
+    choose_slot,
+    describe_opening,
+    require_worthwhile,
+    seconds_until_price,
+    should_switch,
+)
+from worker.lease import JobIdleError
+from worker.pay_tracker import JobNotWorthwhileError
+
+log = logging.getLogger(__name__)
+
+_MAX_IDLE_POLLS_TO_WAIT: Final = 8
+"""A job that waits for a higher price, or for more stake, is read again after at most this many idle intervals."""
+NOT_ABOUT_THE_JOB: Final = (RecoverableError, TransactionRejectedError, FatalError, DeviceError)
+"""These errors come from the network or from this machine, so they are no reason to skip a job."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Candidate:
+    """A slot that this worker would claim now."""
+
+    job: Job
+    spec: JobSpec
+    slot: int
+    opening: Opening
+
+
+class JobSearch:
+    """A worker's view of the open jobs.
+
+    Args:
+        only_job, only_slot: The number of the only job or slot to take, or None for any.
+        on_failure: It is called with a job and its error, before that job is skipped.
+    """
+
+    def __init__(
+        self,
+        participant: Participant,
+        policy: JobPolicy,
+        open_jobs: OpenJobsPoller,
+        *,
+        only_job: int | None,
+        only_slot: int | None,
+        on_failure: Callable[[Job, Exception], None],
+    ) -> None:
+        self._participant = participant
+        self._policy = policy
+        self.open_jobs = open_jobs
+        self._only_job = only_job
+        self._only_slot = only_slot
+        self._on_failure = on_failure
+        self._max_pause = _MAX_IDLE_POLLS_TO_WAIT * participant.idle_seconds
+        self._skipped = SkippedJobs(log, participant.clock.now)
+        self._sent_reasons: dict[str, str] = {}
+        self._left_for_others: set[str] = set()  # The ids of the jobs that the worker has left for another job.
+        self._next_job_id: str | None = None  # The job for which the worker has just left its slot.
+
+    def rank_candidates(self, job_ids: Collection[str]) -> list[Candidate]:
+        """Like `find_candidates`, with the best slot first."""
+        candidates = self.find_candidates(job_ids)
+        return sorted(
+            candidates, key=lambda candidate: (candidate.job.id != self._next_job_id, candidate.opening.order)
+        )
+
+    def note_claim(self, job: Job) -> None:
+        """Note that the worker holds a slot in this job, which replaces any reason that it gave for skipping it."""
+        self._next_job_id = None
+        self._sent_reasons.pop(job.id, None)
+
+    def find_candidates(
+        self, job_ids: Collection[str], *, freed_stake: int = 0, full_verifiers: Collection[str] = ()
+    ) -> list[Candidate]:
+        """Read these jobs from the chain, and return a slot in each one that is worth claiming now.
+
+        Args:
+            freed_stake: The stake of the slot that the worker would leave, in base units.
+            full_verifiers: The verifiers that have no room for the job of that slot.
+        """
+        job_ids = [job_id for job_id in job_ids if not self._skipped.contains(job_id)]
+        if not job_ids:
+            return []
+        chain = self._participant.chain
+        candidates = []
+        block = chain.confirmed_block()
+        for job_id in job_ids:
+            try:
+                job = chain.market.get_job(job_id, block=block)
+            except TransactionRejectedError:  # The coordinator has seen a block that is not confirmed yet.
+                self._skipped.add_silently(job_id, seconds=self._participant.idle_seconds)
+                continue
+            with self.skipping_on_error(job):
+                candidate = self._evaluate_job(job, freed_stake, full_verifiers)
+                if candidate is not None:
+                    candidates.append(candidate)
+        return candidates
+
+    def find_other_work(self, job: Job, standstill: Standstill) -> int | None:
+        """Return the number of a better job for a worker that cannot train in its slot. That job then ranks first."""
+        chain = self._participant.chain
+        max_wait = chain.deployment.min_hold_period + chain.network.contact_seconds
+        job_ids = [job_id for job_id in self.open_jobs.job_ids() if job_id != job.id]
+        others = self.find_candidates(job_ids, freed_stake=job.terms.stake, full_verifiers=standstill.full_verifiers)
+        for other in sorted(others, key=lambda other: other.opening.order):
+            has_left_before = other.job.id in self._left_for_others
+            if should_switch(standstill, other.opening, max_wait_seconds=max_wait, has_left_before=has_left_before):
+                self._left_for_others.add(job.id)
+                self._next_job_id = other.job.id
+                return other.job.number
+        return None
+
+    @contextmanager
+    def skipping_on_error(self, job: Job) -> Iterator[None]:
+        """Catch any error that a job can cause, skip the job, and publish the reason. Raises DeviceError."""
+        try:
+            with disk_errors():
+                yield
+        except DiskError as error:  # A smaller job may still fit.
+            self._skip(job, str(error), self._max_pause)
+            raise
+        except NOT_ABOUT_THE_JOB:
+            raise
+        except (JobIdleError, StoppedError) as error:
+            self._skip(job, str(error), self._participant.idle_seconds)
+        except Exception as error:  # noqa: BLE001 (`on_failure` logs an unexpected error)
+            self._on_failure(job, error)
+            self._skipped.add(job, error)
+            self._send_reason(job, str(error) if is_expected(error) else f"it has raised {type(error).__name__}")
+
+    def _evaluate_job(self, job: Job, freed_stake: int, full_verifiers: Collection[str]) -> Candidate | None:
+        """Return the slot to claim now. If there is none, skip the job for a while and return None.
+
+        Raises:
+            ConfigError: This worker cannot take the job, or the job pays too little.
+        """
+        participant = self._participant
+        is_over = job.is_accepted and job.is_closed
+        if is_over or self._only_job not in (None, job.number):
+            self._skipped.add_silently(job.id)
+            return None
+        slot = choose_slot(job, self._only_slot) if job.is_accepted else None
+        spec = None if slot is None else participant.coordinator.get_job_file(job)
+        if slot is None or spec is None:
+            self._skipped.add_silently(job.id, seconds=participant.idle_seconds)
+            return None
+        require_current_version(spec.version)
+        self._policy.require_class(spec.compute_class)
+        terms, deployment = job.terms, participant.chain.deployment
+        pay = require_worthwhile(
+            job,
+            spec,
+            self._policy,
+            account=participant.account,
+            max_deposit=deployment.min_deposit,
+            grace_period=deployment.grace_period,
+        )
+        # The price of a vacant slot rises with time. Come back when it has reached this worker's minimum.
+        seconds = seconds_until_price(job, slot, pay.min_price)
+        if seconds > 0:
+            self._skip(
+                job,
+                f"its price has not yet risen to {show_amount(pay.min_price)} a step",
+                min(seconds, self._max_pause),
+            )
+            return None
+        missing = terms.stake - participant.reservable_stake() - freed_stake
+        if missing > 0:
+            reason = (
+                f"it needs a stake of {show_amount(terms.stake)}, and this worker lacks "
+                f"{brief_amount(missing, is_needed=True)}; "
+                "its owner can add that with `sentinel stake deposit NAME AMOUNT`"
+            )
+            if self._sent_reasons.get(job.id) != reason:
+                log.warning("Job %d is skipped: %s.", job.number, reason)
+            self._skip(job, reason, self._max_pause)
+            return None
+        statuses = participant.coordinator.get_statuses(job.id)
+        if verifier_silence(job, statuses) > participant.chain.network.contact_seconds:
+            self._skip(job, "too few of its verifiers are in contact", participant.idle_seconds)
+            return None
+        hourly_pay = pay.hourly(job.slots[slot].price)
+        opening = describe_opening(job, slot, statuses, hourly_pay=hourly_pay, full_verifiers=full_verifiers)
+        return Candidate(job=job, spec=spec, slot=slot, opening=opening)
+
+    def _skip(self, job: Job, reason: str, seconds: float) -> None:
+        self._send_reason(job, reason)
+        self._skipped.add_silently(job.id, seconds=seconds)
+
+    def _send_reason(self, job: Job, reason: str) -> None:
+        """Publish this worker's reason for skipping a job, unless the job is meant for other workers."""
+        participant = self._participant
+        is_invited = not job.terms.allowed_workers or participant.account in job.terms.allowed_workers
+        if not is_invited or self._sent_reasons.get(job.id) == reason:
+            return
+        if send_status(participant, job.id, "worker", "skipping", reason):
+            self._sent_reasons[job.id] = reason
+
+
+def is_expected(error: Exception) -> bool:
+    """Return whether a job can cause this error without any bug in this program."""
+    return isinstance(error, SentinelError | JobNotWorthwhileError)

@@ -1,0 +1,127 @@
+"""The worker's side of a swarm's round.
+
+1. A round record on the chain names the merged update of the previous round. Every worker takes the same optimizer
+   step with it, even one that is not on the roster, so that it is ready to take over.
+2. Each replica on the roster computes one update from those weights, and publishes it.
+3. The workers wait while the verifiers check and merge the updates, and send the next record.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import cached_property
+
+from sentinel_market.network.retry import WarningLog
+from sentinel_market.node.catch_up import CachedState, CheckpointSource
+from sentinel_market.node.snapshot import JobSnapshot
+from sentinel_market.protocol.messages import (
+    QualificationMessage,
+)
+from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.inputs import training_config
+from sentinel_market.train.engine.tensors import NonFiniteError
+from sentinel_market.utils.errors import (
+    RecoverableError,
+)
+from sentinel_market.verification.claims import digest_claim
+from sentinel_market.verification.qualifying import compute_qualifying_claim
+from worker.run import LeaseContext, RunEndedError, TrainingRun
+
+log = logging.getLogger(__name__)
+
+
+class SwarmMember:
+    """One lease's part in a swarm. It keeps the stage's weights and optimizer state between the rounds."""
+
+    def __init__(self, context: LeaseContext) -> None:
+        self._context = context
+        self._session = context.session
+        self._warnings = WarningLog(log)
+        self._cached: CachedState | None = None
+        self._has_qualified = False
+
+    def train_round(self, snapshot: JobSnapshot) -> None:
+        """Take part in the snapshot's round. Return after the optimizer step if the worker is not on the roster.
+
+        Raises:
+            RunEndedError: The round is over, or must be tried again. This is the normal way out.
+            MalformedError: The records do not fit the job.
+            ProcessFailedError: The job's process has failed.
+        """
+        # A newcomer computes its qualifying step before it catches up, because the swarm trains on in the meantime.
+        qualifying_step = self._qualifying_step
+
+        state = self.apply_merged_updates(snapshot)
+        if self._session.snapshot.plan.parent != snapshot.plan.parent:
+            raise RunEndedError  # A newer record has arrived during the download.
+
+        # The qualifying step asks for a place on the roster, so it is published only once the weights are current.
+        if qualifying_step is not None and not self._has_qualified:
+            self._session.publish(qualifying_step, label="qualifying step")
+            self._has_qualified = True
+            log.info("Job %d: caught up, and ready for the next round.", snapshot.job.number)
+
+        replica = snapshot.plan.find_replica(self._context.lease_manager.lease.id)
+        if replica is None:
+            return
+        run = TrainingRun(self._context, snapshot, replica)
+        run.wait_until_step_is_due()
+        batch = run.read_batch()
+        # A worker that has restarted may have published this round's update already.
+        if run.reuse_published_update(batch) is None:
+            with run.reporting_divergence():
+                update, claim = run.compute_update(state.weights, batch)
+            run.publish_update(update, claim)
+        run.wait_for_end()
+
+    def apply_merged_updates(self, snapshot: JobSnapshot) -> Checkpoint:
+        """Take the optimizer step of each round that was recorded since the last call, and return the stage's state.
+
+        That is usually one step. A newcomer starts from the newest uploaded checkpoint. Raises as `train_round` does.
+        """
+        session, plan = self._session, snapshot.plan
+        if self._cached is not None and self._cached.checkpoint == plan.checkpoint:
+            return self._cached.state
+        source = CheckpointSource(session.participant.coordinator, plan.job, session.spec, wait=self._wait_after_error)
+        try:
+            records = session.participant.chain.market.iter_records(snapshot.job)
+            state = source.rebuild(self._context.trainer, records, cached=self._cached, after_step=self._after_step)
+        except RecoverableError as error:
+            self._wait_after_error(error)
+            raise RunEndedError from None
+        self._cached = CachedState(state, steps=plan.recorded_steps, checkpoint=plan.checkpoint)
+        self._context.lease_manager.report_obstacle(None)
+        return state
+
+    def _wait_after_error(self, error: RecoverableError) -> None:
+        self._warnings.warn(error)
+        self._context.lease_manager.report_obstacle(str(error))
+        self._require_staying()
+        self._session.wait()
+
+    def _after_step(self) -> None:
+        if not self._has_qualified:
+            self._context.pay_tracker.excuse_catching_up()
+        self._require_staying()
+
+    def _require_staying(self) -> None:
+        """Raise RunEndedError if the worker leaves. A new record must not cancel a slow download."""
+        if not self._context.lease_manager.update(
+            self._session.snapshot, self._session.spec, self._context.pay_tracker
+        ):
+            raise RunEndedError
+
+    @cached_property
+    def _qualifying_step(self) -> QualificationMessage | None:
+        """The message of the qualifying step, or None after NaN or Inf. The verifiers then end the job."""
+        spec, model = self._session.spec, self._context.trainer
+        model.cursor = None
+        try:
+            claim = compute_qualifying_claim(model, spec, self._context.corpus)
+        except NonFiniteError as error:
+            log.warning("Job %d: the qualifying step has failed: %s.", self._session.snapshot.job.number, error)
+            return None
+        digests = digest_claim(model, claim, training_config(spec), class_id=model.process.compute_class.id)
+        return QualificationMessage(
+            job=self._session.job_id, worker=self._context.lease_manager.lease.id, claim=digests
+        )
