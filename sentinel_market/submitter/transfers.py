@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections import deque
 from collections.abc import Sequence
@@ -24,6 +25,8 @@ from sentinel_market.train.output.adapter import Adapter
 from sentinel_market.train.output.blobs import decode_checkpoints
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError
+
+log = logging.getLogger(__name__)
 
 _UPLOAD_ATTEMPTS: Final = 20
 _RETRY_SECONDS: Final = 1.5
@@ -83,6 +86,8 @@ class ShardUpload:
         if self.is_complete or not job.is_accepted:
             return
         if self._newest is None or not coordinator.has_blob(job.id, self._newest):
+            if self._newest is not None:
+                log.warning("Job %d: the coordinator has lost shards of the data. Uploading them again.", job.number)
             # A replica can lag far behind, but none reads more than one update beyond its share.
             record, replicas = market.newest_record(job), job.terms.replicas
             lowest = 0 if record is None else min(record.cursors, default=0)
