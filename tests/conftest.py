@@ -59,8 +59,8 @@ def _private_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 @pytest.fixture(scope="session", autouse=True)
 def _prepared_process() -> None:
     """Fork the launcher of job processes before any test runs. Its children then need not import anything again."""
-    from lab.harness.forking import fork_launcher
     from sentinel_market.train.compute.classes import apply_settings
+    from sentinel_market.utils.isolation import fork_launcher
 
     fork_launcher()
     apply_settings(threads=1)  # This comes after the fork, because each child must apply the settings by itself.

@@ -47,7 +47,7 @@ class Check:
     """The outcome of one computation.
 
     Attributes:
-        name: That of a test vector, or `LARGE_STEP`.
+        name: The name of a test vector, or `LARGE_STEP`.
         digest: The result of its first run.
         num_runs: The number of runs in all processes.
         problem: The failure, or None.
@@ -66,7 +66,7 @@ class DeviceReport:
 
     Attributes:
         fields: The facts that define the native class.
-        implementation: That of the portable class, or None if the device has failed the self-test.
+        implementation: The implementation of the portable class, or None if the self-test has failed.
         self_test: The self-test's outcome in words.
         flops: The FLOP/s in each arithmetic. After a failed check, none is measured.
     """
@@ -86,13 +86,13 @@ def check_device(device: str, *, burn_in_seconds: float = 0.0) -> DeviceReport:
     """Repeat the self-test, run all checks, and measure the speed. That takes minutes.
 
     Args:
-        burn_in_seconds: The large steps share this time for further runs. The first that differs ends the burn-in.
+        burn_in_seconds: The large steps share this time for further runs. The first mismatch ends the burn-in.
 
     Raises:
         UserError: The device cannot be used.
     """
     native = native_class(Devices(device))
-    self_test = run_self_test(device, again=True)
+    self_test = run_self_test(device, compiles=True, again=True)
     arithmetics: list[Arithmetic] = ["fp32"] if is_cpu(device) else ["fp32", "bf16"]  # Some CPUs are slow in bf16.
     if self_test.implementation is not None:
         arithmetics.append("portable")
@@ -109,8 +109,10 @@ def check_device(device: str, *, burn_in_seconds: float = 0.0) -> DeviceReport:
                 flops[arithmetic] = measure_portable_flops(device)
             else:
                 flops[arithmetic] = measure_native_flops(Devices(device), arithmetic)
+    # No Apple GPU can offer the portable class, so a missing implementation is no fault there.
+    is_self_test_ok = self_test.implementation is not None or native.kind == "mps"
     return DeviceReport(
-        ok=passed and (self_test.implementation is not None or native.kind == "mps"),
+        ok=passed and is_self_test_ok,
         version=__version__,
         native=native,
         fields=run_isolated(class_fields, device, timeout=START_SECONDS, builds_models=False),
@@ -161,7 +163,8 @@ def _repeat(check: Check, compute: Callable[[str], str], *, seconds: float) -> C
     deadline = time.monotonic() + seconds
     while True:
         check = replace(check, num_runs=check.num_runs + 1)
-        if (digest := compute(check.name)) != check.digest:
+        digest = compute(check.name)
+        if digest != check.digest:
             return replace(check, problem=f"run {check.num_runs:,} gave {digest[:16]}")
         if time.monotonic() >= deadline:
             return check

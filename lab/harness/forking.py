@@ -10,13 +10,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
-from multiprocessing.connection import Connection, Pipe
+from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any
 
-import psutil
-
-from sentinel_market.utils import fork_server, isolation
 from sentinel_market.utils.supervisor import Program, Supervisor
 
 
@@ -75,32 +71,3 @@ def _end_with_owner(lifeline: socket.socket) -> None:
     """Kill this process and its children when the supervisor is gone, even if the fork server has died before."""
     lifeline.recv(1)
     os.killpg(0, signal.SIGKILL)  # 0 means this process's own group.
-
-
-class _ForkedServer(fork_server.ForkServer):
-    """A fork server that is a fork of this process, and not a new interpreter."""
-
-    process: Any
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._requests, server_end = Pipe()
-        with server_end:
-            if pid := os.fork():
-                self.process = psutil.Process(pid)
-                return
-            try:
-                self._requests.close()
-                os.setsid()
-                fork_server._serve(server_end)
-            finally:
-                os._exit(1)
-
-
-def fork_launcher() -> None:
-    """Fork the launcher of `utils.isolation` from this process.
-
-    This process must have a single thread, must not have computed yet, and must have been started with the environment
-    of `with_deterministic_settings`.
-    """
-    isolation._launcher = _ForkedServer()

@@ -15,8 +15,7 @@ from typing import Final
 
 import torch
 
-from lab.harness.forking import fork_launcher
-from sentinel_market.utils.isolation import load_model_libraries
+from sentinel_market.utils.isolation import fork_launcher, load_model_libraries
 from sentinel_market.utils.startup import speed_up_imports
 
 _PROGRAMS: Final = (

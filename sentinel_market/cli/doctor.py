@@ -72,14 +72,15 @@ def _describe_device(report: DeviceReport) -> str:
 
 
 def _format_checks(report: DeviceReport) -> list[tuple[str, ...]]:
-    """Return a row for each check. The test vectors that match their known digests share one."""
+    """Return a row for each check. The test vectors that match their known digests share a single row."""
     rows: list[tuple[str, ...]] = []
     num_known = 0
     for check in report.checks:
         if check.problem is None and check.num_runs == 1:
             num_known += 1
             continue
-        status, result = ("FAIL", check.problem) if check.problem else ("ok", f"{check.num_runs:,} equal runs")
+        status = "FAIL" if check.problem else "ok"
+        result = check.problem or f"{check.num_runs:,} equal runs"
         name = "portable" if check.arithmetic == "portable" else f"native, {check.arithmetic}"
         rows.append((status, name, check.name, check.digest[:_SHOWN_DIGITS], result))
     if num_known:

@@ -16,6 +16,7 @@ from sentinel_market.cli.common import DEFAULT_DEVICE_HELP, CommandContext, comm
 from sentinel_market.cli.output import format_fields
 from sentinel_market.cli.prompts import confirm, ensure_identity, use_join_line
 from sentinel_market.cli.roles import (
+    load_libraries,
     parse_role_options,
     running_participant,
     shared_options,
@@ -94,6 +95,7 @@ def _join(
         raise ConfigError(f"--stake {stake} is only for workers, because a verifier needs no stake; leave it out")
     context.shows_gas = False
     use_join_line(context, line)
+    load_libraries(context)
     options = parse_role_options(context, role, **flags)
     identity = ensure_identity(context, name)
     if service:
@@ -109,7 +111,8 @@ def _join(
         # A participant catches Ctrl-C. Close it before the question, so that the user can still interrupt there.
         with running_participant(context, identity.name, options.devices) as participant:
             policy = measure_job_policy(participant, options)
-    hourly_price, machine = (options.min_pay, None) if policy is None else (policy.hourly_price, policy.machine)
+    hourly_price = options.min_pay if policy is None else policy.hourly_price
+    machine = None if policy is None else policy.machine
     if not _ask_consent(context, consent, hourly_price=hourly_price, machine=machine, yes=yes):
         return
 
@@ -141,7 +144,8 @@ def _deposit_stake(context: CommandContext, consent: Consent, *, wanted_stake: i
         pass  # If the key is in use, this fails before any money moves.
     account = context.reader.vault.get_account(identity.account)
     needs_stake = consent.options.role == "worker" and missing_stake(context.reader, account, wanted_stake) > 0
-    if not account.banned and (needs_stake or account.hot_key != identity.hot):
+    needs_transaction = needs_stake or account.hot_key != identity.hot
+    if needs_transaction and not account.banned:
         context.require_fit_to_work(identity.name)
         _show_classes(context, consent.options)
     stake_plan = prepare_stake(context.reader, identity, role=consent.options.role, wanted_stake=wanted_stake)

@@ -36,7 +36,7 @@ SECTIONS: Final[dict[str, CommandTable]] = {
         "status": ("sentinel_market.cli.status:status", "Show your money, stake, programs and jobs."),
         "send": ("sentinel_market.cli.send:send", "Send money to another address."),
         "stake": ("sentinel_market.cli.stake:stake", "Deposit and unbond stake, and withdraw pay."),
-        "key": ("sentinel_market.cli.key:key", "Make, back up, move and rotate keys."),
+        "key": ("sentinel_market.cli.key:key", "Create, list and rotate keys."),
     },
     "Operate a network": {
         "network": (

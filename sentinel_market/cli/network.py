@@ -130,9 +130,9 @@ def up(context: CommandContext, *, share: str | None, detach: bool, service: boo
         unit = install_network_unit(context.settings, arguments, os.environ, secrets=secrets)
         context.print_result({"unit": unit}, describe_unit(unit))
         return
-    context.print_note("Starting the network, which can take a few minutes ...")
+    context.print_note("Starting the network ...")
     if detach:
-        _print_ready(context, run_detached(context.settings, share, given))
+        _print_ready(context, run_detached(context.settings, share, given, show_progress=context.print_note))
         return
     start_logging()
     with suppress(KeyboardInterrupt), interruptible(), run_network(context.settings, share, given) as running:
@@ -212,7 +212,9 @@ def status(context: CommandContext) -> None:
     join_line = find_join_line(context.settings, context.network)
     owner, pending_owner = chain.registry.owner(), chain.registry.pending_owner()
     admitted = chain.registry.list_verifiers()
-    slashing_classes = (["portable"] if context.network.test_token else []) + list(context.network.slashing_classes)
+    slashing_classes = list(context.network.slashing_classes)
+    if context.network.test_token:
+        slashing_classes.insert(0, "portable")
     lines = {
         "join line": join_line or "none: others cannot join",
         "network file": str(context.settings.network_file.resolve()),

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
-from functools import partial
 from typing import TYPE_CHECKING
 
 import click
@@ -25,21 +23,21 @@ def use_join_line(context: CommandContext, line: str) -> None:
 
 def ensure_identity(context: CommandContext, name: str) -> Identity:
     """Return an identity, after making the keys that it lacks. A new home gets a random password."""
+    from sentinel_market.network.identity import creating_keys
+
     if not context.keystore.has(name):
-        create_keys(context, name, partial(context.keystore.complete, name))
-        context.print_note(f"Created the key {name}. Back it up with `sentinel key backup FOLDER`.")
+        with creating_keys(context.settings) as is_random:
+            if is_random:
+                context.print_note(f"Your keys have a random password. It is in {context.settings.home_password_file}")
+            # Nobody can guess a random password, so a slow key derivation would add nothing.
+            context.keystore.complete(name, context.get_password(name, new=True), light=is_random)
+        context.print_note(f"Created the key {name}. {describe_backup(context)}")
     return context.keystore.get(name)
 
 
-def create_keys(context: CommandContext, name: str, write: Callable[..., object]) -> None:
-    """Call `write(password, light=...)` with the password for new keys. A new home gets a random one."""
-    from sentinel_market.network.identity import creating_keys
-
-    with creating_keys(context.settings) as is_random:
-        if is_random:
-            context.print_note(f"Your keys have a random password. It is in {context.settings.home_password_file}")
-        # Nobody can guess a random password, so a slow key derivation would add nothing.
-        write(context.get_password(name, new=True), light=is_random)
+def describe_backup(context: CommandContext) -> str:
+    """Return a sentence that says how to back up the keys."""
+    return f"To back it up, copy {context.keystore.directory} and your password to a safe place."
 
 
 def confirm(question: str, *, otherwise: str) -> bool:

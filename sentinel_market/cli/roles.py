@@ -111,6 +111,16 @@ def parse_role_options(context: CommandContext, role: ListedRole, **flags: Any) 
     return RoleOptions(role=role, **flags | amounts)
 
 
+def load_libraries(context: CommandContext) -> None:
+    """Import torch once for this program and its child processes. Call it before using a device or a password."""
+    from sentinel_market.utils.isolation import share_imports_with_launcher
+
+    # Children that share the imports get a copy of this process's memory, so it must hold no password or API key.
+    settings = context.settings
+    if settings.password.value is None and not settings.rpc:
+        share_imports_with_launcher("sentinel_market.node.measurement")
+
+
 def start_patiently(context: CommandContext, name: str, start: Callable[[], None]) -> None:
     """Run an identity's program. If it has joined before, wait while the coordinator, the chain or the disk fails."""
     from sentinel_market.cli.membership.control import has_joined
@@ -124,7 +134,7 @@ def start_patiently(context: CommandContext, name: str, start: Callable[[], None
             with disk_errors():
                 return start()
         except SentinelError as error:
-            # The cause lacks the advice that is meant for a first start.
+            # Log the underlying error, because the outer error adds advice that suits only a first start.
             failure = error.__cause__ if isinstance(error.__cause__, RecoverableError) else error
             is_outage = isinstance(failure, RecoverableError) and not isinstance(failure, RequestRefusedError)
             if not (is_outage and has_joined(context.settings, name)):
@@ -147,7 +157,8 @@ def running_participant(context: CommandContext, name: str, devices: Devices) ->
         from sentinel_market.node.job_process import native_class
 
         native_class(devices)
-        if warning := describe_untested(devices.name):
+        warning = describe_untested(devices.name)
+        if warning:
             context.print_note(warning)
     start_logging()
     with open_participant(context.settings, name, context.get_password(name), devices=devices) as participant:

@@ -12,6 +12,7 @@ import click
 from sentinel_market.cli.common import DEFAULT_DEVICE_HELP, CommandContext, subcommand
 from sentinel_market.cli.coordinator import coordinator
 from sentinel_market.cli.roles import (
+    load_libraries,
     parse_role_options,
     running_participant,
     shared_options,
@@ -70,6 +71,7 @@ def _serve(context: CommandContext, name: str, role: Literal["worker", "verifier
     from sentinel_market.cli.membership.control import save_options
     from sentinel_market.cli.membership.roles import serve_role
 
+    load_libraries(context)
     options = parse_role_options(context, role, **flags)
     with running_participant(context, name, options.devices) as participant:
         save_options(context.settings, name, options)

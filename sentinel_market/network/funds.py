@@ -59,9 +59,11 @@ def find_shortfalls(chain: ChainClient, account: str, *, money: int, hot_key: st
     shortfalls = []
     for address in filter(None, (account, hot_key)):
         parts = []
-        if address == account and (missing := money - chain.token.balance_of(account)) > 0:
+        missing = money - chain.token.balance_of(account) if address == account else 0
+        if missing > 0:
             parts.append(brief_amount(missing, is_needed=True))
-        if 2 * (gas := chain.gas_balance(address)) < reserve:
+        gas = chain.gas_balance(address)
+        if 2 * gas < reserve:
             parts.append(f"{format_coin(reserve - gas)} of the chain's coin")
         if parts:
             shortfalls.append(f"{' and '.join(parts)} to {address}")
@@ -83,7 +85,7 @@ def use_faucet(chain: ChainClient, identity: Identity) -> None:
 
 @contextmanager
 def keeping_gas_filled(chain: ChainClient, coordinator: CoordinatorClient, account: str) -> Iterator[None]:
-    """Within the block, a thread asks the faucet, if there is one, when the hot key `chain.address` is low on gas."""
+    """Within the block, a thread refills the gas of the hot key `chain.address`, if the network has a faucet."""
     done = threading.Event()
 
     def watch() -> None:
@@ -134,8 +136,8 @@ def prepare_stake(chain: ChainClient, identity: Identity, *, role: ListedRole, w
     """Compute an identity's deposit, and ensure that its wallet and its gas cover it. Nothing is deposited yet.
 
     Args:
-        wanted_stake: The stake to reach, in base units. With None, a stake that has the network's minimum stays as it
-            is, and a lower one is raised to the default. A verifier needs none.
+        wanted_stake: The stake to reach, in base units. With None, the stake is raised to the default only if it is
+            below the network's minimum. A verifier needs no stake.
 
     Raises:
         ConfigError: The account is banned, the wanted stake is too low, or money or gas is missing.
@@ -207,5 +209,6 @@ def move_all_to_wallet(chain: ChainClient) -> None:
     If the account has named a recipient, the money goes there instead of to the wallet.
     """
     withdraw_all_due(chain, chain.address)
-    if free_stake := chain.vault.get_account(chain.address).free_stake:
+    free_stake = chain.vault.get_account(chain.address).free_stake
+    if free_stake:
         chain.vault.unbond(chain.address, free_stake)

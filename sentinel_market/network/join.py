@@ -48,7 +48,8 @@ def parse_join_line(text: str) -> JoinLine:
         has_host = bool(parts.hostname) and parts.port != 0
     except ValueError:
         has_host = False
-    if not has_host or not re.fullmatch(r"https?://[!-~]+", url) or re.search("[@?]", url):
+    has_login_or_query = re.search("[@?]", url)
+    if not has_host or has_login_or_query or not re.fullmatch(r"https?://[!-~]+", url):
         raise ConfigError(f"{host_of(url)[:80]!r} does not begin a join line; {_COPY_HINT}")
     if not re.fullmatch(f"[0-9a-fA-F]{{{DIGEST_DIGITS}}}", digest):
         raise ConfigError(f"{url} must be followed by # and a digest of {DIGEST_DIGITS} digits; {_COPY_HINT}")
@@ -61,7 +62,7 @@ def fetch_manifest(line: JoinLine) -> Manifest:
     """Download the manifest, and verify its digest and the server's pinned certificate.
 
     Raises:
-        ConfigError: The server is not that of the line.
+        ConfigError: The server does not match the join line.
         CoordinatorUnavailableError: The server does not answer.
         ProtocolMismatchError: The server uses another version of the protocol.
     """
@@ -75,13 +76,15 @@ def fetch_manifest(line: JoinLine) -> Manifest:
         raise CoordinatorUnavailableError(f"{error}; check the address, or ask its operator whether it runs") from error
     if digest_manifest(content) != line.digest:
         raise ConfigError(
-            f"{line.url} serves another network than the one with the digest {line.digest}; ask the operator for "
-            "the present join line"
+            f"{line.url} serves another network than the one with the digest {line.digest}, or the network's settings "
+            "have changed; ask the operator for the present join line"
         )
     certificate = parse_manifest(content, ignore_unknown=True).certificate
     try:  # The second download checks that the server has the manifest's certificate, and this program's version.
         _download_manifest(line.url, client_context(certificate), is_verified=True)
     except CoordinatorUnavailableError as error:
+        if "certificate" not in str(error).lower():  # The server is busy or has just stopped.
+            raise
         raise ConfigError(
             f"{error}, when the network's certificate is required; if a proxy opens your TLS connections, "
             "use a link without it, and otherwise tell the operator"

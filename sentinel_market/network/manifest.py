@@ -94,7 +94,7 @@ class Manifest:
         return is_slashable(compute_class, self.slashing_classes, test_token=self.test_token)
 
     def manifest_bytes(self) -> bytes:
-        """Return the manifest as the coordinator serves it. Of a `Network`, it leaves out the URLs."""
+        """Return the manifest as the coordinator serves it. The URLs of a `Network` are left out."""
         return _MANIFEST_ADAPTER.dump_json(Manifest(**_manifest_fields(self)), indent=2) + b"\n"
 
     def join_line(self, url: str) -> str:
@@ -166,7 +166,7 @@ def digest_manifest(content: bytes) -> str:
 
 
 def parse_manifest(content: bytes, *, ignore_unknown: bool = False) -> Manifest:
-    """Parse a manifest whose digest was checked. One of a later version may have unknown fields. Raises ConfigError."""
+    """Parse a manifest whose digest was checked. A later version may add unknown fields. Raises ConfigError."""
     try:
         return _MANIFEST_ADAPTER.validate_json(content, extra="ignore" if ignore_unknown else "forbid")
     except ValidationError as error:
@@ -181,9 +181,10 @@ def parse_network(content: bytes, source: str) -> Network:
     try:
         return _NETWORK_ADAPTER.validate_json(content)
     except ValidationError as error:
-        problems = [
-            f"{'.'.join(map(str, problem['loc'])) or 'the file'}: {problem['msg']}" for problem in error.errors()[:5]
-        ]
+        problems = []
+        for problem in error.errors()[:5]:
+            location = ".".join(map(str, problem["loc"])) or "the file"
+            problems.append(f"{location}: {problem['msg']}")
         raise ConfigError(
             f"the network file {source} is wrong ({escape_controls('; '.join(problems))}); get it again from the "
             "network's operator, or start a network with `sentinel network up`"
@@ -205,7 +206,7 @@ def load_network(path: Path) -> Network:
 
 
 def network_in_use(settings: Settings) -> Network:
-    """Load the network file, apply the overrides of the settings, and make its currency that of the process."""
+    """Load the network file, apply the overrides of the settings, and show all amounts in its currency."""
     network = load_network(settings.network_file)
     use_currency(network.currency)
     if settings.coordinator and network.uses_rpc_relay:  # Then the other coordinator relays the chain too.

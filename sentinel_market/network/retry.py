@@ -29,7 +29,8 @@ class WarningLog:
 
     def warn(self, error: Exception | str) -> None:
         """Log the error, unless it was logged a short time ago, perhaps with other numbers or digests."""
-        now, text = time.monotonic(), _NUMBER.sub("", str(error))
+        now = time.monotonic()
+        text = _NUMBER.sub("", str(error))
         self._repeat_at = {known: at for known, at in self._repeat_at.copy().items() if at > now}
         if text not in self._repeat_at:
             self._repeat_at[text] = now + _REPEAT_SECONDS
@@ -56,7 +57,7 @@ class SkippedJobs:
         return self._now() < self._until.get(job_id, 0.0)
 
     def add(self, job: Job, error: Exception, *, seconds: float = _SKIP_SECONDS) -> None:
-        """Skip a job because of an error, and log the first error and the final one.
+        """Skip a job because of an error, and log the error if it is the first or is permanent.
 
         After JobUnavailableError the job is skipped for `seconds`, which doubles with each failure. After any other
         error it is skipped forever.

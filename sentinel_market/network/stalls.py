@@ -17,7 +17,10 @@ _Timer = Callable[[], float]
 
 
 class BlockClock:
-    """Times the gap since the newest block. The wall clock dates only the first one, so a wrong clock does no harm."""
+    """Times the gap since the newest block.
+
+    Only the age of the first block comes from the wall clock. So a wrong clock misleads only until the next block.
+    """
 
     def __init__(self, network: Network, now: _Timer = time.monotonic, wall_time: _Timer = time.time) -> None:
         self._now, self._wall_time = now, wall_time
@@ -27,10 +30,12 @@ class BlockClock:
         self._seen_at = now()
 
     def measure_halt(self, block_time: int) -> int:
-        """Note the time of the newest known block. Return the seconds without another, or 0 if that gap is normal."""
+        """Take the newest block's timestamp. Return the seconds since that block, or 0 if the gap is normal."""
         if block_time != self._block_time:
-            age = 0 if self._block_time else max(0, self._wall_time() - block_time)
-            self._seen_at, self._block_time = self._now() - age, block_time
+            is_first_block = self._block_time == 0
+            age = max(0, self._wall_time() - block_time) if is_first_block else 0
+            self._seen_at = self._now() - age
+            self._block_time = block_time
         seconds = int(self._now() - self._seen_at)
         return seconds if seconds > self._usual_seconds else 0
 

@@ -21,6 +21,7 @@ from typing import Final, Self, TypeVar
 from torch import Tensor
 
 from sentinel_market.node import rank
+from sentinel_market.node.background_compiler import BACKGROUND_COMPILER
 from sentinel_market.node.policy import ModelPolicy
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
@@ -160,7 +161,7 @@ class JobProcess:
         self._policy = policy
         self.stopping = stopping
         self._children: list[ChildProcess] = []
-        self._files = ExitStack()
+        self._cleanup = ExitStack()
         parameters = self._start()
         self.stages = [stage_class(self, stage, specs) for stage, specs in zip(self._indices, parameters, strict=True)]
 
@@ -175,7 +176,7 @@ class JobProcess:
         for child in self._children:
             child.close()
         self._children = []
-        self._files.close()
+        self._cleanup.close()
 
     def call(self, function: Callable[..., T], *args: object, num_passes: int = 1) -> list[T]:
         """Call a function in each rank, and return the results. After a failure, the next call starts new children.
@@ -209,6 +210,7 @@ class JobProcess:
         implementation = None
         if spec.compute_class.kind == "portable":
             implementation = require_implementation(self.rank_devices[0], self.stopping)
+        self._cleanup.enter_context(BACKGROUND_COMPILER.paused())
         for device in self.rank_devices:
             try:
                 child = ChildProcess(preload=[rank.__name__], stopping=self.stopping)
@@ -231,7 +233,7 @@ class JobProcess:
         self._call(first, rank.fetch_base_model, spec, only_stage, self._policy, timeout=timeout)
         if len(self._children) > 1:
             # NCCL connects at its first collective, so the file must live as long as the ranks.
-            folder = self._files.enter_context(tempfile.TemporaryDirectory())
+            folder = self._cleanup.enter_context(tempfile.TemporaryDirectory())
             pids = self._call(self._children, os.getpid)
             self._call(self._children, rank.join_ranks, str(Path(folder, "rendezvous")), pids)
         return [

@@ -7,7 +7,9 @@ from which they derive their minimum price.
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
+import threading
+import time
+from contextlib import AbstractContextManager, suppress
 from typing import Final
 
 import torch
@@ -18,8 +20,10 @@ from sentinel_market.node.job_process import list_classes, native_class
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import DEFAULT_MAX_DISK_BYTES
 from sentinel_market.protocol.listing import MAX_ROUND_TRIP_MS, Machine
-from sentinel_market.train.compute.classes import apply_settings, portable_class
+from sentinel_market.train.compute.classes import apply_settings
 from sentinel_market.train.compute.device import Devices, find_backend, free_device_memory, is_cpu
+from sentinel_market.train.config.hardware import Hardware
+from sentinel_market.train.engine.self_test import run_self_test
 from sentinel_market.train.estimates.memory import GPU_RUNTIME_BYTES, PROGRAM_BYTES
 from sentinel_market.train.models.store import usable_disk_bytes
 from sentinel_market.train.planning.speed import (
@@ -29,15 +33,19 @@ from sentinel_market.train.planning.speed import (
     measure_speeds,
     time_fastest_run,
 )
+from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError
-from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.files import cache_folder, lock_file, write_atomically
 from sentinel_market.utils.memory import free_memory
+from sentinel_market.utils.text import format_count
 
 log = logging.getLogger(__name__)
 
 _SMALL_UPLOAD_BYTES: Final = 256 << 10
 _UPLOAD_SECONDS: Final = 2.0
 _MIN_UPLINK: Final = 1000  # The unit is bit/s.
+_REMEMBERED_SECONDS: Final = 24 * 3600
+"""Speeds are measured again after this time, because other programs may have slowed down the benchmarks."""
 
 
 def measure_machine(
@@ -45,12 +53,12 @@ def measure_machine(
 ) -> Machine:
     """Measure this machine. For the upload test, the account needs the minimum stake.
 
-    That takes seconds, or minutes if the self-test has to compile. So a program that has work to resume gets its last
-    measurement instead, unless its compute classes have changed.
+    A program that has work to resume must start at once. So it gets its last measurement, unless its native compute
+    class has changed.
 
     Args:
-        reuse: Keep the speeds of an earlier measurement of the same device. A verifier's price for a job follows from
-            them, and must not rise between a quote and the job's end.
+        reuse: Never list lower speeds than this account did for the same device. A verifier's price for a job follows
+            from its speeds, and must not rise between a quote and the job's end.
         max_disk_bytes: The owner's limit for downloaded base models.
 
     Raises:
@@ -62,53 +70,87 @@ def measure_machine(
     last = None
     with suppress(OSError, MalformedError):
         last = Machine.from_bytes(path.read_bytes())
-    if last is not None and _has_work(participant) and {*last.classes} - {portable_class()} == {native_class(devices)}:
+    if last is not None and _has_work(participant) and native_class(devices) in last.classes:
         return last.model_copy(update={"disk_bytes": min(last.disk_bytes, max_disk_bytes)})
 
-    # The link comes first, so that a wait for the coordinator repeats no benchmark.
-    round_trip = time_fastest_run(lambda: participant.coordinator.send_speed_test(1))
-    log.info("Measuring this machine and its link ...")
-    classes = list_classes(devices, participant.stopping)
-    earlier = last if reuse else None
-    name, free_on_gpu, fp32_flops, half_flops = measure_in_child(devices.name, _measure_devices, devices)
-    if earlier is not None and earlier.device == name:
-        fp32_flops, half_flops = earlier.fp32_flops, earlier.half_flops
-    portable_flops = 0
-    if portable_class() in classes:
-        kept_flops = earlier.portable_flops if earlier is not None and earlier.device == name else 0
-        portable_flops = kept_flops or measure_portable_flops(devices.name)
-    # Memory estimates of jobs include the libraries, so add back what those have taken already.
+    hardware = measure_devices(devices, participant.stopping)
+    if reuse and last is not None and last.device == hardware.device:
+        speeds = {"fp32_flops": last.fp32_flops, "half_flops": last.half_flops, "disk_speed": last.disk_speed}
+        if hardware.portable_flops:  # This speed rises once the kernels are compiled.
+            speeds["portable_flops"] = max(last.portable_flops, hardware.portable_flops)
+        hardware = hardware.model_copy(update=speeds)
+    with _measuring_alone(participant.stopping):
+        round_trip = time_fastest_run(lambda: participant.coordinator.send_speed_test(1))
+        uplink = _measure_uplink(participant.coordinator)
     machine = Machine(
-        device=name,
-        gpu_bytes=0 if free_on_gpu is None else devices.count * free_on_gpu + GPU_RUNTIME_BYTES,
-        host_bytes=PROGRAM_BYTES + free_memory(),
+        **hardware.model_dump(),
         disk_bytes=min(usable_disk_bytes(), max_disk_bytes),
-        fp32_flops=fp32_flops,
-        half_flops=half_flops,
-        portable_flops=portable_flops,
-        uplink=_measure_uplink(participant.coordinator),
+        uplink=uplink,
         round_trip_ms=min(MAX_ROUND_TRIP_MS, round(1000 * round_trip)),
-        disk_speed=measure_disk_speed() if earlier is None else earlier.disk_speed,
-        classes=classes,
+        classes=list_classes(devices, participant.stopping),
     )
     write_atomically(path, machine.to_bytes())
     return machine
 
 
+def measure_devices(devices: Devices, stopping: threading.Event | None = None) -> Hardware:
+    """Return the speeds of these devices, and the memory that is free now. That needs neither a key nor stake.
+
+    The benchmarks take seconds. All programs of this user share their result for a day.
+
+    Raises:
+        ConfigError: The device cannot train.
+    """
+    with _measuring_alone(stopping):
+        native = native_class(devices)
+        implementation = run_self_test(devices.name, stopping).implementation if devices.count == 1 else None
+        free_on_gpu = measure_in_child(devices.name, free_device_memory, devices.name)
+        # Memory estimates of jobs include the libraries, so add back what the libraries have taken already.
+        gpu_bytes = 0 if free_on_gpu is None else devices.count * free_on_gpu + GPU_RUNTIME_BYTES
+        host_bytes = PROGRAM_BYTES + free_memory()
+
+        key = digest_blob(f"{devices} {native.id} {implementation}".encode())
+        path = cache_folder() / "speeds" / f"{key}.json"
+        with suppress(OSError, MalformedError):
+            if 0 <= time.time() - path.stat().st_mtime < _REMEMBERED_SECONDS:
+                remembered = Hardware.from_bytes(path.read_bytes())
+                return remembered.model_copy(update={"gpu_bytes": gpu_bytes, "host_bytes": host_bytes})
+
+        log.info("Measuring this machine's speed ...")
+        name, fp32_flops, half_flops = measure_in_child(devices.name, _benchmark_devices, devices)
+        hardware = Hardware(
+            device=name,
+            gpu_bytes=gpu_bytes,
+            host_bytes=host_bytes,
+            fp32_flops=fp32_flops,
+            half_flops=half_flops,
+            portable_flops=0 if implementation is None else measure_portable_flops(devices.name),
+            disk_speed=measure_disk_speed(),
+        )
+        write_atomically(path, hardware.to_bytes())
+        return hardware
+
+
+def _measuring_alone(stopping: threading.Event | None) -> AbstractContextManager[None]:
+    """Make programs take turns. If two measured at the same time, each would find half of the speed."""
+    return lock_file(cache_folder() / "speeds" / "lock", stopping=stopping)
+
+
 def _has_work(participant: Participant) -> bool:
     """Return whether the account holds a slot, or is a verifier of a job that has not ended."""
     chain, account = participant.chain, participant.account
-    jobs = map(chain.market.get_job, chain.market.list_jobs() if chain.registry.is_admitted(account) else ())
-    is_verifying = any(account in job.terms.verifiers and not job.has_ended for job in jobs)
-    return is_verifying or bool(chain.market.list_held_leases(account))
+    if chain.registry.is_admitted(account):
+        jobs = map(chain.market.get_job, chain.market.list_jobs())
+        if any(account in job.terms.verifiers and not job.has_ended for job in jobs):
+            return True
+    return bool(chain.market.list_held_leases(account))
 
 
-def _measure_devices(devices: Devices) -> tuple[str, int | None, int, int]:
-    """In a child process, return the devices' name, the free bytes of one GPU, and their FLOP/s in fp32 and bf16."""
+def _benchmark_devices(devices: Devices) -> tuple[str, int, int]:
+    """In a child process, return the devices' name, and their FLOP/s in fp32 and bf16."""
     apply_settings()
-    free_on_gpu = free_device_memory(devices.name)
     fp32_flops, half_flops = (devices.count * flops for flops in measure_speeds(devices.name))
-    return _describe_devices(devices.name, devices.count), free_on_gpu, fp32_flops, half_flops
+    return _describe_devices(devices.name, devices.count), fp32_flops, half_flops
 
 
 def describe_machine(machine: Machine) -> str:
@@ -124,10 +166,8 @@ def _describe_devices(device: str, count: int) -> str:
     """Return a name such as `2 x Tesla T4`, in at most 64 ASCII characters."""
     if not is_cpu(device):
         name = find_backend(device).class_fields(device)["device"]
-    elif (threads := torch.get_num_threads()) > 1:
-        name = f"CPU, {threads} threads"
     else:
-        name = "CPU, 1 thread"
+        name = f"CPU, {format_count(torch.get_num_threads(), 'thread')}"
     if count > 1:
         name = f"{count} x {name}"
     return name.encode("ascii", "replace").decode()[:64]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import gc
 import json
 import logging
@@ -46,7 +45,7 @@ from sentinel_market.train.planning.plan import PreparedRun
 from sentinel_market.train.planning.prepare import with_base_digest
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, DivergedError, MalformedError, RewardError
-from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.files import lock_file, write_atomically
 
 log = logging.getLogger(__name__)
 
@@ -449,11 +448,5 @@ def _read_own_state(saved: SavedRun, spec: TrainSpec) -> RunState | None:
 
 def _lock_folder(folder: Path, cleanup: ExitStack) -> None:
     """Lock the folder until `cleanup` is closed. Raises ConfigError if another process holds the lock."""
-    folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-    lock = cleanup.enter_context((folder / "lock").open("w"))
-    try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        raise ConfigError(
-            f"another process has the same run in progress in {folder}; wait for it, or stop it"
-        ) from None
+    error = ConfigError(f"another process has the same run in progress in {folder}; wait for it, or stop it")
+    cleanup.enter_context(lock_file(folder / "lock", refusal=lambda _: error))

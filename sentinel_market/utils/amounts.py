@@ -71,7 +71,9 @@ def brief_amount(amount: int, *, is_needed: bool = False) -> str:
     It is rounded down, so that a holder can spend all of it. With `is_needed` it is rounded up, so that it is enough.
     """
     step: int = 10 ** max(0, min(_in_use.decimals - 6, len(str(amount)) - 4))
-    return exact_amount((amount + is_needed * (step - 1)) // step * step)
+    if is_needed:
+        amount += step - 1
+    return exact_amount(amount // step * step)
 
 
 def show_amount(amount: int, *, unit: bool = True) -> str:

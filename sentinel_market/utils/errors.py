@@ -29,7 +29,7 @@ from typing import NamedTuple
 
 
 class Obstacle(NamedTuple):
-    """The reason that keeps a run from a machine, and the user's way out."""
+    """Why a machine cannot take a run, and what the user can do about it."""
 
     reason: str
     way_out: str

@@ -8,11 +8,12 @@ import fcntl
 import os
 import sqlite3
 import tempfile
+import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
-from sentinel_market.utils.errors import DiskError
+from sentinel_market.utils.errors import DiskError, StoppedError
 
 _ERRNO_MESSAGES: Final = {
     errno.ENOSPC: "no space is left for {path}: make room on its disk, then start again",
@@ -124,24 +125,28 @@ def sync_directory(path: Path) -> None:
 
 
 @contextlib.contextmanager
-def lock_file(path: Path, *, refusal: Callable[[int | str], Exception] | None = None) -> Iterator[None]:
+def lock_file(
+    path: Path, *, refusal: Callable[[int | str], Exception] | None = None, stopping: threading.Event | None = None
+) -> Iterator[None]:
     """Hold an exclusive `flock`. The kernel releases it however the process ends, so there are no stale locks.
 
     Args:
         refusal: Builds the error for a lock that is taken, from the holder's process id. Without it, the call waits.
+        stopping: Cancels the wait with StoppedError when set.
     """
+    from filelock import FileLock, Timeout  # It would slow down `sentinel --help`.
+
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    # The file stays, because removing it would race with another process.
-    with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "wb", buffering=0) as file:
+    lock = FileLock(path, mode=0o600, thread_local=False, preserve_lock_file=True)
+    try:
+        held = lock.acquire(blocking=refusal is None, cancel_check=None if stopping is None else stopping.is_set)
+    except Timeout:
         if refusal is None:
-            fcntl.flock(file, fcntl.LOCK_EX)
-        else:
-            try:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                raise refusal(find_lock_holder(path) or "unknown") from None
-            file.truncate()
-            file.write(f"{os.getpid()}\n".encode())
+            raise StoppedError("the program is stopping") from None
+        raise refusal(find_lock_holder(path) or "unknown") from None
+    with held:
+        if refusal is not None:
+            path.write_text(f"{os.getpid()}\n")
         yield
 
 

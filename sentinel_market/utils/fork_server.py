@@ -20,7 +20,7 @@ from contextlib import suppress
 from multiprocessing.connection import Connection, Pipe, wait
 from multiprocessing.reduction import recv_handle, send_handle
 from pathlib import Path
-from typing import IO, Final
+from typing import IO, Any, Final
 
 STOP_SECONDS: Final = 10.0
 """At the end, a child has this long between SIGTERM and SIGKILL."""
@@ -79,9 +79,35 @@ class ForkServer:
         self.process.wait()
 
 
+class ForkedServer(ForkServer):
+    """A fork server that is a fork of this process, and so has its modules. This process must have one thread."""
+
+    process: Any  # Only `wait` is called.
+
+    def __init__(self) -> None:
+        import psutil
+
+        self._lock = threading.Lock()
+        self._requests, server_end = Pipe()
+        with server_end:
+            pid = os.fork()
+            if pid != 0:
+                self.process = psutil.Process(pid)
+                return
+            try:
+                self._requests.close()
+                os.setsid()
+                null = os.open(os.devnull, os.O_RDWR)
+                os.dup2(null, 0)
+                os.dup2(null, 1)
+                _serve(server_end)
+            finally:
+                os._exit(1)
+
+
 def _serve(requests: Connection) -> None:
     """Serve requests until the owner is gone, and then exit. Only children return, at the end of their function."""
-    # A service manager sends SIGTERM to all processes at once, and the owner still needs this one to stop the others.
+    # A service manager sends SIGTERM to all processes at once, and the owner needs the server to stop the others.
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
     wakeup, alarm = socket.socketpair()
     alarm.setblocking(False)
@@ -102,18 +128,20 @@ def _serve(requests: Connection) -> None:
             status = Connection(recv_handle(requests))
             gc.freeze()  # Otherwise each child's garbage collector would write to the shared pages, and so copy them.
             with suppress(OSError):  # A failed fork only closes its own sockets, so the other children live on.
-                if (pid := os.fork()) == 0:
+                pid = os.fork()
+                if pid == 0:
                     break
                 children[pid] = status
                 status.send(pid)
             connection.close()
-            del status  # This closes it, unless it is in `children`.
+            del status  # After a failed fork, this closes the pipe. Otherwise `children` keeps it open.
     except Exception as error:  # noqa: BLE001 (the children must end in any case)
         if not isinstance(error, EOFError):
             sys.excepthook(*sys.exc_info())
         _stop(children)
         os._exit(0)  # An orderly exit of torch takes a second, and this process has nothing to save.
 
+    # Only a new child gets here.
     os.setsid()
     signal.set_wakeup_fd(-1)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)

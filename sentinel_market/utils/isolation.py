@@ -28,7 +28,7 @@ import psutil
 
 from sentinel_market.utils.errors import ProcessFailedError, SentinelError, StoppedError
 from sentinel_market.utils.files import disk_errors
-from sentinel_market.utils.fork_server import ForkServer
+from sentinel_market.utils.fork_server import ForkedServer, ForkServer
 from sentinel_market.utils.memory import free_memory
 from sentinel_market.utils.settings import environment_without_settings
 from sentinel_market.utils.startup import end_startup, speed_up_imports, with_deterministic_settings
@@ -105,7 +105,8 @@ def call_all(
     try:
         for connection in sockets:
             _send(connection, (function, args))
-        while waiting := [connection for connection in sockets if connection not in results]:
+        while len(results) < len(sockets):
+            waiting = [connection for connection in sockets if connection not in results]
             if stopping is not None and stopping.is_set():
                 raise StoppedError("the program is stopping")
             if time.monotonic() > deadline:
@@ -152,6 +153,29 @@ def load_model_libraries() -> None:
         import_module(name)
     # peft would build this table of transformers with the first adapter.
     import_module("transformers.conversion_mapping").get_checkpoint_conversion_mapping("llama")
+
+
+def fork_launcher() -> None:
+    """Fork the launcher from this process, so that it need not import the libraries again.
+
+    This process must have a single thread, must not have computed or read a secret, and must have imported torch in the
+    environment of `with_deterministic_settings`.
+    """
+    global _launcher  # noqa: PLW0603 (a process has one launcher)
+    _launcher = ForkedServer()
+
+
+def share_imports_with_launcher(module: str) -> None:
+    """Import torch and `module` once for this process and its children. Call it before reading any secret.
+
+    If a fork is not safe, this does nothing, and the launcher starts later as a new interpreter.
+    """
+    may_have_computed = "torch" in sys.modules
+    has_settings = with_deterministic_settings(os.environ) == dict(os.environ)
+    can_fork = psutil.LINUX and threading.active_count() == 1
+    if can_fork and has_settings and not may_have_computed:
+        _preload(builds_models=True, modules=[module])
+        fork_launcher()
 
 
 def _fork_child(preload: Callable[[], None]) -> socket.socket:
@@ -253,7 +277,8 @@ def _read(connection: socket.socket, size: int) -> bytearray:
     data = bytearray(size)
     missing = memoryview(data)
     while missing:
-        if not (count := connection.recv_into(missing)):
+        count = connection.recv_into(missing)
+        if count == 0:
             raise EOFError
         missing = missing[count:]
     return data

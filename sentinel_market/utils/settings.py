@@ -76,8 +76,11 @@ class PasswordSource:
         """Return the password, or None if it has to be asked for."""
         if self.value is not None:
             return self.value
-        file = self.file or self.default_file
-        if file is None or (self.file is None and not file.exists()):
+        if self.file is not None:
+            file = self.file
+        elif self.default_file is not None and self.default_file.exists():
+            file = self.default_file
+        else:
             return None
         try:
             lines = decode_text(file.read_bytes()).splitlines()
@@ -97,8 +100,8 @@ class Settings:
     Attributes:
         home: The folder with the keys, the transaction journals and, by default, the network file.
         network_file: The JSON file that describes the network: its chain, its contracts and its coordinator.
-        rpc: The URLs of the chain's RPC endpoints. If there are none, those of the network file are used.
-        coordinator: The URL of the server that stores the jobs' data, or None for that of the network file.
+        rpc: The URLs of the chain's RPC endpoints. If there are none, the network file gives them.
+        coordinator: The URL of the server that stores the jobs' data, or None to use the network file.
         confirmations: How many blocks must follow a transaction before it counts, or None for the network's value.
         debug: Whether to show the traceback of a user error.
     """
@@ -166,7 +169,8 @@ def load_settings(environ: Mapping[str, str] | None = None) -> Settings:
     """
     if environ is None:
         environ = {**_hidden, **os.environ}
-    if problems := list(_find_problems(environ)):
+    problems = list(_find_problems(environ))
+    if problems:
         raise ConfigError("; ".join(problems))
     home = _read_home(environ)
     confirmations = environ.get("SENTINEL_CONFIRMATIONS")

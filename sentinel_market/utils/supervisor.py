@@ -22,6 +22,7 @@ from sentinel_market.utils.text import escape_controls
 
 log = logging.getLogger(__name__)
 
+_TAIL_BYTES: Final = 1 << 20
 _MAX_RESTART_SECONDS: Final = 60.0
 """The pause before a restart doubles up to this. It is reset for a program that has run longer than this."""
 
@@ -86,7 +87,7 @@ class Supervisor:
             self._children[name] = _Child(program, pid=status.recv(), status=status)
 
     def restart(self, name: str) -> None:
-        """Run the program of a child that has ended again."""
+        """Restart a child that has ended."""
         self.start(name, self._children[name].program)
 
     def pids(self) -> dict[str, int]:
@@ -113,7 +114,7 @@ class Supervisor:
                 time.sleep(0.05)
 
     def restart_ended(self) -> None:
-        """Start the children again that have ended, after a pause that grows while they keep ending."""
+        """Restart the children that have ended, after a pause that grows while they keep ending."""
         now = time.monotonic()
         for name, child in list(self._children.items()):
             if child.restart_at is not None:
@@ -156,8 +157,11 @@ def _exec(program: Program, _connection: socket.socket) -> None:
 
 def read_tail(log_file: Path, num_lines: int) -> list[str]:
     """Return the last lines of a log that are not empty, in a form that is safe to print."""
-    text = log_file.read_text(encoding="utf-8", errors="replace").replace("\0", "") if log_file.exists() else ""
-    return [escape_controls(line) for line in text.splitlines() if line.strip()][-num_lines:]
+    if not log_file.exists():
+        return []
+    text = log_file.read_bytes()[-_TAIL_BYTES:].decode(errors="replace").replace("\0", "")
+    lines = [line for line in text.splitlines() if line.strip()]
+    return [escape_controls(line) for line in lines[-num_lines:]]
 
 
 def describe_log(log_file: Path) -> str:

@@ -34,7 +34,7 @@ def format_gigabytes(size: float) -> str:
 
 
 def format_speed(flops: float) -> str:
-    """Return a speed in TFLOP/s, or in GFLOP/s if it is below ten of those."""
+    """Return a speed in TFLOP/s, or in GFLOP/s below 10 TFLOP/s."""
     return f"{flops / 1e12:,.0f} TFLOP/s" if flops >= 1e13 else f"{flops / 1e9:,.0f} GFLOP/s"
 
 

@@ -35,8 +35,9 @@ def wait_until(condition: Callable[[], object]) -> None:
 
 
 def find_program(shared: SharedNetwork, name: str) -> psutil.Process:
-    """Return the newest process that runs a program."""
-    return [process for process in shared.processes() if f" run {name}" in " ".join(process.cmdline())][-1]
+    """Return the newest process that runs a program. Its forks have the same command line, and are left out."""
+    matches = [process for process in shared.processes() if f" run {name}" in " ".join(process.cmdline())]
+    return [process for process in matches if process.parent() not in matches][-1]
 
 
 def assert_private(shared: SharedNetwork) -> None:

@@ -7,12 +7,12 @@ from dataclasses import dataclass
 
 from sentinel_market.network.manifest import Manifest
 from sentinel_market.node.job_process import native_class
+from sentinel_market.node.measurement import measure_devices
 from sentinel_market.protocol.listing import ListedRole, Listing
 from sentinel_market.train.compute.classes import portable_class
 from sentinel_market.train.compute.device import Devices
 from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.train.engine.self_test import run_self_test
-from sentinel_market.train.planning.speed import measure_native_flops, measure_portable_flops
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import format_speed
 
@@ -33,11 +33,12 @@ class OfferedClasses:
 def measure_classes(devices: Devices) -> OfferedClasses:
     """Run the self-test, and benchmark each class. That needs neither a key nor stake. Raises ConfigError."""
     native = native_class(devices)
-    speeds = {native: measure_native_flops(devices, native.default_precision)}
+    hardware = measure_devices(devices)
+    speeds = {native: hardware.flops(native.default_precision)}
     if devices.count > 1:
         return OfferedClasses(speeds=speeds, portable_status="not offered, because it needs --num-devices 1")
-    if flops := measure_portable_flops(devices.name):
-        speeds[portable_class()] = flops
+    if hardware.portable_flops:
+        speeds[portable_class()] = hardware.portable_flops
     return OfferedClasses(speeds=speeds, portable_status=run_self_test(devices.name).describe())
 
 
@@ -51,7 +52,7 @@ def describe_classes(
     """
     fields = []
     for compute_class, flops in offered.speeds.items():
-        count = sum(compute_class in listing.machine.classes for listing in verifiers)
+        count = len([listing for listing in verifiers if compute_class in listing.machine.classes])
         text = f"{compute_class}: {format_speed(flops)}. {count} of {len(verifiers)} verifiers online serve it"
         if role == "worker" and count:
             text += ", and a false step is " + ("slashed" if network.slashes_in(compute_class) else "not slashed")

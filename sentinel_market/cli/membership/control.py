@@ -49,9 +49,11 @@ def read_program(settings: Settings, name: str) -> Program:
     pid = Keystore(settings.keys_dir).find_user(name)
     options = None if pid is None else _read_options(settings, name)
     switch = PauseSwitch.of(settings, name)
-    state: ProgramState = "stopped" if pid is None else "running"
-    if switch.is_paused:
-        state = "paused" if pid is None or switch.is_idle else "pausing"
+    state: ProgramState = "running"
+    if pid is None:
+        state = "paused" if switch.is_paused else "stopped"
+    elif switch.is_paused:
+        state = "paused" if switch.is_idle else "pausing"
     elif options is not None and not options.working_hours.is_open(local_time()):
         state = "off hours"
     return Program(state=state, pid=pid, options=options)

@@ -6,6 +6,7 @@
 
 from __future__ import annotations
 
+import threading
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -155,17 +156,19 @@ def describe_admission(chain: ChainClient, account: str) -> str | None:
 
 def serve_role(participant: Participant, options: RoleOptions, policy: JobPolicy | None = None) -> None:
     """Serve job after job, until `participant.stopping` is set. Without a policy, the machine is measured first."""
+    from sentinel_market.node.background_compiler import BACKGROUND_COMPILER
+    from verifier.service import serve as serve_as_verifier
+    from verifier.service import wait_for_admission
+    from worker.service import WorkerOptions, serve
+
+    end_startup()
+    # The coordinator lets a verifier measure its link only when it is admitted.
+    if options.role == "verifier" and not wait_for_admission(participant):
+        return
+    policy = policy or measure_job_policy(participant, options)
+    if policy.machine is not None and policy.machine.portable_flops:
+        threading.Thread(target=BACKGROUND_COMPILER.run, args=[options.device], name="compiler", daemon=True).start()
     if options.role == "verifier":
-        from verifier.service import serve as serve_as_verifier
-        from verifier.service import wait_for_admission
-
-        end_startup()
-        # The coordinator lets a verifier measure its link only when it is admitted.
-        if wait_for_admission(participant):
-            serve_as_verifier(participant, policy or measure_job_policy(participant, options))
+        serve_as_verifier(participant, policy)
     else:
-        from worker.service import WorkerOptions, serve
-
-        end_startup()
-        policy = policy or measure_job_policy(participant, options)
         serve(participant, WorkerOptions(job=options.job, slot=options.slot, policy=policy))

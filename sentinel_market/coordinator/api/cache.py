@@ -9,11 +9,11 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, NamedTuple
 
+from cachetools import LRUCache
 from fastapi import HTTPException, Response
 from fastapi.responses import PlainTextResponse
 from pydantic_core import to_json
@@ -42,7 +42,7 @@ class ViewCache:
 
     def __init__(self, max_age: float) -> None:
         self._max_age = max_age
-        self._responses: OrderedDict[Hashable, _CachedResponse] = OrderedDict()
+        self._responses: LRUCache[Hashable, _CachedResponse] = LRUCache(_MAX_ENTRIES)
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="page")
         self._build_lock = asyncio.Lock()
         # The budget is a token bucket. It is stored as the monotonic time at which it will be full again.
@@ -79,9 +79,6 @@ class ViewCache:
             self._budget_full_at = max(started_at, self._budget_full_at) + build_seconds / TIME_SHARE
         cached = _CachedResponse(response, built_at=time.monotonic())
         self._responses[key] = cached
-        self._responses.move_to_end(key)
-        if len(self._responses) > _MAX_ENTRIES:
-            self._responses.popitem(last=False)
         return cached
 
 

@@ -10,11 +10,12 @@ import asyncio
 import logging
 import math
 import time
-from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar, cast
+
+from cachetools import LRUCache
 
 from sentinel_market.coordinator.services.watcher import ChainWatcher
 from sentinel_market.network.chain.client import ChainClient
@@ -59,14 +60,7 @@ class _CachePartition:
     """An LRU cache with its own threads. Accounts have a separate one, so invented accounts never slow a job down."""
 
     threads: ThreadPoolExecutor
-    entries: OrderedDict[Hashable, _CacheEntry] = field(default_factory=OrderedDict)
-
-    def get_entry(self, key: Hashable) -> _CacheEntry:
-        entry = self.entries.setdefault(key, _CacheEntry())
-        self.entries.move_to_end(key)
-        if len(self.entries) > _MAX_ENTRIES:
-            self.entries.popitem(last=False)
-        return entry
+    entries: LRUCache[Hashable, _CacheEntry] = field(default_factory=lambda: LRUCache(_MAX_ENTRIES))
 
 
 class ChainCache:
@@ -166,7 +160,7 @@ class ChainCache:
     ) -> T:
         """Return a value that is at most `max_age` old. If the chain fails or is slow, fall back to a stale one."""
         partition = partition or self._jobs
-        entry = partition.get_entry(key)
+        entry = partition.entries.setdefault(key, _CacheEntry())
         now = time.monotonic()
         oldest_usable = now - (self.block_seconds if max_age is None else max_age)
         has_fallback = max_age != FRESH and entry.read_at >= oldest_usable - _OUTAGE_SECONDS

@@ -73,7 +73,7 @@ class FeedService:
         self._blobs = blobs
         self._watcher = watcher
         self._heads: defaultdict[str, _FeedHead] = defaultdict(_FeedHead)
-        self._recent: RecentCache[NewMessage] = RecentCache(_RECENT_BYTES)
+        self._recent = RecentCache(_RECENT_BYTES, _count_content_bytes)
         self._reported_jobs: asyncio.Future[list[str]] | None = None
         self._is_stopping = False
 
@@ -117,7 +117,7 @@ class FeedService:
         """Cache a committed message, and wake its readers. Duplicates and reordering are harmless."""
         key = (message.job, message.position)
         if self._recent.get(key) is None:
-            self._recent.put(key, message, size=0 if message.content is None else len(message.content[0]))
+            self._recent.put(key, message)
         head = self._heads[message.job]
         head.end = max(head.end, message.position)
         head.wake(None, message.topic)
@@ -202,10 +202,14 @@ class FeedService:
         """Invalidate the cached feeds, so that all readers query the database again."""
         self.wake()
         self._heads.clear()
-        self._recent = RecentCache(_RECENT_BYTES)
+        self._recent = RecentCache(_RECENT_BYTES, _count_content_bytes)
         self._reported_jobs = None
 
     def end_long_polls(self) -> None:
         """Answer all long polls now, so that the server can stop."""
         self._is_stopping = True
         self.wake()
+
+
+def _count_content_bytes(message: NewMessage) -> int:
+    return 0 if message.content is None else len(message.content[0])

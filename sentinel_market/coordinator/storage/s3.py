@@ -67,7 +67,7 @@ class S3BlobStore(BlobStore):
         self._bucket = match[1]
         self._prefix = "".join(f"{folder}/" for folder in (match[2] or "").split("/") if folder)
         self._directory = directory
-        self._recent: RecentCache[bytes] = RecentCache(_RECENT_BYTES)
+        self._recent: RecentCache[bytes] = RecentCache(_RECENT_BYTES, len)
         try:
             self._client = boto3.Session().client("s3", config=_CONFIG)
         except (BotoCoreError, ValueError):
@@ -85,7 +85,7 @@ class S3BlobStore(BlobStore):
         """Begin to write a blob. The caller must close the writer."""
 
         def keep(data: bytes) -> None:
-            self._recent.put((job_id, digest), data, size=len(data))
+            self._recent.put((job_id, digest), data)
 
         return _SpooledWriter(self._client, self._locate_blob(job_id, digest), self._directory, keep=keep)
 

@@ -81,7 +81,7 @@ class ChainClient:
             plan: Each transaction is added to it before it is sent.
 
         Raises:
-            ChainMismatchError: The chain does not answer, or is not that of the network file. Nothing was written.
+            ChainMismatchError: The chain does not answer, or does not match the network file. Nothing was written.
         """
         provider = FallbackProvider(network.rpc, certificates=network.pinned_endpoints, retry_seconds=RETRY_SECONDS)
         reader = ChainReader(provider, network.contracts)
@@ -116,7 +116,8 @@ class ChainClient:
     def waiting_at_most(self, seconds: float) -> Iterator[None]:
         """Within the block, retry a failed read only for this long."""
         provider = self.reader.provider
-        usual, provider.retry_seconds = provider.retry_seconds, min(provider.retry_seconds, seconds)
+        usual = provider.retry_seconds
+        provider.retry_seconds = min(usual, seconds)
         try:
             yield
         finally:

@@ -37,11 +37,18 @@ class Court(ContractClient):
         """Return the slashes of a job, oldest first. Each earlier lease of a slot takes one request."""
         market = self._reader.get_contract("Market").functions
         slashed = []
-        for newest in (slot.newest for slot in job.slots if slot.newest is not None):
-            earlier = [LeaseId(newest.id.slot, number) for number in range(1, newest.id.lease)]
-            for accused in [*earlier, newest.id] if newest.slashed else earlier:
+        for slot in job.slots:
+            if slot.newest is None:
+                continue
+            # The job shows only whether each slot's newest lease is slashed, so all earlier leases must be read.
+            newest = slot.newest.id
+            candidates = [LeaseId(newest.slot, number) for number in range(1, newest.lease)]
+            if slot.newest.slashed:
+                candidates.append(newest)
+            for accused in candidates:
                 call = market.getLease(bytes.fromhex(job.id), asdict(accused))
-                if block := self._reader.call(call, block=job.block)["slashedBlock"]:
+                block = self._reader.call(call, block=job.block)["slashedBlock"]
+                if block:
                     slashed.append((block, accused))
         retry = self._reader.provider.retry
         return [retry(self._fetch_slash, job, accused, block) for block, accused in sorted(slashed)]

@@ -90,7 +90,7 @@ class Journal:
                 self._db.execute("PRAGMA journal_mode=WAL")
                 self._db.execute("PRAGMA synchronous=FULL")
                 self._db.executescript(_SCHEMA)
-                self.list_unfinished()  # SQLite finds a damaged page only when it reads it, so read them now.
+                self.list_unfinished()  # SQLite finds a damaged page only when it reads it, so read the table now.
         except sqlite3.Error as error:
             raise sqlite_os_error(error, path) or ConfigError(
                 f"the journal of transactions {path} is damaged ({error}). Move it away, check the account with "
@@ -109,11 +109,12 @@ class Journal:
     @contextmanager
     def exclusive(self) -> Iterator[None]:
         """Lock the journal across threads and processes, since a command may run beside a worker with the same key."""
-        with self._thread_lock, nullcontext() if self.path == _MEMORY else lock_file(self.path.with_suffix(".lock")):
+        process_lock = nullcontext() if self.path == _MEMORY else lock_file(self.path.with_suffix(".lock"))
+        with self._thread_lock, process_lock:
             yield
 
     def prepare(self, entry: JournalEntry, *, unacknowledged: bool = False) -> None:
-        """Record a signed transaction. One that the node refused may be signed and recorded again."""
+        """Record a signed transaction. After the node has refused a transaction, it may be recorded again."""
         with self._writing():
             if unacknowledged:
                 self._db.execute("REPLACE INTO unacknowledged VALUES (?)", (entry.hash,))
@@ -147,7 +148,8 @@ class Journal:
 
     def list_versions(self, original: str) -> list[str]:
         """Return the hashes under which a transaction may be mined."""
-        return [original, *(row[0] for row in self._query("SELECT hash FROM replacement WHERE original = ?", original))]
+        replacements = self._query("SELECT hash FROM replacement WHERE original = ?", original)
+        return [original, *(row[0] for row in replacements)]
 
     def find_unacknowledged(self, target: str, data: bytes) -> JournalEntry | None:
         """Return the unacknowledged transaction with this target and calldata, unless it has failed."""

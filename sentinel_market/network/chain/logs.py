@@ -56,7 +56,8 @@ class LogReader:
         """Decode the logs of our contracts, and skip all others."""
         decoded = []
         for log in logs:
-            if log["topics"] and (name := self._names.get(log["address"].lower())):
+            name = self._names.get(log["address"].lower())
+            if name is not None and log["topics"]:
                 topic = log["topics"][0].to_0x_hex()
                 events: Any = load_contract(name, self._addresses[name]).events
                 decoded += [self._decode_log(event, log) for event in events if event.topic == topic]

@@ -30,7 +30,7 @@ class Market(ContractClient):
     def __init__(self, reader: ChainReader, transactor: Transactor, domain: Domain) -> None:
         super().__init__(reader, transactor)
         self._domain = domain
-        # The newest record that was read last: its digest and its block, and the result of `_fetch_record`.
+        # A cache of one entry for a job's newest record: (digest, block), and the result of `_fetch_record`.
         self._newest: tuple[tuple[str, int], tuple[RoundRecord, int]] | None = None
 
     def get_job(self, job_id: str, *, block: int | None = None) -> Job:
@@ -72,13 +72,13 @@ class Market(ContractClient):
         return [decode_lease(struct) for struct in structs]
 
     def newest_record(self, job: Job) -> RoundRecord | None:
-        """Return the job's newest record, or None before the first. The last one that was read is cached."""
+        """Return the job's newest record, or None if it has no record yet. A repeated call needs no request."""
         return next(self.iter_records(job), None)
 
     def list_records(self, job: Job, after: str = "") -> list[RoundRecord]:
         """Return the records that follow the one with the digest `after`, oldest first. Each takes one request.
 
-        If the job has no such record, all are returned. The parent of the first one is then the job's id.
+        If the job has no such record, all are returned. The parent of the first record is then the job's id.
         """
         return list(self.iter_records(job, after))[::-1]
 
@@ -91,9 +91,9 @@ class Market(ContractClient):
             digest = record.parent
 
     def list_record_times(self, job: Job) -> list[int]:
-        """Return the block times of the records since the newest one that paid steps, including it, oldest first.
+        """Return the block time of the job's last progress, and then the times of all later records.
 
-        Before the first paid step, they begin with the acceptance, and before that with the job's posting.
+        The last progress is the newest record that paid steps. Until then, it is the job's acceptance or its posting.
         """
         digest, blocks = job.newest_record, [job.newest_record_block]
         while digest != job.id and len(blocks) < MAX_RECORD_TIMES:
@@ -162,7 +162,8 @@ class Market(ContractClient):
 
     def _fetch_record(self, job: Job, digest: str, block: int) -> tuple[RoundRecord, int]:
         """Return a record and the block of its parent. The node cannot forge it, because the digest is recomputed."""
-        if (cached := self._newest) is not None and cached[0] == (digest, block):
+        cached = self._newest
+        if cached is not None and cached[0] == (digest, block):
             return cached[1]
         fetched = self._reader.provider.retry(self._fetch_record_once, job, digest, block)
         if digest == job.newest_record:

@@ -56,7 +56,7 @@ class ChainReader:
     def resolve_block(self, block: int | None) -> int:
         """Return `block`, or the number of the newest block for None.
 
-        Reads name a number, because a node that lags refuses it. For "latest" it would answer with an old state.
+        Reads name their block, so that a lagging node refuses them. For "latest", it would return stale state.
         """
         return self.block_number() if block is None else block
 

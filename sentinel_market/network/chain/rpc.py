@@ -81,7 +81,8 @@ class _Endpoint:
         target = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
         self._path = quote(target, safe=string.punctuation)
         self._headers = {"Content-Type": "application/json", "Accept-Encoding": "gzip", "User-Agent": "sentinel"}
-        if login := parts.netloc.rpartition("@")[0]:
+        login = parts.netloc.rpartition("@")[0]
+        if login:
             self._headers["Authorization"] = f"Basic {b64encode(unquote_to_bytes(login)).decode()}"
         origin = f"{parts.scheme}://{host_and_port(parts).encode('idna').decode()}"
         tls = None if certificate is None else client_context(certificate)
@@ -100,7 +101,8 @@ class _Endpoint:
         content = response.body or b""
         if content.startswith(_GZIP_MAGIC):  # wbits=31 selects gzip, and the limit stops a decompression bomb.
             content = zlib.decompressobj(wbits=31).decompress(content, MAX_ANSWER_BYTES + 1)
-        if len(content) > MAX_ANSWER_BYTES or (response.body is None and response.status == 200):
+        was_cut_off = response.body is None and response.status == 200
+        if was_cut_off or len(content) > MAX_ANSWER_BYTES:
             raise BadAnswerError(f"the response exceeds {MAX_ANSWER_BYTES:,} bytes")
         return response.status, content
 
@@ -247,7 +249,7 @@ class FallbackProvider(JSONBaseProvider):
         self._endpoints = {}
 
     def make_request(self, method: RPCEndpoint, params: Any) -> RPCResponse:
-        """Send a request for web3.py. Errors are raised as in `request`, so web3.py never parses an untrusted one."""
+        """Send a request for web3.py. It raises as `request` does, so web3.py never parses a node's error."""
         if method == "eth_estimateGas":  # web3.py adds "latest", but a node's own default may be the pending block.
             params = params[:1]
         return {"jsonrpc": "2.0", "id": 1, "result": self.request(method, *params)}
@@ -273,8 +275,8 @@ class FallbackProvider(JSONBaseProvider):
                     result = None if refusal else validate_result(method, params, answer.get("result"))
                 except (*NETWORK_ERRORS, ValueError, zlib.error, RecursionError) as error:
                     failures[host_of(url) + describe_route(url)] = _describe_failure(error)
-                    is_timeout = isinstance(error, httpcore.TimeoutException)
-                    self._node_is_listening |= is_timeout and not isinstance(error, httpcore.ConnectTimeout)
+                    if isinstance(error, httpcore.TimeoutException) and not isinstance(error, httpcore.ConnectTimeout):
+                        self._node_is_listening = True  # The node has accepted the connection, and is only slow.
                     continue
                 self._local.endpoint = endpoint
                 if offset:
@@ -315,7 +317,8 @@ class FallbackProvider(JSONBaseProvider):
         self._genesis = genesis
 
     def _post(self, url: str, body: bytes) -> dict[str, Any]:
-        if (endpoint := self._endpoints.get(url)) is None:
+        endpoint = self._endpoints.get(url)
+        if endpoint is None:
             endpoint = _Endpoint(url, certificate=self._certificates.get(url), timeout=self._timeout)
             self._endpoints[url] = endpoint
         status, content = endpoint.post(body)
@@ -328,7 +331,8 @@ class FallbackProvider(JSONBaseProvider):
             answer = None
         if not isinstance(answer, dict) or not answer.keys() & {"result", "error"}:
             raise BadAnswerError(f"HTTP status {status}, without a JSON-RPC response")
-        self._node_is_listening |= status < 400
+        if status < 400:
+            self._node_is_listening = True
         return answer
 
 
@@ -356,7 +360,8 @@ def _parse_error(method: str, error: Any, url: str) -> RevertError | RpcError | 
         data = data.get("data")
     has_revert_data = isinstance(data, str) and _HEX_DATA.fullmatch(data) is not None
     # Nodes mark a revert in different ways: with its data, with the error code 3, or only in the text.
-    if method in _METHODS_THAT_REVERT and (has_revert_data or code == 3 or "revert" in message.lower()):
+    is_marked_as_revert = has_revert_data or code == 3 or "revert" in message.lower()
+    if method in _METHODS_THAT_REVERT and is_marked_as_revert:
         return RevertError(bytes.fromhex(data[2:]) if has_revert_data else b"", message)
     if not isinstance(code, int):
         raise BadAnswerError(f"{escape_controls(str(code or 'error')[:40])}: {message[:120]}")

@@ -21,7 +21,7 @@ def gas_reserve(chain: ChainClient) -> int:
 
 
 def choose_hot_key_limit(account: Account, amount: int) -> int:
-    """Return the hot key's limit after a deposit. It covers the whole stake, unless the owner has set a lower one."""
+    """Return the hot key's limit after a deposit. That is the whole stake, unless the owner has lowered the limit."""
     if account.hot_key is not None and account.hot_key_limit < account.stake:
         return account.hot_key_limit
     return max(account.hot_key_limit, account.stake + amount)
@@ -40,8 +40,8 @@ def deposit_stake(chain: ChainClient, amount: int, *, hot_key: str, limit: int |
     account = chain.vault.get_account(chain.address)
     if account.hot_key not in (None, hot_key):
         raise ConfigError(
-            f"the account's hot key is {account.hot_key}, and this machine has {hot_key}; import the present key "
-            "with `sentinel key import`, or make another with `sentinel key rotate`"
+            f"the account's hot key is {account.hot_key}, and this machine has {hot_key}; restore the current key "
+            "from a backup, or make another with `sentinel key rotate`"
         )
     # If an interrupted command has sent the deposit already, it must not raise the limit a second time.
     was_sent = amount > 0 and chain.vault.approve_deposit(amount)

@@ -41,7 +41,7 @@ def decode_lease(struct: Struct) -> Lease:
 def decode_job(result: Struct, *, job_id: str, block: int, time: int) -> Job:
     """Decode the result of `Market.getJob`. `block` is the block that was read, and `time` is its timestamp."""
     terms = _decode(Terms, result["terms"])
-    if not 0 < len(result["slots"]) == terms.stages * terms.replicas:
+    if not result["slots"] or len(result["slots"]) != terms.stages * terms.replicas:
         raise ChainUnavailableError("the RPC node describes a job whose slots do not fit its terms")
     slots = tuple(_decode_slot(slot) for slot in result["slots"])
     return _decode(Job, result["job"], id=job_id, terms=terms, slots=slots, block=block, time=time)

@@ -35,15 +35,16 @@ def list_newest_jobs(chain: ChainClient, limit: int) -> list[Job]:
 def find_funded_jobs(chain: ChainClient, submitter: str) -> Iterator[Job]:
     """Yield the recent jobs of a submitter, newest first, except those that were closed without a paid step."""
     for job in _iterate_newest_jobs(chain, _RECENT_JOBS):
-        if job.submitter == submitter and (job.recorded_steps or not job.is_closed):
+        was_abandoned = job.is_closed and not job.recorded_steps
+        if job.submitter == submitter and not was_abandoned:
             yield job
 
 
 def get_job_state(job: Job) -> JobState:
     """Return a job's lifecycle state.
 
-    A job is `done` when all steps are paid. Before that, an open job is `running` if it has a worker, or else
-    `waiting`, for its acceptance or for workers. A closed job is `closing` in its grace period, and `ended` after it.
+    A job is `done` when all steps are paid. Before that, an open job is `running` if it has a worker, and
+    `waiting` otherwise. A closed job is `closing` in its grace period, and `ended` after it.
     """
     if job.recorded_steps == job.terms.steps:
         return "done"
@@ -53,7 +54,7 @@ def get_job_state(job: Job) -> JobState:
 
 
 def is_over(job: Job) -> bool:
-    """Return whether a job takes no more records. One that nobody has claimed has no grace period."""
+    """Return whether a job takes no more records. A job that no worker has claimed has no grace period."""
     return job.has_ended or (job.is_closed and not job.claimed)
 
 

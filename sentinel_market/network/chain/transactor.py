@@ -174,7 +174,7 @@ class Transactor:
             return TransactionReceipt()
         with self.journal.exclusive():
             entry = self._find_earlier_attempt(call, once=once)
-            self._resend_unfinished()  # A later nonce would be stuck behind a lost one.
+            self._resend_unfinished()  # If the node has lost a transaction, all later nonces are stuck.
             if entry is None:
                 entry = self._sign_new_transaction(call)
                 self.journal.prepare(entry, unacknowledged=once)
@@ -272,17 +272,18 @@ class Transactor:
         """Update the state of each transaction from its receipt, and reopen those that a reorganization undid.
 
         Returns:
-            The entries that were unfinished and are not lost. Those that turn out to be mined are included, because
-            their caller has not seen a receipt, and may be repeating its call now.
+            The entries that were pending before this update, except the dropped ones. An entry that has just been
+            mined is included, because its caller has not seen the receipt, and may be repeating the call now.
         """
-        # If the chain does not count the nonce of a mined entry as used, a reorganization may have undone the entry.
+        # These entries were mined, but their nonces are unused again. A reorganization may have undone them.
         for entry in self.journal.list_mined(self._read_mined_nonce()):
             if self._find_receipt(entry) is None:
                 log.warning("transaction %s (%s) was undone by a reorganization", entry.hash, entry.intent)
                 self.journal.reopen(entry.hash)
         attempts = []
         for entry in self.journal.list_unfinished():
-            if (receipt := self._find_receipt(entry)) is not None:
+            receipt = self._find_receipt(entry)
+            if receipt is not None:
                 self._record_result(entry, receipt)
             elif entry.nonce < self._read_mined_nonce(POOL_LAG) and self._is_unknown_to_node(entry):
                 self.journal.finish(entry.hash, "dropped")
@@ -345,7 +346,8 @@ class Transactor:
             pass  # Hardhat mines a transaction that reverts, and also reports it here. It has a receipt.
         except ChainUnavailableError as error:
             # An RpcError is the node's own refusal. Any other error means that no usable answer has come.
-            if isinstance(error, RpcError) and _mentions(error, _INVALID_PHRASES) and self._is_unknown_to_node(entry):
+            is_invalid = isinstance(error, RpcError) and _mentions(error, _INVALID_PHRASES)
+            if is_invalid and self._is_unknown_to_node(entry):
                 # Dropping an older entry would leave a gap in the nonces, which blocks all later transactions.
                 has_highest_nonce = entry.nonce + 1 == self.journal.next_nonce(chain_nonce=0)
                 if has_highest_nonce:
@@ -377,8 +379,9 @@ class Transactor:
             if receipt is not None:  # The transaction is mined. Allow one more timeout for each confirmation.
                 timeout *= 2 + self._confirmations
             if waited >= timeout:
+                awaited = "confirmed" if receipt else "mined"
                 raise ChainUnavailableError(
-                    f"{entry.intent}: transaction {entry.hash} was not {'confirmed' if receipt else 'mined'} in "
+                    f"{entry.intent}: transaction {entry.hash} was not {awaited} in "
                     f"{timeout:.0f} s. Try again: it is in the journal, and will not be sent twice"
                 )
             if receipt is None and waited - resent_at >= RESEND_SECONDS:
@@ -416,7 +419,7 @@ class Transactor:
                 break
         return decode_revert(b"", intent=entry.intent, fallback=f"transaction {entry.hash} failed in block {block}")
 
-    def _explain_refusal(self, error: RpcError, intent: str) -> TransactionRejectedError | ChainUnavailableError:
+    def _explain_refusal(self, error: Exception, intent: str) -> TransactionRejectedError | ChainUnavailableError:
         if _mentions(error, _NO_FUNDS_PHRASES):
             return TransactionRejectedError(
                 "InsufficientGas",

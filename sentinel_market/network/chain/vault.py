@@ -51,7 +51,9 @@ class Account:
     @property
     def reservable_stake(self) -> int:
         """The free stake, capped by the remaining limit of the hot key."""
-        return 0 if self.banned else max(0, min(self.free_stake, self.hot_key_limit - self.reserved_stake))
+        if self.banned:
+            return 0
+        return max(0, min(self.free_stake, self.hot_key_limit - self.reserved_stake))
 
     def withdrawable(self, time: int) -> int:
         """Return the amount that can be withdrawn at this block time."""

@@ -120,17 +120,20 @@ class Bootstrapper:
                     self._send_gas(reader, _plan_top_ups(reader, identity))
 
     def _refill_faucet(self, reader: ChainClient) -> None:
-        file, cap, now = self._folder.faucet_file, self._options.parse_faucet_cap(), reader.head_time()
+        file = self._folder.faucet_file
+        cap = self._options.parse_faucet_cap()
+        now = reader.head_time()
         if not file.exists():
             write_atomically(file, FaucetKey(secret=secrets.token_hex(32)).to_bytes())
         last = FaucetKey.load(file)
         if cap != last.cap or now - last.refilled_at >= DAY_SECONDS:
             missing = cap - reader.gas_balance(last.key.address)
-            self._send_gas(reader, {last.key.address: missing} if missing > 0 else {})
+            if missing > 0:
+                self._send_gas(reader, {last.key.address: missing})
             write_atomically(file, FaucetKey(secret=last.secret, cap=cap, refilled_at=now).to_bytes())
 
     def _send_gas(self, reader: ChainClient, amounts: Mapping[str, int]) -> None:
-        """Send wei by address from the operator's account, which keeps some for its own transactions."""
+        """Send each address its amount of wei. The operator keeps enough gas for its own transactions."""
         if not amounts:
             return
         operator = self.identities[OPERATOR].account

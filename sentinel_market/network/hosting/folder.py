@@ -91,7 +91,7 @@ class NetworkFolder:
             raise ConfigError(f"{self.options_file} is damaged; restore it from a backup") from None
 
     def choose_password(self, settings: Settings) -> PasswordSource:
-        """Return the password of the keys: the folder's own, or else that of the settings, or else a new random one."""
+        """Return the keys' password, from the folder or the settings. If neither has it, write a random password."""
         file = self.path / "password"
         if file.exists():
             return PasswordSource(file=file)

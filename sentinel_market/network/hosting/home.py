@@ -6,11 +6,12 @@ While it runs, the home's network file points to it, so other commands use it.
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Final
@@ -22,15 +23,17 @@ from sentinel_market.utils.settings import Settings, child_environment
 READY_TEXT: Final = "The network is up"
 """`sentinel network up` prints this, and `start_detached` waits for it in the log."""
 _STOP_SECONDS: Final = 60
-_DETACH_SECONDS: Final = 1800
-"""The timeout of `start_detached`. A deployment on a real chain needs about ten transactions."""
+_LOG_LINE: Final = re.compile(r"^[0-9-]{10} [0-9:]{8} (.*)\n", re.MULTILINE)
 
 
-def start_detached(settings: Settings, options: Sequence[str], secrets: Mapping[str, str]) -> int:
+def start_detached(
+    settings: Settings, options: Sequence[str], secrets: Mapping[str, str], *, show_progress: Callable[[str], None]
+) -> int:
     """Run `sentinel network up` in the background, wait until the network is up, and return the process id.
 
     Args:
         secrets: Variables for its environment. On the command line, other users of the machine could read them.
+        show_progress: Is called with each message that the network logs until then.
     """
     log_file = settings.home / "logs" / "network.log"
     log_file.parent.mkdir(parents=True, exist_ok=True)
@@ -44,18 +47,18 @@ def start_detached(settings: Settings, options: Sequence[str], secrets: Mapping[
             env=child_environment() | dict(secrets),
             start_new_session=True,
         )
-    deadline = time.monotonic() + _DETACH_SECONDS
+    num_shown = 0
     while True:
         has_ended = process.poll() is not None
-        text = log_file.read_bytes()[start:].decode(errors="replace").strip()
+        text = log_file.read_bytes()[start:].decode(errors="replace")
+        for message in _LOG_LINE.findall(text)[num_shown:]:
+            show_progress(message)
+            num_shown += 1
         if has_ended:
             reason = f"\n{text}".rpartition("\nError: ")[2].strip()
             raise ConfigError(reason or f"the network did not start; see {log_file}")
         if READY_TEXT in text:
             return process.pid
-        if time.monotonic() > deadline:
-            process.terminate()
-            raise ConfigError(f"the network was not up in {_DETACH_SECONDS} s; see {log_file}")
         time.sleep(0.1)
 
 

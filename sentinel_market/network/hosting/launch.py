@@ -1,7 +1,7 @@
 """Run the network of `sentinel network up`: a chain, a coordinator, and by default two verifiers of the operator.
 
-The chain is that of `--rpc`, or else an Anvil test chain on this machine. The first start deploys the contracts.
-Later starts resume from the `NetworkFolder`. With a host, the coordinator has a public port with TLS. Without one, it
+The chain is either given with `--rpc`, or is a local Anvil test chain. The first start deploys the contracts.
+Later starts resume from the `NetworkFolder`. With a host, the coordinator has a public port with TLS. Otherwise it
 serves plain HTTP on loopback.
 """
 
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import secrets
 import socket
 import sys
@@ -44,8 +45,7 @@ from sentinel_market.utils.supervisor import Program, Supervisor, read_tail
 log = logging.getLogger(__name__)
 
 _TICK_SECONDS: Final = 0.25
-_START_SECONDS: Final = 300
-"""The startup timeout of each program."""
+_LOG_TIME: Final = re.compile(r"^[0-9-]{10} [0-9:]{8} ")
 _REFILL_SECONDS: Final = 60
 _TEST_CHAIN_WEI: Final = 10**27
 _FIRST_TEST_CHAIN_ID: Final = 7 * 10**9
@@ -69,7 +69,8 @@ class RunningNetwork:
     def run_forever(self) -> NoReturn:
         """Tick the test chain, restart the programs that exit, and rotate their logs, until Ctrl-C."""
         tasks: list[Callable[[], None]] = [self.supervisor.restart_ended, partial(rotate_logs, self.log_dir)]
-        tasks += [] if self.anvil is None else [self.anvil.tick]
+        if self.anvil is not None:
+            tasks.append(self.anvil.tick)
         warnings = {task: WarningLog(log) for task in tasks}
         while True:
             for task in tasks:
@@ -129,24 +130,25 @@ def run_network(settings: Settings, host: str | None, given: dict[str, Any]) -> 
 
         supervisor = stack.enter_context(closing(Supervisor(log_dir / "fork-server.log", _base_environment(folder))))
 
-        def start(name: str, words: Sequence[str], variables: Mapping[str, str], is_ready: Callable[[], bool]) -> None:
+        def start(name: str, words: Sequence[str], variables: Mapping[str, str]) -> None:
+            log.info("Starting %s ...", name)
             command = [sys.executable, "-P", "-u", "-m", "sentinel_market", "run", *words]
             program = Program(command=command, log=log_dir / f"{name}.log", environment=variables)
             supervisor.start(name, program)
             stack.callback(supervisor.stop, name)  # The verifiers stop before their coordinator does.
-            _wait_for_program(name, is_ready, supervisor=supervisor, anvil=anvil, log_file=program.log)
 
+        wait_for = partial(_wait_for_programs, supervisor=supervisor, anvil=anvil, log_dir=log_dir)
         domain = Domain(chain_id=network.chain_id, market=network.contracts["Market"], court=network.contracts["Court"])
         with CoordinatorClient(own_url, domain, certificate=certificate, timeout=5) as coordinator:
             words = ["coordinator", *_coordinator_arguments(folder, options, address, has_tls=has_tls)]
-            variables = _coordinator_variables(folder, options)
-            start("coordinator", words, variables, lambda: _list_online_verifiers(coordinator) is not None)
+            start("coordinator", words, _coordinator_variables(folder, options))
+            wait_for(["coordinator"], lambda _: _list_online_verifiers(coordinator) is not None)
             flags = [f"--private-for={account}" for account in options.private_for]
-            flags += ["--device", options.device] if options.device else []
-            variables = _password_variables(password)
-            for name, account in verifiers.items():
-                # Each measures the machine before it is online, and would measure half of it beside the other.
-                start(name, ["verifier", name, *flags], variables, partial(_is_online, coordinator, account))
+            if options.device:
+                flags += ["--device", options.device]
+            for name in verifiers:
+                start(name, ["verifier", name, *flags], _password_variables(password))
+            wait_for(list(verifiers), lambda name: _is_online(coordinator, verifiers[name]))
 
         write_atomically(folder.options_file, options.model_dump_json(indent=2))
         write_atomically(folder.join_line_file, network.join_line(url) + "\n")
@@ -154,12 +156,14 @@ def run_network(settings: Settings, host: str | None, given: dict[str, Any]) -> 
         yield RunningNetwork(supervisor, anvil, log_dir)
 
 
-def run_detached(settings: Settings, host: str | None, given: dict[str, Any]) -> int:
+def run_detached(
+    settings: Settings, host: str | None, given: dict[str, Any], *, show_progress: Callable[[str], None]
+) -> int:
     """Run `run_network` in the background, wait until the network is up, and return the process id."""
     arguments, variables = split_options(host, given)
     password = {"SENTINEL_PASSWORD": settings.password.value, "SENTINEL_PASSWORD_FILE": settings.password.file}
     variables |= {name: str(value) for name, value in password.items() if value}
-    return start_detached(settings, arguments, variables)
+    return start_detached(settings, arguments, variables, show_progress=show_progress)
 
 
 def split_options(host: str | None, given: dict[str, Any]) -> tuple[list[str], dict[str, str]]:
@@ -170,20 +174,31 @@ def split_options(host: str | None, given: dict[str, Any]) -> tuple[list[str], d
     return arguments, {name: value for name, value in variables.items() if value}
 
 
-def _wait_for_program(
-    name: str, is_ready: Callable[[], bool], *, supervisor: Supervisor, anvil: Anvil | None, log_file: Path
+def _wait_for_programs(
+    names: Sequence[str], is_ready: Callable[[str], bool], *, supervisor: Supervisor, anvil: Anvil | None, log_dir: Path
 ) -> None:
-    """Poll until `is_ready` is true. Raises ConfigError if the program ends, or if the wait takes too long."""
-    deadline = time.monotonic() + _START_SECONDS
-    while not is_ready():
+    """Poll until each program is ready. Raises ConfigError if a program ends.
+
+    A slow machine may need any time, so there is no limit. Each program's newest log line shows what it is doing.
+    """
+    last_lines = {name: read_tail(log_dir / f"{name}.log", 1) for name in names}
+    while last_lines:
+        time.sleep(_TICK_SECONDS)
         if anvil is not None:
             anvil.tick()
-        if supervisor.exit_code(name) is not None:
-            reason = "".join(read_tail(log_file, 1)).removeprefix("Error: ")
-            raise ConfigError(f"{name} did not start: {reason} (its log is {log_file})")
-        if time.monotonic() > deadline:
-            raise ConfigError(f"{name} was not ready in {_START_SECONDS} s; see {log_file}")
-        time.sleep(_TICK_SECONDS)
+        for name in list(last_lines):
+            log_file = log_dir / f"{name}.log"
+            has_ended = supervisor.exit_code(name) is not None
+            tail = read_tail(log_file, 1)
+            if has_ended:
+                reason = "".join(tail).removeprefix("Error: ")
+                raise ConfigError(f"{name} did not start: {reason} (its log is {log_file})")
+            if is_ready(name):
+                log.info("%s is ready.", name)
+                del last_lines[name]
+            elif tail != last_lines[name]:
+                log.info("%s: %s", name, _LOG_TIME.sub("", "".join(tail)))
+                last_lines[name] = tail
 
 
 def _listen_address(url: str, options: ShareOptions) -> str:
@@ -243,11 +258,12 @@ def _deploy_once(
     """
     if folder.coordinator_file.exists():
         return load_network(folder.coordinator_file)
+    log.info("Deploying the contracts ...")
     plan = TransactionPlan(None)
     network = replace(bootstrapper.deploy(plan), certificate=pin, faucet=options.token == TEST_TOKEN)
     if not options.rpc:
         network = replace(network, poll_seconds=_TEST_CHAIN_POLL_SECONDS)
-    # Only starting the programs tests the excluded options, so `run_network` stores those afterwards.
+    # The excluded options may still turn out to be wrong. `run_network` stores them once the programs have started.
     write_atomically(folder.options_file, options.model_dump_json(indent=2, exclude={"database", "blobs", "device"}))
     network.save(folder.coordinator_file)
     plan.acknowledge()
@@ -310,7 +326,7 @@ def _password_variables(password: PasswordSource) -> dict[str, str]:
 
 
 def _require_replaceable(settings: Settings) -> None:
-    """Raise ConfigError if the home uses a network that it does not run, and which it would forget."""
+    """Raise ConfigError if the home has joined another network, whose network file this start would replace."""
     file = settings.network_file
     if file.exists() and not NetworkFolder.in_home(settings).holds(load_network(file)):
         raise ConfigError(f"{file} is of another network; choose another SENTINEL_HOME for yours")

@@ -153,7 +153,7 @@ def resolve_options(given: dict[str, Any], stored: ShareOptions | None) -> Share
 
 
 def check_options(given: dict[str, Any], stored: ShareOptions | None, host: str | None) -> None:
-    """Raise ConfigError for each mistake that shows without the chain, which has the currency's decimals."""
+    """Raise ConfigError for a wrong option. This does not read the chain, so it assumes a currency with 18 decimals."""
     options = resolve_options(given, stored)
     contract_parameters(options, Currency("the network's currency", COIN.decimals), operator="")
     public_url(host or HOST, options)
@@ -195,8 +195,7 @@ def _require_same_network(options: ShareOptions, stored: ShareOptions) -> None:
         value = getattr(stored, name)
         if getattr(options, name) != value:
             if isinstance(value, tuple):
-                value = ", ".join(value) or None
-            value = "the operator's own" if value is None else value
+                value = ", ".join(value) or "the operator's own"
             raise ConfigError(f"{option_flag(name)} cannot change, and this network was made with {value}; {advice}")
 
 
@@ -212,7 +211,8 @@ def to_arguments(given: dict[str, Any]) -> list[str]:
         if value is True:
             arguments.append(option_flag(name))
         else:
-            arguments += [f"{option_flag(name)}={part}" for part in (value if isinstance(value, tuple) else (value,))]
+            parts = value if isinstance(value, tuple) else (value,)
+            arguments += [f"{option_flag(name)}={part}" for part in parts]
     return arguments
 
 
@@ -229,11 +229,9 @@ def public_url(host: str, options: ShareOptions) -> str:
     try:
         address = ipaddress.ip_address(name.removeprefix("[").removesuffix("]"))
         # For any host but 127.0.0.1, the coordinator listens on all interfaces, unless it is behind a proxy.
-        if (
-            (getattr(address, "ipv4_mapped", None) or address).is_loopback
-            and str(address) != HOST
-            and not options.behind_proxy
-        ):
+        is_loopback = (getattr(address, "ipv4_mapped", None) or address).is_loopback
+        listens_publicly = str(address) != HOST and not options.behind_proxy
+        if is_loopback and listens_publicly:
             raise ConfigError(f"--share {host!r} cannot be used; for a network of this machine alone, give {HOST}")
         is_valid = not address.is_unspecified and "%" not in name
         name = f"[{address}]" if address.version == 6 else str(address)

@@ -13,7 +13,7 @@ import json
 import os
 import re
 import secrets
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -84,10 +84,10 @@ class Keystore:
             name, self._read_address(self.path(name, "cold"), name), self._read_address(self.path(name, "hot"), name)
         )
 
-    def hot_keys(self, name: str) -> dict[str, Path]:
-        """Return the files of an identity's hot keys by their addresses. The present key comes before the retired."""
+    def hot_keys(self, name: str) -> list[str]:
+        """Return the addresses of an identity's current hot key and of its retired hot keys, in that order."""
         files = [self.path(name, "hot"), *sorted(self.directory.glob(f"{name}.hot-0x*.json"))]
-        return {self._read_address(file, name): file for file in files}
+        return [self._read_address(file, name) for file in files]
 
     def open_hot(self, name: str, password: str) -> SigningKey:
         """Decrypt the hot key, without locking it."""
@@ -112,7 +112,7 @@ class Keystore:
         return find_lock_holder(self._lock_path(name))
 
     def _lock_path(self, name: str) -> Path:
-        """A copy of the key under another name has the same lock."""
+        """Name the lock after the address, so that a copy of the key under another name shares the lock."""
         return self.directory / "locks" / f"{self.get(name).hot.lower()}.lock"
 
     @contextmanager
@@ -120,19 +120,6 @@ class Keystore:
         """Lock and decrypt the hot key for a program that runs with it."""
         with self.lock(name):
             yield self.open_hot(name, password)
-
-    def add_identity(self, name: str, keys: Sequence[bytes], password: str, *, light: bool = False) -> None:
-        """Encrypt and add the secrets of an identity: the cold, the hot and any retired key. Nothing is overwritten."""
-        cold, hot, *retired = keys
-        if cold == hot:
-            raise KeystoreError(f"the hot key of {name} would be its cold key; back up the identity again")
-        files = {self.path(name, "cold"): cold, self.path(name, "hot"): hot}
-        files |= {self.directory / f"{name}.hot-{SigningKey(key).address.lower()}.json": key for key in retired}
-        for file in files:
-            if file.exists():
-                raise KeystoreError(f"{file} already exists; choose another --name")
-        for file, secret in files.items():
-            write_atomically(file, json.dumps(encrypt_key(secret, password, light=light)))
 
     def next_hot(self, name: str, password: str, *, light: bool = False) -> SigningKey:
         """Return the key that will replace the hot key. It is made once, so an interrupted rotation reuses it."""
@@ -154,7 +141,7 @@ class Keystore:
     def _next_path(self, name: str) -> Path:
         return self.directory / f"{_require_name(name)}.hot-next.json"
 
-    def read_encrypted(self, file: Path, name: str) -> dict[str, Any]:
+    def _read_encrypted(self, file: Path, name: str) -> dict[str, Any]:
         """Return the content of a key file of the identity with this name."""
         try:
             content = json.loads(file.read_text(encoding="utf-8"))
@@ -173,20 +160,20 @@ class Keystore:
         return content
 
     def _read_address(self, file: Path, name: str) -> str:
-        return _parse_address(self.read_encrypted(file, name), file)
+        return _parse_address(self._read_encrypted(file, name), file)
 
     def _decrypt_file(self, file: Path, name: str, password: str) -> bytes:
-        return decrypt_key(self.read_encrypted(file, name), file, password)
+        return _decrypt_key(self._read_encrypted(file, name), file, password)
 
 
-def decrypt_key(content: dict[str, Any], file: Path, password: str, *, fix: str = _PASSWORD_FIX) -> bytes:
-    """Return the secret of an encrypted key. The KeystoreError names `file`, and for a wrong password the `fix`."""
+def _decrypt_key(content: dict[str, Any], file: Path, password: str) -> bytes:
+    """Return the secret of an encrypted key. Raises a KeystoreError that names `file`."""
     from eth_keyfile.keyfile import decode_keyfile_json
 
     try:
         secret = bytes(decode_keyfile_json(content, password.encode("utf-8")))
     except ValueError:  # The MAC does not match.
-        raise KeystoreError(f"wrong password for {file}; {fix}") from None
+        raise KeystoreError(f"wrong password for {file}; {_PASSWORD_FIX}") from None
     except (KeyError, TypeError, NotImplementedError) as error:
         raise KeystoreError(f"{file} is damaged ({error}); restore it from a backup") from None
     try:
@@ -198,16 +185,12 @@ def decrypt_key(content: dict[str, Any], file: Path, password: str, *, fix: str 
     return secret
 
 
-def encrypt_key(secret: bytes, password: str, *, light: bool = False) -> dict[str, Any]:
-    """Return the content of a key file."""
+def _write_new_key(file: Path, password: str, *, light: bool) -> None:
     from eth_keyfile.keyfile import create_keyfile_json
 
     iterations = SCRYPT_N_LIGHT if light else SCRYPT_N
-    return dict(create_keyfile_json(secret, password.encode("utf-8"), kdf="scrypt", iterations=iterations))
-
-
-def _write_new_key(file: Path, password: str, *, light: bool) -> None:
-    write_atomically(file, json.dumps(encrypt_key(_new_secret(), password, light=light)))
+    content = create_keyfile_json(_new_secret(), password.encode("utf-8"), kdf="scrypt", iterations=iterations)
+    write_atomically(file, json.dumps(content))
 
 
 def _parse_address(content: dict[str, Any], file: Path) -> str:

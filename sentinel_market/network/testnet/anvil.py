@@ -77,7 +77,7 @@ def compact_state(state: dict[str, Any]) -> dict[str, Any]:
 def _reserve_port() -> tuple[int, socket.socket]:
     """Return a free one of `BLOCKED_PORTS`, and a socket that reserves it until it is closed. Raises ConfigError.
 
-    The TCP port is unused while Anvil starts or restarts. So test chains on one machine hold its UDP twin as a lock.
+    The TCP port is unused while Anvil starts or restarts. So the UDP port of the same number serves as a lock.
     """
     for port in BLOCKED_PORTS:
         reservation = socket.socket(type=socket.SOCK_DGRAM)
@@ -107,7 +107,7 @@ class Anvil:
         self._log_file = log_file
         self._provider = FallbackProvider([self.node_url], timeout=_TIMEOUT_SECONDS, pauses=())
         self._http = HttpClient(self.node_url, timeout=_TIMEOUT_SECONDS)
-        self._lock = threading.RLock()  # It is held for each request, and from each change until that is saved.
+        self._lock = threading.RLock()  # It keeps requests from seeing a change that is not saved yet.
         self._child: ServerProcess | None = None
         self._save_failure = ""  # The message of the last save, if that has failed.
         self._loaded_height = 0  # The block number at the end of the last `start`.
@@ -135,10 +135,11 @@ class Anvil:
             # Anvil does not restore its clock. Set it to now, but never to a time before the newest block.
             newest = self._provider.w3.eth.get_block("latest")
             self._provider.request("evm_setTime", max(int(time.time()), newest["timestamp"]))
-            # Clients read the state of recent blocks, which a load loses. No time passes between the new ones.
+            # Clients read the state at recent blocks, but only the newest state is loaded. So mine some blocks at once.
             self._provider.request("anvil_mine", hex(2 * POOL_LAG), "0x0")
             self._loaded_height = self._provider.w3.eth.block_number
-        if (size := self._state_file.stat().st_size) > LARGE_STATE_BYTES:
+        size = self._state_file.stat().st_size
+        if size > LARGE_STATE_BYTES:
             log.warning(
                 "The test chain saves %.1f MB for each block, and gets slower. It is meant for trials: run a "
                 "long-lived network on a public testnet, with `--rpc URL --token test`.",
@@ -189,7 +190,7 @@ class Anvil:
             return answer
 
     def _mine_block(self) -> None:
-        """Mine a block. If the machine's clock was set back, the chain's time goes on, where Anvil's would crawl."""
+        """Mine a block. The chain's time keeps its pace even if the machine's clock is set back."""
         with self._saving():
             now, newest = time.monotonic(), self._provider.w3.eth.get_block("latest")["timestamp"]
             self._clock_offset = max(self._clock_offset, time.time() - now, newest - now)
@@ -197,7 +198,7 @@ class Anvil:
 
     @contextmanager
     def _saving(self) -> Iterator[None]:
-        """Keep clients waiting until the block's changes are saved. After any error, end the node and lose them."""
+        """Keep clients waiting until the changes in the `with` block are saved. An error ends the node unsaved."""
         with self._lock:
             self._save_failure = ""
             try:

@@ -1,7 +1,7 @@
 """The key from which the coordinator's faucet pays.
 
-`sentinel network up` fills it from the operator's account at most once a day. The coordinator has no other key, so that
-caps what the faucet can cost, whatever its clients or the coordinator do.
+`sentinel network up` fills it from the operator's account at most once a day. The coordinator has no other key, so the
+faucet can never cost more than this daily amount.
 """
 
 from __future__ import annotations

@@ -66,7 +66,7 @@ def parse_access_token(token: str, domain: Domain, *, now: float) -> AccessToken
     signed_at = int(match[2])
     if abs(now - signed_at) > TOKEN_SECONDS:
         raise MalformedError(
-            f"the access token is {abs(now - signed_at):.0f} s off the coordinator's time; synchronize your clock"
+            f"the access token is {abs(now - signed_at):.0f} s off the coordinator's time; one of the clocks is wrong"
         )
     signer = recover(_digest_token(domain, account, signed_at), bytes.fromhex(match[3]))
     return AccessToken(signer, account)

@@ -104,8 +104,12 @@ class FeedPage:
 
 @lru_cache(maxsize=1)
 def _warn_of_clock(offset: str) -> None:
-    """Log the offset of the clock, once for all clients of this process."""
-    log.warning("This machine's clock is %s the coordinator's, which is used instead; turn on NTP.", offset)
+    """Log the offset once for all clients of this process. The offset alone does not tell which clock is wrong."""
+    log.warning(
+        "The coordinator's clock is %s this machine's, and work goes on with the coordinator's time. If `date` shows "
+        "the right time here, tell the network's operator. Otherwise turn on NTP.",
+        offset,
+    )
 
 
 def parse_job_file(data: bytes, terms: Terms) -> JobSpec:
@@ -166,7 +170,7 @@ class CoordinatorClient:
         self._key = key
         self._account = account
         self._token = (0.0, "")  # The signing time and the token are one tuple, so that threads see a matching pair.
-        self._clock_error = 0.0  # This machine's clock is ahead of the coordinator's by this many seconds.
+        self._clock_offset = 0.0  # The coordinator's clock is ahead of this machine's by this many seconds.
         self._instance = secrets.token_hex(8)  # The coordinator finds two copies of a key by this id.
 
     def limit_bandwidth(self, bits_per_second: int | None) -> None:
@@ -254,7 +258,8 @@ class CoordinatorClient:
             return None
         envelope = self._parse_response(response, Envelope, "a message")
         with contextlib.suppress(MalformedError):
-            if (signed := open_envelope(envelope)).digest == digest:
+            signed = open_envelope(envelope)
+            if signed.digest == digest:
                 return signed
         raise CoordinatorUnavailableError(f"the coordinator at {self.url} sent a wrong message for {digest[:16]}")
 
@@ -388,16 +393,17 @@ class CoordinatorClient:
         return response
 
     def _adopt_time(self, date: bytes) -> None:
-        """Date the access tokens by the coordinator's clock, which is all that needs the two clocks to agree."""
+        """Date the access tokens by the coordinator's clock. Nothing else needs the two clocks to agree."""
         with contextlib.suppress(ValueError, OverflowError):
-            error = self._clock_error = time.time() - parsedate_to_datetime(date.decode()).timestamp()
-            if abs(error) > TOKEN_SECONDS / 2:
-                _warn_of_clock(f"{format_duration(abs(error))} {'ahead of' if error > 0 else 'behind'}")
+            self._clock_offset = parsedate_to_datetime(date.decode()).timestamp() - time.time()
+            if abs(self._clock_offset) > TOKEN_SECONDS / 2:
+                direction = "ahead of" if self._clock_offset > 0 else "behind"
+                _warn_of_clock(f"{format_duration(abs(self._clock_offset))} {direction}")
 
     def _build_headers(self) -> dict[str, str]:
         if self._key is None:
             return {}
-        now = time.time() - self._clock_error
+        now = time.time() + self._clock_offset
         signed_at, token = self._token
         if abs(now - signed_at) > _TOKEN_RENEWAL_SECONDS:
             token = sign_access_token(self._key, self._domain, self._account or self._key.address, now=now)

@@ -135,7 +135,7 @@ class HttpClient:
         timeout: The idle timeout in seconds. A whole request may also take this much longer than its bodies need at
             the minimum speed.
         tls: The trust store. By default it has the public certificate authorities.
-        is_coordinator: Whether `tls` authenticates the network's coordinator. Only that may name a release to install.
+        is_coordinator: Whether `tls` authenticates the network's coordinator. No other server may name a release.
         min_bytes_per_second: The minimum speed. With `math.inf`, the timeout bounds the whole request.
     """
 

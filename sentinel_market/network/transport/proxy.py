@@ -32,11 +32,15 @@ def find_proxy(target: SplitResult) -> SplitResult | None:
     address = proxies.get(key, "").strip()
     if not address or is_loopback(target.hostname or "") or proxy_bypass(host_and_port(target)):
         return None
-    if (scheme := _SCHEME.match(address)) and scheme[1] != "http":
+    scheme = _SCHEME.match(address)
+    if scheme and scheme[1] != "http":
         raise ConfigError(f"a {scheme[1]}:// proxy cannot be used; set {target.scheme}_proxy to an http:// proxy")
-    if (match := _PROXY.fullmatch(address)) and 0 < (port := int(match["port"] or 80)) < 2**16:
+    match = _PROXY.fullmatch(address)
+    if match is not None:
+        port = int(match["port"] or 80)
         with suppress(ValueError):  # The IPv6 address is not valid.
-            return urlsplit(f"http://{match['login'] or ''}{match['host']}:{port}")
+            if 0 < port < 2**16:
+                return urlsplit(f"http://{match['login'] or ''}{match['host']}:{port}")
     raise ConfigError(
         f"{key}_proxy is no URL; write it like http://user:password@host:3128, with special characters as %XX"
     )

@@ -80,7 +80,7 @@ def use_implementation(implementation: Implementation, device: str | None = None
     """Choose the implementation of this process. Call it again after changing torch's settings or threads.
 
     Args:
-        device: The device on which it was tested. On other kinds, such as a GPU's host, kernels stay eager.
+        device: The tested device. Kernels stay eager on other device types, such as the CPU beside a GPU.
     """
     global _implementation, _device_type  # noqa: PLW0603
     _implementation = implementation
@@ -98,10 +98,10 @@ class Kernel(Generic[P, R]):
     """A function of tensors without autograd, which runs fused if the implementation of this process is compiled.
 
     Args:
-        function: Its arguments are positional, and are None or tensors that are contiguous, or the transpose of such a
-            tensor. The first is a tensor.
-        examples: Returns the arguments of each graph on a device. They must differ in a type, in the position of a
-            None, in a transposition, or in whether the first tensor has a length of 1. Other sizes of 1 run eagerly.
+        function: The eager form. Its arguments are positional. Each is a contiguous tensor, the transpose of a
+            contiguous tensor, or None. The first argument is never None.
+        examples: Returns one tuple of arguments for each graph to compile on a device. Any two examples must differ
+            in their `_signature`. A call runs eagerly if it has a dimension of size 1 where its example does not.
     """
 
     def __init__(
@@ -119,7 +119,8 @@ class Kernel(Generic[P, R]):
         if _device_type not in (None, cast(Tensor, args[0]).device.type):
             return self.function(*args, **kwargs)
         assert not kwargs
-        if (signature := _signature(args)) not in self._seen:
+        signature = _signature(args)
+        if signature not in self._seen:
             self._seen.add(signature)
             self._compile_like(args)
         with torch._C._ForceDispatchKeyGuard(_INCLUDED_KEYS, _EXCLUDED_KEYS), torch.no_grad():
@@ -170,8 +171,8 @@ def kernel(
 def example(device: str | torch.device, *shape: int, dtype: torch.dtype = torch.float32) -> Tensor:
     """Return an argument for a kernel's example, which is the same on every machine.
 
-    Its numbers are from -4 to 4. In a tensor of several dimensions, the first rows each have one that is not finite,
-    and the last rows are subnormal, huge, and zeros of both signs. In a vector, single elements take their place.
+    Its numbers are from -4 to 4. The first three rows begin with NaN, Inf and -Inf. The last four rows are scaled to
+    subnormal, tiny and huge numbers, and to zeros of both signs. In a vector, each element counts as a row.
     """
     index = torch.arange(math.prod(shape))
     values = ((index * 40_503 % 65_521 * index % 16_777_213).float() * 2.0**-21 - 4).view(shape)
@@ -192,6 +193,7 @@ def _choose_guards(guards: Sequence[Any]) -> list[bool]:
 
 
 def _signature(args: tuple[Any, ...]) -> tuple[object, ...]:
+    """Return what selects a graph: the device, whether the batch size is 1, and each argument's dtype and layout."""
     layouts = (None if value is None else (value.dtype, value.stride(-1) == 1) for value in args)
     return args[0].device, args[0].shape[0] == 1, *layouts
 

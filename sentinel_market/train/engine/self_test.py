@@ -3,11 +3,12 @@
 `run_self_test` tries the implementations of the class from the fastest to the slowest, each in a child process, and
 keeps the first that gives the right bits. The result is stored until the device, its driver, the compiler or a library
 changes. Each process that computes then calls `enter_implementation`.
+
+Compiling takes minutes, so compiled kernels are tested only on request. Until then, everybody gets eager kernels.
 """
 
 from __future__ import annotations
 
-import fcntl
 import json
 import logging
 import math
@@ -16,8 +17,7 @@ import shutil
 import sys
 import sysconfig
 import threading
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from importlib import metadata
 from pathlib import Path
@@ -34,8 +34,8 @@ from sentinel_market.train.compute.device import find_backend, is_cpu, require_d
 from sentinel_market.train.compute.fusion import Implementation
 from sentinel_market.train.compute.products import integer_matmul
 from sentinel_market.train.engine.vectors import compute_digests, load_vectors, normals, temporary_store
-from sentinel_market.utils.errors import ConfigError, ProcessFailedError, StoppedError
-from sentinel_market.utils.files import cache_folder, describe_os_error, write_atomically
+from sentinel_market.utils.errors import ConfigError, ProcessFailedError
+from sentinel_market.utils.files import cache_folder, describe_os_error, lock_file, write_atomically
 from sentinel_market.utils.isolation import START_SECONDS, run_isolated
 from sentinel_market.utils.memory import release_free_memory, reuse_freed_memory
 from sentinel_market.utils.version import __version__
@@ -54,7 +54,6 @@ _MAX_SQUARED_NORM: Final = 2**24 - 1
 _SUM_LENGTHS: Final = (16, 67, 256, 4096)
 _FILLING_CODES: Final = 8
 _COPIES_OF_CODES: Final = 8
-_LOCK_POLL_SECONDS: Final = 0.2
 
 
 @dataclass(frozen=True)
@@ -62,8 +61,8 @@ class SelfTest:
     """The outcome of a self-test.
 
     Attributes:
-        implementation: The fastest one that has passed, or None if the device must not offer the portable class.
-        failures: The reasons for which faster ones were rejected.
+        implementation: The fastest implementation that has passed. With None, the device must not offer the class.
+        failures: The reasons for which faster implementations were rejected.
     """
 
     implementation: Implementation | None
@@ -80,41 +79,67 @@ class SelfTest:
 
 
 _STORED_RESULT: Final = TypeAdapter(SelfTest)
-_results: Final[dict[str, SelfTest]] = {}
+# This process remembers each device's inspection, and each outcome under the path of its file.
+_inspections: Final[dict[str, tuple[str, list[Implementation]]]] = {}
+_results: Final[dict[Path, SelfTest]] = {}
 
 
-def run_self_test(device: str, stopping: threading.Event | None = None, *, again: bool = False) -> SelfTest:
-    """Return the stored outcome for a device, or test it now. That takes seconds, and minutes if it compiles.
+def run_self_test(
+    device: str,
+    stopping: threading.Event | None = None,
+    *,
+    compiles: bool = False,
+    again: bool = False,
+    niceness: int = 0,
+) -> SelfTest:
+    """Return the stored outcome for a device, or test it now.
 
     Args:
-        again: Ignore the stored outcome, and replace it.
+        compiles: Test compiled kernels too, which takes minutes instead of seconds. Otherwise the outcome has compiled
+            kernels only if they have passed earlier, and the call never waits for a compiler.
+        again: Delete the stored outcomes first.
+        niceness: The value for `os.nice` in the test's child processes.
 
     Raises:
         ConfigError: The device does not work, or the cache folder cannot be written.
         ProcessFailedError: The device has crashed before the test.
         StoppedError: `stopping` is set.
     """
-    if device in _results and not again:
-        return _results[device]
-    fingerprint, candidates = run_isolated(_inspect_device, device, timeout=START_SECONDS, stopping=stopping)
-    path = _kernels_folder() / f"self-test-{fingerprint}.json"
+    if device not in _inspections:
+        _inspections[device] = run_isolated(_inspect_device, device, timeout=START_SECONDS, stopping=stopping)
+    fingerprint, candidates = _inspections[device]
+    full_path = _kernels_folder() / f"self-test-{fingerprint}.json"
+    eager_path = _kernels_folder() / f"self-test-{fingerprint}-eager.json"
+    path = full_path
+    if not compiles and any(candidate.compiled for candidate in candidates):
+        path = eager_path
+        candidates = [candidate for candidate in candidates if not candidate.compiled]
     try:
-        result = None if again else _read_result(path)
+        if again:
+            _results.clear()
+            full_path.unlink(missing_ok=True)
+            eager_path.unlink(missing_ok=True)
+        result = _read_result(full_path) or _results.get(path)
         if result is None:
-            with _one_at_a_time(stopping):  # Another program may be running the same test.
-                result = None if again else _read_result(path)
-                result = result or _choose_implementation(device, candidates, path, stopping=stopping)
+            if any(candidate.compiled for candidate in candidates):
+                log.warning("Compiling faster kernels for the portable class on %s. This takes minutes, once.", device)
+            with lock_file(path.with_suffix(".lock"), stopping=stopping):  # Another program may run the same test.
+                result = _read_result(path)
+                if result is None:
+                    result = _choose_implementation(device, candidates, path, stopping=stopping, niceness=niceness)
     except OSError as error:
         raise ConfigError(describe_os_error(error, path)) from None
-    if result.failures:
+    if _results.get(path) != result:
         log.info("The portable class on %s: %s.", device, result.describe())
-    _results[device] = result
+    _results[path] = result
     return result
 
 
-def require_implementation(device: str, stopping: threading.Event | None = None) -> Implementation:
+def require_implementation(
+    device: str, stopping: threading.Event | None = None, *, compiles: bool = False
+) -> Implementation:
     """Return the implementation that has passed. Raises ConfigError if none has, and the errors of `run_self_test`."""
-    result = run_self_test(device, stopping)
+    result = run_self_test(device, stopping, compiles=compiles)
     if result.implementation is None:
         raise ConfigError(
             f"on --device {device} the portable class is {result.describe()}; use another device or a native class"
@@ -130,9 +155,11 @@ def enter_implementation(device: str, implementation: Implementation) -> None:
     Raises:
         ConfigError: The matrix products of this process are wrong.
     """
-    if failure := _check_products(device, implementation):
+    failure = _check_products(device, implementation)
+    if failure is not None:
         raise ConfigError(f"on --device {device}, {failure}; run `sentinel doctor --device {device}`")
-    if implementation.compiled and (failure := _check_kernels(device, implementation)):
+    failure = _check_kernels(device, implementation) if implementation.compiled else None
+    if failure is not None:
         log.warning("The portable class is slower, because %s. Deleting %s may help.", failure, _kernels_folder())
         fusion.use_implementation(replace(implementation, compiled=False))
     release_free_memory()
@@ -160,49 +187,31 @@ def _read_result(path: Path) -> SelfTest | None:
         return None
 
 
-@contextmanager
-def _one_at_a_time(stopping: threading.Event | None) -> Iterator[None]:
-    _kernels_folder().mkdir(parents=True, exist_ok=True)
-    stopping = stopping or threading.Event()
-    is_waiting = False
-    with (_kernels_folder() / "self-test.lock").open("w") as lock:
-        while True:
-            with suppress(BlockingIOError):
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                break
-            if not is_waiting:
-                log.warning("Waiting for the self-test of another program on this machine.")
-                is_waiting = True
-            if stopping.wait(_LOCK_POLL_SECONDS):
-                raise StoppedError("the program is stopping")
-        yield
-
-
 def _choose_implementation(
-    device: str, candidates: Sequence[Implementation], path: Path, *, stopping: threading.Event | None
+    device: str, candidates: Sequence[Implementation], path: Path, *, stopping: threading.Event | None, niceness: int
 ) -> SelfTest:
     """Return the first candidate that passes. The outcome is stored, unless a child has failed, as on a busy GPU."""
     if not candidates:
         return SelfTest(None, ("the device flushes subnormal numbers to zero",))
-    if candidates[0].compiled:
-        log.warning("Compiling and testing the kernels of the portable class on %s. This takes minutes, once.", device)
-    chosen, is_lasting = None, True
+    chosen = None
+    has_crashed = False
     failures = []
     for candidate in candidates:
         timeout = COMPILE_SECONDS if candidate.compiled else START_SECONDS
         try:
-            failure = run_isolated(_test_implementation, device, candidate, timeout=timeout, stopping=stopping)
+            failure = run_isolated(
+                _test_implementation, device, candidate, niceness, timeout=timeout, stopping=stopping
+            )
         except ProcessFailedError as error:
-            failure, is_lasting = f"the test of {SelfTest(candidate).describe()} has failed: {error}", False
+            failure = f"the test of {SelfTest(candidate).describe()} has failed: {error}"
+            has_crashed = True
         if failure is None:
             chosen = candidate
             break
         failures.append(failure)
     result = SelfTest(chosen, tuple(dict.fromkeys(failures)))
-    if is_lasting:
+    if not has_crashed:
         write_atomically(path, _STORED_RESULT.dump_json(result))
-    else:
-        path.unlink(missing_ok=True)
     return result
 
 
@@ -216,7 +225,7 @@ def _inspect_device(device: str) -> tuple[str, list[Implementation]]:
     if backend.flushes_subnormals:
         candidates = []
     facts = [
-        class_fields(device) | {"threads": ""},  # They change no bit in the portable class.
+        class_fields(device) | {"threads": ""},  # The number of threads changes no bit in the portable class.
         backend.identify_unit(device),
         portable_class().id,
         [__version__, sys.version, metadata.version("numpy"), repr(candidates)],
@@ -230,19 +239,23 @@ def _identify_compiler(device: str) -> list[object]:
     # Inductor compiles C++ for a CPU, and Triton builds its launchers in C.
     variable, defaults = ("CXX", ["g++", "clang++"]) if is_cpu(device) else ("CC", ["gcc", "clang"])
     facts: list[object] = [Path(sysconfig.get_path("include"), "Python.h").exists()]
-    for name in [os.environ[variable]] if variable in os.environ else defaults:
-        if path := shutil.which(name):
+    names = [os.environ[variable]] if variable in os.environ else defaults
+    for name in names:
+        path = shutil.which(name)
+        if path is not None:
             program = Path(path).resolve()
             facts.append([str(program), program.stat().st_size, program.stat().st_mtime_ns])
     return facts
 
 
-def _test_implementation(device: str, implementation: Implementation) -> str | None:
+def _test_implementation(device: str, implementation: Implementation, niceness: int = 0) -> str | None:
     """In a child, return the first reason against an implementation, or None if it passes."""
+    os.nice(niceness)
     prepare_child(device)
-    if failure := _check_products(device, implementation):
-        return failure
-    if implementation.compiled and (failure := _check_kernels(device, implementation)):
+    failure = _check_products(device, implementation)
+    if failure is None and implementation.compiled:
+        failure = _check_kernels(device, implementation)
+    if failure is not None:
         return failure
     known = load_vectors()["digests"]
     with temporary_store():
@@ -263,8 +276,11 @@ def _check_products(device: str, implementation: Implementation) -> str | None:
         exact = (codes @ codes.T).float()
         everything = torch.arange(len(codes)).repeat(_COPIES_OF_CODES)
         single = everything[: len(codes), None]
-        # Each of these has the indices of the codes in a batch of matrices.
-        for rows, columns in ((everything[None],) * 2, (single, single.T.expand(len(codes), -1)), (single, single)):
+        # Each pair selects the rows of `codes` for the two operands. Its shapes are [batch, rows].
+        matrix_by_matrix = (everything[None], everything[None])
+        vector_by_matrix = (single, single.T.expand(len(codes), -1))
+        vector_by_vector = (single, single)
+        for rows, columns in (matrix_by_matrix, vector_by_matrix, vector_by_vector):
             a, b = (codes.float()[indices].to(device) for indices in (rows, columns))
             expected = exact[rows.unsqueeze(2), columns.unsqueeze(1)]
             if not all(torch.equal(integer_matmul(a, form).cpu(), expected) for form in (b.mT, b.mT.contiguous())):
@@ -277,7 +293,7 @@ def worst_case_codes(length: int) -> Tensor:
     """Return rows of codes at the limits of the portable class: int64, shape [n, length].
 
     Each row's product with itself is 2^24 - 1, and with its neighbours large terms cancel. The odd codes above 256
-    do not fit bf16, and the ones after the largest codes are lost by an accumulator with too few bits.
+    do not fit bf16, and an accumulator with too few bits loses the 1s that follow the largest codes.
     """
     free = length - _FILLING_CODES
     largest = min(_MAX_CODE, math.isqrt(_MAX_SQUARED_NORM // free))
@@ -288,7 +304,7 @@ def worst_case_codes(length: int) -> Tensor:
     negated = (positions < 0, positions % 2 == 1, positions >= free // 2, normals("signs", length) < 0)
     rows = []
     for magnitudes in (flat, peaked, mixed + [0] * (free - len(mixed))):
-        while len(magnitudes) < length:
+        while len(magnitudes) < length:  # The last codes raise the squared norm exactly to its limit.
             magnitudes.append(min(_MAX_CODE, math.isqrt(_MAX_SQUARED_NORM - sum(code * code for code in magnitudes))))
         row = torch.tensor(magnitudes)
         rows += [torch.where(mask, -form, form) for form in (row, row.flip(0)) for mask in negated]
@@ -311,7 +327,8 @@ def _check_kernels(device: str, implementation: Implementation) -> str | None:
         for name, kernel in fusion.KERNELS.items()
     }
     fusion.use_implementation(implementation, device)
-    for name, kernel in reversed(fusion.KERNELS.items()):  # Those of attention are the likeliest to differ.
+    # The attention kernels are registered last, and are the likeliest to differ.
+    for name, kernel in reversed(fusion.KERNELS.items()):
         for example, digest in zip(kernel.examples(device), expected[name], strict=True):
             try:
                 kernel.compile(example)

@@ -126,7 +126,7 @@ def _choose_class(request: TrainRequest, device: str) -> ComputeClass:
     options = request.options
     if options.compute_class == PORTABLE:
         require_portable(request.model)  # This comes first, because the self-test can take minutes.
-        require_implementation(device)
+        require_implementation(device, compiles=True)
         return portable_class()
     native = _identify_class_once(device, torch.get_num_threads())
     if not options.allows_class(native):

@@ -14,7 +14,6 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
-from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -38,7 +37,6 @@ from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.submitter import Client
 from sentinel_market.train.compute.device import Devices
-from sentinel_market.train.planning import speed
 from sentinel_market.utils.settings import environment_without_settings, load_settings
 from tests.support.command_line import PASSWORD, CommandLine
 from tests.support.coordinator import RunningCoordinator
@@ -118,16 +116,6 @@ def served(monkeypatch: pytest.MonkeyPatch) -> list[JobPolicy]:
     starts: list[JobPolicy] = []
     monkeypatch.setattr("sentinel_market.cli.membership.roles.serve_role", lambda *args: starts.append(args[2]))
     return starts
-
-
-@pytest.fixture(scope="module", autouse=True)
-def measured_once() -> Iterator[None]:
-    """Each benchmark of the machine runs for the first `join` only."""
-    with pytest.MonkeyPatch.context() as patch:
-        for module in (measurement, speed):
-            patch.setattr(module, "measure_in_child", cache(module.measure_in_child))
-        patch.setattr(measurement, "measure_disk_speed", cache(speed.measure_disk_speed))
-        yield
 
 
 def interrupt(*_: object, **__: object) -> None:

@@ -80,12 +80,9 @@ def test_every_other_command_runs_without_torch(home: Path) -> None:
     job_id = post_job(net, verifier, [verifier], stake=UNIT)
     claim = worker.chain.market.claim_slot(job_id, 0, worker.account)
     case_id = slash(make_report(job_id, verifier, claim), verifier, [net.verifier()])
-    (home.parent / "secret").write_text("remembered")
     rest = {
         "key new alice --light": 0,
         "key list": 0,
-        "key backup keys --password-file secret": 0,
-        "key import keys/alice.json --name twin --password-file secret": 0,
         "network faucet alice": 0,
         "network status": 0,
         "network verifiers": 0,

@@ -62,7 +62,8 @@ def test_a_wrong_clock_gets_one_warning_and_breaks_nothing(
     offset = 0
     client.send_speed_test(1)
     (warning,) = [message for message in caplog.messages if "clock" in message]
-    assert "3 hours ahead" in warning
+    assert "coordinator's clock is 3 hours behind" in warning
+    assert "operator" in warning, "Either clock may be the wrong one."
 
 
 def test_a_job_is_open_while_it_is_accepted_and_has_its_file_and_a_vacant_slot(

@@ -101,13 +101,19 @@ def test_a_verifier_refuses_to_work_at_a_loss_or_on_false_data_and_says_why(
         market.wait_for_acceptance(market.post(spec, verifiers, start_fee=UNIT))
 
 
-def test_a_verifier_keeps_its_measured_speed_after_a_restart(market: Market) -> None:
+def test_speeds_are_remembered_for_a_day_and_a_verifier_keeps_them(
+    market: Market, monkeypatch: pytest.MonkeyPatch
+) -> None:
     participant = market.start(market.party(), lambda _: None).participant
     first = measure_machine(participant, reuse=True)
     assert first.gpu_bytes == 0
     assert 1e8 < first.fp32_flops < 1e14
     assert first.uplink > 1e5
-    assert measure_machine(participant, reuse=True).fp32_flops == first.fp32_flops
+    assert measure_machine(participant).fp32_flops == first.fp32_flops
+
+    with monkeypatch.context() as next_day:
+        next_day.setattr("sentinel_market.node.measurement._REMEMBERED_SECONDS", 0)
+        assert measure_machine(participant, reuse=True).fp32_flops == first.fp32_flops
     assert measure_machine(participant).fp32_flops != first.fp32_flops
 
 

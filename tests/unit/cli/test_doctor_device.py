@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 
-from lab.harness.forking import fork_launcher
 from sentinel_market.train.compute.classes import portable_class
 from sentinel_market.train.compute.fusion import Implementation
 from sentinel_market.train.engine.self_test import RUN_VECTORS, SelfTest
 from sentinel_market.train.engine.vectors import load_vectors
 from sentinel_market.utils.errors import ProcessFailedError
+from sentinel_market.utils.isolation import fork_launcher
 from tests.support.command_line import CommandLine
 from tests.support.models import cpu_class
 from tests.support.simulated_cuda import Gpu, call_on_gpu

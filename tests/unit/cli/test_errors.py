@@ -23,7 +23,6 @@ def sentinel(tmp_path: Path) -> CommandLine:
     ("args", "part"),
     [
         (["nonsense"], "No such command"),
-        (["key", "import", "."], "import each of its files"),
         (["tune", "a", "b", "--offline", "--objective", "dpo"], "leave out --offline"),
         (["tune", "a", "b", "--objective-arg", "beta"], "write it like beta=0.2"),
         (["key", "new"], "Missing argument"),

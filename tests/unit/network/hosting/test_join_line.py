@@ -9,7 +9,9 @@ import pytest
 
 from sentinel_market.network.hosting.certificate import leaf_certificate, make_certificate
 from sentinel_market.network.hosting.folder import find_join_line
+from sentinel_market.network.join import fetch_manifest, parse_join_line
 from sentinel_market.network.manifest import network_in_use
+from sentinel_market.utils.errors import CoordinatorUnavailableError
 from sentinel_market.utils.settings import load_settings
 from tests.unit.network.chain.test_files_and_errors import NETWORK
 
@@ -34,3 +36,14 @@ def test_another_coordinator_also_relays_the_chain_with_the_pinned_certificate(m
     settings, certificate = load_settings(), leaf_certificate(make_certificate())
     replace(SHARED, certificate=certificate).served_at(URL).save(settings.network_file)
     assert network_in_use(settings).pinned_endpoints == {"https://second.invalid/rpc": certificate}
+
+
+def test_a_busy_coordinator_is_not_taken_for_a_wrong_certificate(monkeypatch: pytest.MonkeyPatch) -> None:
+    def download(*_: object, is_verified: bool) -> bytes:
+        if is_verified:
+            raise CoordinatorUnavailableError("it cannot answer now (status 429)")
+        return SHARED.manifest_bytes()
+
+    monkeypatch.setattr("sentinel_market.network.join._download_manifest", download)
+    with pytest.raises(CoordinatorUnavailableError, match="429"):
+        fetch_manifest(parse_join_line(SHARED.join_line(URL)))

@@ -9,8 +9,9 @@ import shutil
 import subprocess
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -18,7 +19,7 @@ from typing import Any
 import pytest
 import torch
 
-from lab.harness.forking import fork_launcher
+from sentinel_market.node.background_compiler import BackgroundCompiler
 from sentinel_market.node.job_process import list_classes
 from sentinel_market.train.compute import fusion, products
 from sentinel_market.train.compute.device import Devices
@@ -27,6 +28,7 @@ from sentinel_market.train.engine import self_test
 from sentinel_market.train.engine.self_test import SelfTest, run_self_test, worst_case_codes
 from sentinel_market.train.planning.speed import measure_portable_flops
 from sentinel_market.utils.errors import ConfigError, ProcessFailedError, StoppedError
+from sentinel_market.utils.isolation import fork_launcher
 from tests.support.simulated_cuda import Gpu, call_on_gpu
 
 EAGER, COMPILED = Implementation(), Implementation(compiled=True)
@@ -37,6 +39,7 @@ needs_compiler = pytest.mark.skipif(shutil.which("g++") is None, reason="g++ is 
 def _untested_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     monkeypatch.setattr(self_test, "_results", {})
+    monkeypatch.setattr(self_test, "_inspections", {})
     monkeypatch.setattr(fusion, "_implementation", EAGER)
 
 
@@ -88,7 +91,7 @@ def test_a_wrong_digest_fails(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def run_with_compiler(compiler: Path) -> dict[str, Any]:
     """Return the outcome of a self-test in a new program. torch reads CXX when it is imported."""
-    script = "from sentinel_market.train.engine.self_test import run_self_test; run_self_test('cpu')"
+    script = "from sentinel_market.train.engine.self_test import run_self_test; run_self_test('cpu', compiles=True)"
     environment = os.environ | {"CXX": str(compiler), "TORCH_COMPILE_DISABLE": "0"}
     subprocess.run([sys.executable, "-c", script], env=environment, check=True)
     (stored,) = self_test._kernels_folder().glob("*.json")
@@ -158,19 +161,29 @@ class ScriptedMachine:
 
     verdicts: dict[Implementation, str | Exception] = field(default_factory=dict)
     tried: list[Implementation] = field(default_factory=list)
+    is_compiler_held: bool = False
+    is_compiling: threading.Event = field(default_factory=threading.Event)
 
-    def call(self, function: Callable[..., object], *args: Any, **_: object) -> object:
+    def call(
+        self, function: Callable[..., object], *args: Any, stopping: threading.Event | None, **_: object
+    ) -> object:
         if function is not self_test._test_implementation:
             return function(*args)
         self.tried.append(args[1])
+        while args[1].compiled and self.is_compiler_held:
+            self.is_compiling.set()
+            if (stopping or threading.Event()).wait(0.01):
+                self.is_compiling.clear()
+                raise StoppedError("stopped")
         if isinstance(verdict := self.verdicts.get(args[1]), Exception):
             raise verdict
         return verdict
 
-    def start_program(self, **options: Any) -> SelfTest:
+    def start_program(self, *, compiles: bool = True, again: bool = False) -> SelfTest:
+        self_test._inspections.clear()
         self_test._results.clear()
         self.tried.clear()
-        return run_self_test("cpu", **options)
+        return run_self_test("cpu", compiles=compiles, again=again)
 
 
 @pytest.fixture
@@ -220,17 +233,51 @@ def test_a_crash_falls_back_and_is_not_stored(machine: ScriptedMachine) -> None:
     assert machine.start_program() == SelfTest(COMPILED)
 
 
-def test_programs_on_one_machine_share_one_test(machine: ScriptedMachine, caplog: pytest.LogCaptureFixture) -> None:
+@contextmanager
+def compiling(machine: ScriptedMachine, compiler: BackgroundCompiler) -> Iterator[ThreadPoolExecutor]:
+    """Run a background compiler that finishes only at the end of the block."""
+    machine.is_compiler_held = True
+    with ThreadPoolExecutor(2) as pool:
+        try:
+            pool.submit(compiler.run, "cpu")
+            assert machine.is_compiling.wait(60)
+            yield pool
+        finally:
+            machine.is_compiler_held = False
+
+
+def test_programs_on_one_machine_share_one_test(machine: ScriptedMachine) -> None:
     stopped = threading.Event()
     stopped.set()
-    with ThreadPoolExecutor(2) as pool, self_test._one_at_a_time(None):
+    with compiling(machine, BackgroundCompiler()) as pool:
         with pytest.raises(StoppedError):
-            run_self_test("cpu", stopped)
-        caplog.clear()
-        programs = [pool.submit(run_self_test, "cpu") for _ in range(2)]
-        while caplog.text.count("Waiting") < len(programs):
-            assert not any(program.done() for program in programs)
-            threading.Event().wait(0.05)
+            run_self_test("cpu", stopped, compiles=True)
+        other_program = pool.submit(run_self_test, "cpu", compiles=True)
 
-    assert [program.result().implementation for program in programs] == [COMPILED] * 2
+    assert other_program.result().implementation == COMPILED
     assert machine.tried == [COMPILED]
+
+
+def test_a_program_starts_without_compiling(machine: ScriptedMachine) -> None:
+    assert machine.start_program(compiles=False) == SelfTest(EAGER)
+    assert machine.tried == [EAGER]
+
+
+def test_jobs_get_eager_kernels_until_the_compiled_kernels_have_passed(machine: ScriptedMachine) -> None:
+    with compiling(machine, BackgroundCompiler()) as pool:
+        assert pool.submit(self_test.require_implementation, "cpu").result(60) == EAGER
+    assert self_test.require_implementation("cpu") == COMPILED
+
+
+def test_the_compiler_stops_for_a_job_and_goes_on_afterwards(machine: ScriptedMachine) -> None:
+    compiler = BackgroundCompiler()
+    with compiling(machine, compiler), compiler.paused():
+        assert not machine.is_compiling.is_set()
+    assert self_test.require_implementation("cpu") == COMPILED
+
+
+def test_crashes_in_the_background_do_not_cost_the_portable_class(machine: ScriptedMachine) -> None:
+    machine.start_program(compiles=False)
+    machine.verdicts = dict.fromkeys((COMPILED, EAGER), ProcessFailedError("the GPU is busy"))
+    BackgroundCompiler().run("cpu")
+    assert self_test.require_implementation("cpu") == EAGER
