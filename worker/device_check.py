@@ -16,6 +16,7 @@ from functools import cache
 from typing import Final, Literal
 
 from sentinel_market.node.job_process import native_class
+from sentinel_market.node.measurement import measure_devices
 from sentinel_market.train.compute.classes import class_fields, portable_class
 from sentinel_market.train.compute.device import Devices, is_cpu
 from sentinel_market.train.compute.fusion import Implementation
@@ -29,7 +30,7 @@ from sentinel_market.train.engine.self_test import (
     prepare_child,
     run_self_test,
 )
-from sentinel_market.train.planning.speed import choose_timed_model, measure_native_flops, measure_portable_flops
+from sentinel_market.train.planning.speed import choose_timed_model
 from sentinel_market.utils.errors import SentinelError
 from sentinel_market.utils.isolation import START_SECONDS, ChildProcess, call_all, run_isolated
 from sentinel_market.utils.version import __version__
@@ -104,11 +105,9 @@ def check_device(device: str, *, burn_in_seconds: float = 0.0) -> DeviceReport:
     passed = not any(check.problem for check in checks)
     flops: dict[Arithmetic, int] = {}
     if passed:
+        hardware = measure_devices(Devices(device))
         for arithmetic in arithmetics:
-            if arithmetic == "portable":
-                flops[arithmetic] = measure_portable_flops(device)
-            else:
-                flops[arithmetic] = measure_native_flops(Devices(device), arithmetic)
+            flops[arithmetic] = hardware.portable_flops if arithmetic == "portable" else hardware.flops(arithmetic)
     # No Apple GPU can offer the portable class, so a missing implementation is no fault there.
     is_self_test_ok = self_test.implementation is not None or native.kind == "mps"
     return DeviceReport(

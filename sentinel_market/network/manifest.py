@@ -17,7 +17,7 @@ from pydantic import AfterValidator, ConfigDict, Field, TypeAdapter, ValidationE
 
 from sentinel_market.network.transport.tls import client_context
 from sentinel_market.protocol.job import is_slashable
-from sentinel_market.protocol.market import Address
+from sentinel_market.protocol.market import Address, Domain
 from sentinel_market.protocol.signing import to_checksum_address
 from sentinel_market.train.config.spec import ComputeClass, Digest, describe_errors
 from sentinel_market.utils.amounts import TEST_CURRENCY, Currency, use_currency
@@ -105,6 +105,11 @@ class Manifest:
         """Return the network whose coordinator is at this URL. The coordinator also forwards requests to the chain."""
         url = url.rstrip("/")
         return Network(**_manifest_fields(self), rpc=(f"{url}/rpc",), coordinator=url)
+
+    @property
+    def domain(self) -> Domain:
+        """The EIP-712 domain, which ties a signature to this chain and these contracts."""
+        return Domain(chain_id=self.chain_id, market=self.contracts["Market"], court=self.contracts["Court"])
 
     @property
     def currency(self) -> Currency:

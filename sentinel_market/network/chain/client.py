@@ -25,7 +25,6 @@ from sentinel_market.network.chain.token import Token
 from sentinel_market.network.chain.transactor import Transactor
 from sentinel_market.network.chain.vault import StakeVault
 from sentinel_market.network.manifest import Network
-from sentinel_market.protocol.market import Domain
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.utils.amounts import use_currency
 from sentinel_market.utils.errors import ChainMismatchError
@@ -52,8 +51,7 @@ class ChainClient:
         self.reader = reader
         self.transactor = transactor
         self.address = transactor.address
-        contracts = network.contracts
-        self.domain = Domain(chain_id=network.chain_id, market=contracts["Market"], court=contracts["Court"])
+        self.domain = network.domain
         self.token = Token(reader, transactor)
         self.registry = VerifierRegistry(reader, transactor)
         self.vault = StakeVault(reader, transactor)

@@ -5,7 +5,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from functools import cache
 from string import Formatter
@@ -130,6 +131,16 @@ def errors_by_selector() -> dict[bytes, AbiEntry]:
     """Return the ABI entries of all contracts' errors, by their 4-byte selectors."""
     entries = [entry for contract in CONTRACTS for entry in load_artifact(contract).list_entries("error")]
     return {function_abi_to_4byte_selector(entry): entry for entry in entries + _BUILT_IN_ERRORS}
+
+
+@contextmanager
+def ignore_revert(error_name: str) -> Iterator[None]:
+    """Suppress the revert that occurs when somebody else has sent the same call first."""
+    try:
+        yield
+    except TransactionRejectedError as error:
+        if error.name != error_name:
+            raise
 
 
 def _with_intent(sentence: str, intent: str) -> str:

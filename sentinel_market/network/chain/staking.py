@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Final
 
 from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.chain.reverts import ignore_revert
 from sentinel_market.network.chain.submitter import is_over
 from sentinel_market.network.chain.vault import Account
-from sentinel_market.utils.errors import ConfigError, TransactionRejectedError
+from sentinel_market.utils.errors import ConfigError
 
 _RESERVE_GAS: Final = 20 * 300_000
 """The gas for twenty typical transactions."""
@@ -59,19 +58,9 @@ def withdraw_all_due(chain: ChainClient, account: str) -> int:
     jobs = [chain.market.get_job(job_id, block=block) for job_id in chain.market.list_jobs(block=block)]
     ended = [job for job in jobs if job.submitter == account and is_over(job)]
     for job in ended:
-        with _ignore_revert("AlreadyRefunded"):
+        with ignore_revert("AlreadyRefunded"):
             chain.market.refund_job(job.id)
     if ended or chain.vault.get_account(account).withdrawable(chain.head_time()):
-        with _ignore_revert("NothingToWithdraw"):
+        with ignore_revert("NothingToWithdraw"):
             return int(chain.vault.withdraw(account).get_event("Withdrawn").args["amount"])
     return 0
-
-
-@contextmanager
-def _ignore_revert(error_name: str) -> Iterator[None]:
-    """Suppress the revert that occurs when another process of the account has sent the same call first."""
-    try:
-        yield
-    except TransactionRejectedError as error:
-        if error.name != error_name:
-            raise

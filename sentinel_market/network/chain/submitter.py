@@ -10,9 +10,10 @@ from collections.abc import Iterator
 from typing import Final, Literal
 
 from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.chain.reverts import ignore_revert
 from sentinel_market.network.keys import Identity
 from sentinel_market.protocol.market import Job
-from sentinel_market.utils.errors import ConfigError, TransactionRejectedError
+from sentinel_market.utils.errors import ConfigError
 
 _RECENT_JOBS: Final = 200
 
@@ -77,11 +78,8 @@ def close_and_refund(sender: ChainClient, job: Job) -> Job:
 def collect_refund(chain: ChainClient, job: Job) -> int:
     """Refund a job that is over, and withdraw the submitter's balance. Return the amount that was withdrawn."""
     if not job.refunded:
-        try:
+        with ignore_revert("AlreadyRefunded"):
             chain.market.refund_job(job.id)
-        except TransactionRejectedError as error:
-            if error.name != "AlreadyRefunded":  # Anybody may have sent it.
-                raise
     balance = chain.vault.get_account(job.submitter).withdrawable(chain.head_time())
     if balance:
         chain.vault.withdraw(job.submitter)

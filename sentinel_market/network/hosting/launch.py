@@ -34,7 +34,6 @@ from sentinel_market.network.retry import WarningLog
 from sentinel_market.network.testnet.anvil import Anvil
 from sentinel_market.network.testnet.process import HOST
 from sentinel_market.network.transport.client import CoordinatorClient
-from sentinel_market.protocol.market import Domain
 from sentinel_market.utils.errors import ChainUnavailableError, ConfigError, CoordinatorUnavailableError, SentinelError
 from sentinel_market.utils.files import write_atomically
 from sentinel_market.utils.logs import rotate_logs
@@ -138,17 +137,17 @@ def run_network(settings: Settings, host: str | None, given: dict[str, Any]) -> 
             stack.callback(supervisor.stop, name)  # The verifiers stop before their coordinator does.
 
         wait_for = partial(_wait_for_programs, supervisor=supervisor, anvil=anvil, log_dir=log_dir)
-        domain = Domain(chain_id=network.chain_id, market=network.contracts["Market"], court=network.contracts["Court"])
-        with CoordinatorClient(own_url, domain, certificate=certificate, timeout=5) as coordinator:
+        with CoordinatorClient(own_url, network.domain, certificate=certificate, timeout=5) as coordinator:
             words = ["coordinator", *_coordinator_arguments(folder, options, address, has_tls=has_tls)]
             start("coordinator", words, _coordinator_variables(folder, options))
-            wait_for(["coordinator"], lambda _: _list_online_verifiers(coordinator) is not None)
+            is_online = partial(_is_online, coordinator=coordinator, verifiers=verifiers)
+            wait_for(["coordinator"], is_online)
             flags = [f"--private-for={account}" for account in options.private_for]
             if options.device:
                 flags += ["--device", options.device]
             for name in verifiers:
                 start(name, ["verifier", name, *flags], _password_variables(password))
-            wait_for(list(verifiers), lambda name: _is_online(coordinator, verifiers[name]))
+            wait_for(list(verifiers), is_online)
 
         write_atomically(folder.options_file, options.model_dump_json(indent=2))
         write_atomically(folder.join_line_file, network.join_line(url) + "\n")
@@ -207,16 +206,13 @@ def _listen_address(url: str, options: ShareOptions) -> str:
     return "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
 
 
-def _list_online_verifiers(coordinator: CoordinatorClient) -> set[str] | None:
-    """Return the verifiers that have announced themselves to the coordinator, or None if it does not answer yet."""
+def _is_online(name: str, *, coordinator: CoordinatorClient, verifiers: Mapping[str, str]) -> bool:
+    """Return whether the coordinator answers, and for a verifier also whether its account is listed there."""
     try:
-        return {listing.account for listing in coordinator.get_listings() if listing.role == "verifier"}
+        listed = {listing.account for listing in coordinator.get_listings() if listing.role == "verifier"}
     except CoordinatorUnavailableError:
-        return None
-
-
-def _is_online(coordinator: CoordinatorClient, verifier: str) -> bool:
-    return verifier in (_list_online_verifiers(coordinator) or ())
+        return False
+    return name == "coordinator" or verifiers[name] in listed
 
 
 def _wait_for_port(address: str, port: int) -> None:

@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 
 import torch
 
-from sentinel_market.train.compute.device import Devices, is_cpu
+from sentinel_market.train.compute.device import is_cpu
 from sentinel_market.train.compute.fusion import Implementation
 from sentinel_market.train.config.spec import ModelSection, Precision
 from sentinel_market.train.engine.batches import Microbatch
@@ -62,11 +62,6 @@ def measure_portable_flops(device: str) -> int:
     return measure_in_child(device, _measure_portable_flops, device, implementation)
 
 
-def measure_native_flops(devices: Devices, precision: Precision) -> int:
-    """Return the FLOP/s of these devices with their own kernels. Raises ConfigError."""
-    return devices.count * measure_in_child(devices.name, _measure_native_flops, devices.name, precision)
-
-
 def measure_in_child(device: str, function: Callable[..., T], *args: object) -> T:
     """Call a benchmark in a child process. Raises ConfigError if the device fails."""
     try:
@@ -75,11 +70,6 @@ def measure_in_child(device: str, function: Callable[..., T], *args: object) -> 
         raise ConfigError(
             f"--device {device} cannot train a small model ({error}); run `sentinel doctor --device {device}`"
         ) from None
-
-
-def _measure_native_flops(device: str, precision: Precision) -> int:
-    prepare_child(device)
-    return _measure_flops(device, precision)
 
 
 def _measure_portable_flops(device: str, implementation: Implementation) -> int:
