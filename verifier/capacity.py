@@ -1,7 +1,7 @@
 """A verifier's job scheduler, as pure functions.
 
-All verifiers order their queues by the same facts on the chain. So two that have room for one job each cannot keep
-waiting for each other in different jobs: the later job gives way.
+All verifiers order their queues by the same facts on the chain. Otherwise two verifiers with room for one job each
+could pick different jobs, and wait for each other forever.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def queue_position(job: Job, *, has_verifiers: bool) -> tuple[float, int]:
     """Return a job's sort key. Jobs are served in the order in which their replicas became complete.
 
     Args:
-        has_verifiers: Whether enough of its verifiers are in contact. Otherwise it comes last.
+        has_verifiers: Whether enough of its verifiers are in contact. Otherwise the job comes last.
     """
     if not has_verifiers or not has_complete_replica(job):
         return math.inf, job.number
@@ -73,15 +73,14 @@ def queue_position(job: Job, *, has_verifiers: bool) -> tuple[float, int]:
 def has_threshold(
     job: Job, statuses: Iterable[SeenStatus], states: Sequence[str], *, account: str, contact_seconds: int
 ) -> bool:
-    """Return whether this verifier, and the others that are in contact and in one of these states, can sign."""
+    """Return whether enough verifiers can sign: this verifier, and each other that is in contact and in `states`."""
     others = [seen for verifier, seen in verifier_statuses(job, statuses).items() if verifier != account]
-    return (
-        1 + sum(seen.age <= contact_seconds and seen.status.state in states for seen in others) >= job.terms.threshold
-    )
+    ready = [seen for seen in others if seen.age <= contact_seconds and seen.status.state in states]
+    return 1 + len(ready) >= job.terms.threshold
 
 
 def choose_jobs(candidates: Sequence[Candidate], capacity: Resources) -> list[str]:
-    """Return the ids of the jobs to serve. No job overtakes one that does not fit, so large jobs do not starve."""
+    """Return the ids of the jobs to serve. A job that does not fit blocks the queue, so that it cannot starve."""
     chosen = [candidate for candidate in candidates if candidate.is_training]
     for candidate in sorted(candidates, key=lambda candidate: candidate.position):
         if candidate.is_training:

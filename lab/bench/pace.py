@@ -148,11 +148,12 @@ def plan_swarm(case: SwarmCase) -> JobPlan:
         steps=(case.rounds if case.is_whole else 100) * _REPLICAS * case.local_steps,
     )
     if case.verifier_rate is not None:
-        online, link = request.rules.online, {"uplink": case.verifier_rate, "max_downlink": case.verifier_rate}
+        rules, link = request.rules, {"uplink": case.verifier_rate, "max_downlink": case.verifier_rate}
         listed = [
-            item.model_copy(update={"machine": item.machine.model_copy(update=link)}) for item in online.verifiers
+            item.model_copy(update={"machine": item.machine.model_copy(update=link)})
+            for item in rules.list_online("verifier")
         ]
-        request = replace(request, rules=replace(request.rules, online=replace(online, verifiers=tuple(listed))))
+        request = replace(request, rules=replace(rules, online=(*listed, *rules.list_online("worker"))))
     plan = plan_job(request)
     return replace(plan, spec=replace(plan.spec, verification=VerificationSection(num_audits=1)))
 

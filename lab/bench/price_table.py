@@ -20,7 +20,6 @@ from sentinel_market.protocol.costs.rates import usual_hourly_price
 from sentinel_market.protocol.listing import MAX_AMOUNT, Listing, Machine
 from sentinel_market.protocol.signing import to_checksum_address
 from sentinel_market.submitter.options import Options
-from sentinel_market.submitter.quoting.bids import OnlineListings
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms, total_cost
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, NetworkRules
@@ -105,7 +104,7 @@ def market_of(machine: Machine, verifier: Machine | None = None, *, num_workers:
         gas_price=gas_price,
         storage_price=storage_price,
         admitted=(listings[0].account,),
-        online=OnlineListings.from_listings(listings),
+        online=tuple(listings),
     )
 
 

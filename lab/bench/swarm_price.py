@@ -45,7 +45,7 @@ def make_swarm_request(name: str, *, link: dict[str, int], verifier_gb: int, **o
     worker = MACHINES["24gb"].model_copy(update=link)
     verifier = worker.model_copy(update={"host_bytes": verifier_gb * 10**9, "disk_bytes": 4 * verifier_gb * 10**9})
     rules = market_of(worker, num_workers=176)
-    first, defaults = rules.online.verifiers[0], ShareOptions()
+    first, defaults = rules.list_online("verifier")[0], ShareOptions()
     first = first.model_copy(update={"machine": verifier.model_copy(update={"classes": first.machine.classes})})
     verifiers = first, first.model_copy(update={"account": "0x" + "9" * 40})
     settings: dict[str, Any] = {"epochs": 1, "compute_class": "native", **options}
@@ -56,7 +56,7 @@ def make_swarm_request(name: str, *, link: dict[str, int], verifier_gb: int, **o
         options=Options(**settings),
         rules=replace(
             rules,
-            online=replace(rules.online, verifiers=verifiers),
+            online=(*verifiers, *rules.list_online("worker")),
             admitted=tuple(listing.account for listing in verifiers),
             slashing_classes=(first.machine.classes[0].id,),
             grace_period=60 * defaults.grace_minutes,

@@ -12,8 +12,7 @@ from sentinel_market.network.retry import WarningLog
 from sentinel_market.network.transport.api import MAX_WAIT_SECONDS
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
-from sentinel_market.protocol.listing import LISTING_SECONDS, MAX_AMOUNT, MAX_LISTED_BASES, ListedRole, Listing, Machine
-from sentinel_market.train.models.store import list_downloaded_models
+from sentinel_market.protocol.listing import LISTING_SECONDS, MAX_AMOUNT, ListedRole, Listing, Machine
 from sentinel_market.utils.errors import ProtocolMismatchError, RecoverableError, TransactionRejectedError
 
 log = logging.getLogger(__name__)
@@ -99,7 +98,6 @@ class ListingHeartbeat:
             max_stake=self._max_stake(),
             private_submitters=self._policy.private_submitters,
             sandbox=self._policy.sandbox,
-            bases=tuple(base.revision for base in list_downloaded_models()[-MAX_LISTED_BASES:]),
             is_busy=self._is_busy,
         )
 

@@ -26,7 +26,6 @@ MAX_AMOUNT: Final = 2**96
 MAX_LISTING_BYTES: Final = 8192
 MAX_LISTINGS: Final = 1000
 MAX_PRIVATE_SUBMITTERS: Final = 32
-MAX_LISTED_BASES: Final = 32
 MAX_OPEN_JOBS: Final = 4096
 MAX_ROUND_TRIP_MS: Final = 60_000
 _NAME_PATTERN: Final = r"^([A-Za-z0-9]([A-Za-z0-9 ._-]{0,30}[A-Za-z0-9])?)?$"
@@ -44,7 +43,6 @@ def check_name(name: str) -> str:
 
 ListedRole = Literal["worker", "verifier"]
 _Submitter = Annotated[str, Field(pattern=r"^(\*|0x[0-9a-fA-F]{40})$")]
-_Revision = Annotated[str, Field(pattern=r"^[0-9a-f]{40}$")]
 _Amount = Annotated[int, Field(ge=0, lt=MAX_AMOUNT)]
 
 
@@ -88,7 +86,6 @@ class Listing(JsonModel):
         max_stake: The most that a worker can and will reserve for one slot.
         private_submitters: The accounts whose jobs may use a model that is not public.
         sandbox: The version of its sandbox for Python rewards, or "" if it takes no job with code.
-        bases: The Hub revisions of the base models in its cache.
         is_busy: Whether it has no room for another job now.
     """
 
@@ -100,7 +97,6 @@ class Listing(JsonModel):
     max_stake: _Amount = 0
     private_submitters: Annotated[tuple[_Submitter, ...], Field(max_length=MAX_PRIVATE_SUBMITTERS)] = ()
     sandbox: SandboxVersion = ""
-    bases: Annotated[tuple[_Revision, ...], Field(max_length=MAX_LISTED_BASES)] = ()
     is_busy: bool = False
 
     def serves_private_model(self, submitter: str) -> bool:

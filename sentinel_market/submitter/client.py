@@ -47,7 +47,6 @@ from sentinel_market.submitter.progress import (
     read_progress,
 )
 from sentinel_market.submitter.pull import pull_result
-from sentinel_market.submitter.quoting.bids import OnlineListings
 from sentinel_market.submitter.quoting.pricing import terms_to_post
 from sentinel_market.submitter.quoting.quote import EarlierJob, Quote, make_quote, quote_continuation
 from sentinel_market.submitter.quoting.request import NetworkRules
@@ -526,7 +525,7 @@ class Client:
         with suppress(UserError):  # A quote needs no key.
             account = self.identity.account
         with connect_coordinator(self.chain) as coordinator:
-            online = OnlineListings.from_listings(coordinator.get_listings(), submitter=account)
+            online = tuple(coordinator.get_listings())
             caps = coordinator.get_caps()
         recent_jobs = submitter.list_newest_jobs(self.chain, _JOBS_FOR_LOAD)
         admitted = order_by_load(self.chain.registry.list_verifiers(), recent_jobs)

@@ -78,7 +78,7 @@ class Options(TrainOptions):
     num_audits: job.NumAudits | None = option(
         None,
         "Random audits per slot. One replica gets at most a quarter of its steps, plus one audit per round. "
-        "Default: 20, or fewer with a slow verifier; in a swarm the fewest that deter cheating, about 4.",
+        "Default: 20, or 0 with a slow verifier; in a swarm the fewest that deter cheating, about 4.",
         group=_PARTIES,
         inherit="given",
     )

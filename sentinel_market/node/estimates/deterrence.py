@@ -55,7 +55,7 @@ def find_weak_deterrence(
             "use --audit all, or another --compute-class",
         )
     limit = REPLAY_SHARE * court.slashable_period
-    able = {judge.account for judge in court.judges if _can_judge(spec, judge.machine, limit)}
+    able = list_able_judges(spec, court)
     num_judges = len(able)
     if able.intersection(verifiers):
         num_judges -= 1  # Any verifier of the job may be the reporter, which cannot countersign.
@@ -75,9 +75,15 @@ def find_weak_deterrence(
     return None
 
 
+def list_able_judges(spec: JobSpec, court: CourtState) -> set[str]:
+    """Return the accounts of the verifiers that could replay a report of this job in time for a slash."""
+    limit = REPLAY_SHARE * court.slashable_period
+    return {judge.account for judge in court.judges if _can_judge(spec, judge.machine, limit)}
+
+
 def relies_on_slash(spec: JobSpec) -> bool:
-    """Return whether a job is a swarm in which some updates are not audited."""
-    return spec.is_swarm and audit_rate(spec) < 1
+    """Return whether a round can be paid without any audit, so that only the slash deters."""
+    return not spec.rules.has_last_audit and audit_rate(spec) < 1
 
 
 def count_deterring_audits(spec: JobSpec, stake: int, highest_price: int) -> int:

@@ -16,12 +16,13 @@ from sentinel_market.protocol.costs.rates import planned_step_seconds
 from sentinel_market.protocol.costs.storage import CHECKPOINT_BYTES_PER_PARAMETER, count_neighbours
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
-from sentinel_market.protocol.listing import Machine
+from sentinel_market.protocol.listing import Listing, Machine
 from sentinel_market.protocol.rounds import audited_share, max_round_steps
 from sentinel_market.train.config.boundaries import ActivationBits, boundary_bytes
 from sentinel_market.train.config.hardware import MAX_RATE, Hardware
 from sentinel_market.train.config.spec import (
     MAX_BATCH_SIZE,
+    ComputeClass,
     GradientBits,
     TrainingSection,
     shard_bytes,
@@ -81,10 +82,6 @@ class JobWorkload(Workload):
     def audit_seconds(self, batch_size: int) -> float:
         """Return how long the verifier replays one step of one stage. An audit replays all local steps."""
         return max(self._replay_seconds(batch_size), disk_seconds(self.verifier_streaming), self.min_audit_seconds)
-
-    def waits_for_disk(self, batch_size: int) -> bool:
-        """Return whether a worker reads its layers more slowly than it computes them."""
-        return disk_seconds(self.streaming) > self.compute_seconds(batch_size)
 
     def checkpoint_seconds(self) -> float:
         """Return how long a verifier uploads the checkpoint of all stages."""
@@ -256,14 +253,17 @@ def downlink(machine: Machine) -> int:
     return min(_DOWNLINK_PER_UPLINK * machine.uplink, machine.max_downlink or MAX_RATE)
 
 
-def slowest_machine(machines: Sequence[Machine], spec: JobSpec) -> Machine:
-    """Return the machine that computes a job most slowly, with the slowest link and disk of them all."""
-    portable = spec.compute_class.kind == "portable"
-    slowest = min(machines, key=lambda machine: machine.flops(spec.training.precision, portable=portable))
-    rates = {name: min(getattr(machine, name) for machine in machines) for name in ("uplink", "disk_speed")}
-    if limits := [machine.max_downlink for machine in machines if machine.max_downlink is not None]:
-        rates["max_downlink"] = min(limits)
-    return slowest.model_copy(update=rates | {"round_trip_ms": max(machine.round_trip_ms for machine in machines)})
+def slowest_machine(listings: Sequence[Listing], compute_class: ComputeClass) -> Machine:
+    """Return the machine that computes most slowly in a class, with the slowest link and disk of all these machines."""
+    machines = [listing.machine for listing in listings]
+    slowest = min(machines, key=lambda machine: machine.class_flops(compute_class))
+    worst = {
+        "uplink": min(machine.uplink for machine in machines),
+        "max_downlink": min(map(downlink, machines)),
+        "round_trip_ms": max(machine.round_trip_ms for machine in machines),
+        "disk_speed": min(machine.disk_speed for machine in machines),
+    }
+    return slowest.model_copy(update=worst)
 
 
 def evaluation_part_size(spec: JobSpec) -> int:

@@ -1,7 +1,7 @@
 """The minimum fees of a job. The quote offers them, and the other parties check them.
 
-Amounts are in base units. `gas_price` is the worth of a million gas, and `storage_price` that of a gigabyte for a day,
-as in the network's manifest. All functions are pure, and need no torch.
+Amounts are in base units. `gas_price` is the worth of a million gas, and `storage_price` the price of a gigabyte for
+a day, as in the network's manifest. All functions are pure, and need no torch.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from sentinel_market.protocol.costs.storage import (
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.estimates.workload import download_bytes, stored_base_bytes
 
-# The gas of `Market.closeRound`, rounded up: once, for each slot that is paid or is not, and for each verifier.
+# The gas of `Market.closeRound`, rounded up: a fixed part, and parts for each paid slot, unpaid slot and verifier.
 _RECORD_GAS: Final = 130_000
 _SLOT_GAS: Final = 40_000
 _UNPAID_SLOT_GAS: Final = 3_000

@@ -1,8 +1,10 @@
 """Plans a prepared run for the machines that are online, and prices it. Start at `quote.make_quote`.
 
-1. `planner` chooses the compute class, the stages and the machines among the `bids` and the `verifiers`. For each
-   candidate, `links` adapts the trainer's defaults to its links, `swarm` chooses local steps, and `rounds` adds the
-   rounds and audits.
-2. `pricing` sets the prices, the fees, the stake and the deadline. `rewards` tries Python rewards in the sandbox.
-3. `summary` writes the text that the submitter reads.
+1. `planner` makes one plan for each compute class, and takes the cheapest. `listings` ranks and checks the machines,
+   and `verifiers` finds the verifiers that the job may have.
+2. `solo` has the defaults of a single replica, `swarm` those of several, and `defaults` the rules that they share.
+3. `pricing` sets the prices, the fees, the stake and the deadline. `rewards` tries Python rewards in the sandbox.
+4. `summary` writes the text that the submitter reads.
+
+docs/reference/jobs.md has all rules in one table.
 """

@@ -7,26 +7,23 @@ claims it. Amounts are in base units.
 from __future__ import annotations
 
 import math
-import statistics
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Final, NamedTuple
+from typing import Final
 
 from sentinel_market.network.chain.abis import ZERO_ADDRESS
 from sentinel_market.node.estimates import machines
 from sentinel_market.protocol.costs import fees, rates
-from sentinel_market.protocol.costs.rates import usual_hourly_price
 from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import Terms, coordinator_fee
 from sentinel_market.protocol.signing import parse_address
 from sentinel_market.submitter.options import MAX_VERIFIERS, Options
-from sentinel_market.submitter.quoting.bids import Bids, start_fee, verifier_price, worker_price
 from sentinel_market.submitter.quoting.request import JobPlan, NetworkRules
 from sentinel_market.train.config.options import given_or
 from sentinel_market.utils.amounts import format_amount, parse_amount, show_amount
 from sentinel_market.utils.errors import ConfigError, Obstacle
 
-_PLAUSIBLE_FACTOR: Final = 10
 _BPS: Final = 10_000
 _HOUR: Final = 3600
 _AUCTION_SECONDS: Final = 600
@@ -34,30 +31,22 @@ _POSTING_SECONDS: Final = 600
 """The storage fee pays for this much more time, because the chain's clock is read before the job is posted."""
 
 
-class _AskedPrices(NamedTuple):
-    """The asking prices of a step for the expected workers and for each verifier, and each verifier's start fee."""
-
-    worker: int
-    verifier: int
-    start_fee: int
-
-
 def plan_terms(plan: JobPlan, options: Options, rules: NetworkRules) -> Terms:
     """Return the terms for `terms_to_post`. Their deadline counts from the posting.
 
-    The auction opens at the price of the expected workers. It ends at twice that, or where half of the workers with a
-    plausible price would claim.
+    The auction opens at the price of the expected workers. It ends at twice that price, or at the median worker's
+    price if that is higher.
 
     Raises:
         ConfigError: An option is malformed, or outside the bounds of the network.
     """
     spec = plan.spec
     verifiers = plan.verifier_accounts
-    price, asked_verifier_price, asked_start_fee = _asked_prices(plan, options, rules)
-    plausible = plausible_prices(spec, plan.verifiers)
-    prices = [bid.price for bid in plan.workers.bids if bid.price in plausible]
-    ceiling = max(2 * price, statistics.median_high(prices or [0]))
+    price = worker_price(spec, plan.workers)
+    ceiling = max(2 * price, worker_price(spec, plan.median_workers))
     opening_price, highest_price = _choose_auction(options, price, min(ceiling, rules.bounds.max_price))
+    # All verifiers are paid alike, so the most expensive verifier sets the price and the start fee.
+    asked_verifier_price = max(verifier_price(plan, listing, rules) for listing in plan.verifiers)
 
     max_duration = rules.bounds.max_duration
     default_duration = min(max_duration, max(24 * _HOUR, 10 * plan.seconds))
@@ -73,33 +62,18 @@ def plan_terms(plan: JobPlan, options: Options, rules: NetworkRules) -> Terms:
         verifier_price=given_or(_parse_amount_option(options, "verifier_price"), asked_verifier_price),
         opening_price=opening_price,
         highest_price=highest_price,
-        start_fee=asked_start_fee,
+        start_fee=max(_start_fee(plan, listing, rules) for listing in plan.verifiers),
         storage_fee=fees.storage_fee(spec, len(verifiers), duration + _POSTING_SECONDS, rules.storage_price),
-        stake=plan.stake,
+        stake=choose_stake(plan, options, rules),
         deposit=rules.min_deposit,
         verifiers=verifiers,
         allowed_workers=parse_accounts("allowed_workers", options.allowed_workers),
     )
     terms = _fit_budget(terms, options, rules.fee_bps)
     if options.stake is None:
-        terms = replace(terms, stake=min(plan.stake, _max_stake(terms, rules)))
+        terms = replace(terms, stake=min(terms.stake, _max_stake(terms, rules)))
     _require_within_bounds(terms, rules)
     return terms
-
-
-def expected_cost(plan: JobPlan, options: Options, rules: NetworkRules) -> int:
-    """Return the asking price of a whole job, with the coordinator's fee on that pay."""
-    asked = _asked_prices(plan, options, rules)
-    num_verifiers = count_verifiers(options)
-    step_pay = asked.worker * plan.spec.parallelism.stages + asked.verifier * num_verifiers
-    pay = step_pay * plan.spec.training.steps + asked.start_fee * num_verifiers
-    return pay + coordinator_fee(pay, rules.fee_bps)
-
-
-def audit_all_surcharge(plan: JobPlan, options: Options, rules: NetworkRules) -> int:
-    """Return how much more the workers and the verifiers would ask for the job with `--audit all`, with the fee."""
-    spec = replace(plan.spec, verification=replace(plan.spec.verification, audit="all"))
-    return expected_cost(replace(plan, spec=spec), options, rules) - expected_cost(plan, options, rules)
 
 
 def count_verifiers(options: Options) -> int:
@@ -107,27 +81,37 @@ def count_verifiers(options: Options) -> int:
     return len(options.verifiers) or given_or(options.num_verifiers, 1)
 
 
-def _asked_prices(plan: JobPlan, options: Options, rules: NetworkRules) -> _AskedPrices:
-    """All workers are paid alike, and so are all verifiers. So the most expensive of each count."""
-    spec, num_verifiers = plan.spec, count_verifiers(options)
-    workers = [bid.listing for bid in plan.workers.expected]
-    verifiers = [bid.listing for bid in plan.verifiers.expected]
-    return _AskedPrices(
-        worker=max(worker_price(spec, listing) for listing in workers),
-        verifier=max(verifier_price(spec, listing, num_verifiers, gas_price=rules.gas_price) for listing in verifiers),
-        start_fee=max(start_fee(spec, listing, num_verifiers, gas_price=rules.gas_price) for listing in verifiers),
+def worker_price(spec: JobSpec, workers: Sequence[Listing]) -> int:
+    """Return the lowest price of a step at which all these workers claim a slot."""
+    prices = (rates.step_price(item.hourly_price, machines.worker_seconds(spec, item.machine)) for item in workers)
+    return max(prices, default=0)
+
+
+def verifier_price(plan: JobPlan, listing: Listing, rules: NetworkRules) -> int:
+    """Return the lowest price of a step that a verifier accepts, by the same functions as the verifier."""
+    seconds = machines.verifier_seconds(plan.spec, listing.machine)
+    return fees.min_verifier_price(
+        plan.spec, len(plan.verifiers), rules.gas_price, hourly_price=listing.hourly_price, busy_seconds=seconds
     )
 
 
-def plausible_prices(spec: JobSpec, verifiers: Bids) -> range:
-    """Return the prices of a step near the usual one for a verifier's machine. No worker's listing changes them."""
-    machine = verifiers.bids[0].listing.machine
-    usual = rates.step_price(usual_hourly_price(machine.gpu_bytes), machines.worker_seconds(spec, machine))
-    return range(usual // _PLAUSIBLE_FACTOR, usual * _PLAUSIBLE_FACTOR)
+def _start_fee(plan: JobPlan, listing: Listing, rules: NetworkRules) -> int:
+    seconds = machines.workload_on(plan.spec, listing.machine).start_seconds(plan.spec)
+    return fees.min_start_fee(
+        plan.spec, len(plan.verifiers), rules.gas_price, hourly_price=listing.hourly_price, start_seconds=seconds
+    )
+
+
+def find_price_excess(options: Options, name: str, price: int) -> Obstacle | None:
+    """Return an obstacle if a machine asks for a higher price than the option `name` allows."""
+    limit = _parse_amount_option(options, name)
+    if limit is not None and price > limit:
+        return Obstacle(f"asking more than {name}", "remove that option")
+    return None
 
 
 def _choose_auction(options: Options, price: int, ceiling: int) -> tuple[int, int]:
-    """Return the opening and the highest price. If the options give only one, the other does not contradict it."""
+    """Return the opening and the highest price. A default gives way to a price that the options set."""
     opening_price = _parse_amount_option(options, "opening_price")
     highest_price = _parse_amount_option(options, "highest_price")
     if opening_price is None:
@@ -135,25 +119,6 @@ def _choose_auction(options: Options, price: int, ceiling: int) -> tuple[int, in
     if highest_price is None:
         highest_price = max(1, opening_price, ceiling)
     return opening_price, highest_price
-
-
-def affordable_verifiers(verifiers: Bids, options: Options) -> Bids:
-    """Drop the verifiers that ask for more than the option `verifier_price`."""
-    if (highest := _parse_amount_option(options, "verifier_price")) is None:
-        return verifiers
-    obstacle = Obstacle("asking more than verifier_price", "remove that option")
-    return verifiers.without(lambda bid: bid.price > highest, obstacle)
-
-
-def affordable_workers(workers: Bids, spec: JobSpec, options: Options, *, rules: NetworkRules) -> tuple[Bids, int]:
-    """Return the workers that ask for at most `highest_price` and can reserve the stake, and that stake."""
-    if (highest := _parse_amount_option(options, "highest_price")) is not None:
-        obstacle = Obstacle("asking more than highest_price", "remove that option")
-        workers = workers.without(lambda bid: bid.price > highest, obstacle)
-    # The median keeps one false listing from setting the stake.
-    stake = _choose_stake(spec, options, rules, price=statistics.median_low([bid.price for bid in workers.bids] or [0]))
-    obstacle = Obstacle(f"not able to reserve a stake of {show_amount(stake)}", "use a lower --stake")
-    return workers.without(lambda bid: bid.listing.max_stake < stake, obstacle), stake
 
 
 def terms_to_post(terms: Terms, *, job_file: str, now: int) -> Terms:
@@ -175,17 +140,19 @@ def total_cost(terms: Terms, price: int, fee_bps: int) -> int:
 
 
 def _max_stake(terms: Terms, rules: NetworkRules) -> int:
-    """Return the most stake that the contract lets a slot reserve: its possible pay, above the network's minimum."""
+    """Return the most stake that the contract lets a slot reserve: its highest pay, or the network's minimum."""
     slot_pay = terms.highest_price * math.ceil(terms.steps / terms.replicas)
     return min(rules.bounds.max_stake, max(rules.min_stake, slot_pay))
 
 
-def _choose_stake(spec: JobSpec, options: Options, rules: NetworkRules, *, price: int) -> int:
-    """Return the stake of a slot. By default it is the slot's pay at `price`, within the network's bounds.
-
-    Only the slash deters in a swarm, so its stake is the pay at twice that price, where the auction usually ends.
-    """
-    earnings = (2 if spec.is_swarm else 1) * price * math.ceil(spec.training.steps / spec.parallelism.replicas)
+def choose_stake(plan: JobPlan, options: Options, rules: NetworkRules) -> int:
+    """Return the stake of a slot. By default it is the slot's pay, within the network's bounds."""
+    spec = plan.spec
+    # The lower median keeps a single false listing from raising the stake.
+    price = worker_price(spec, plan.median_workers[:1] or plan.workers[-1:])
+    if not spec.rules.has_last_audit:
+        price *= 2  # Only the slash deters, so the stake must cover the price at which the auction usually ends.
+    earnings = price * math.ceil(spec.training.steps / spec.parallelism.replicas)
     return given_or(_parse_amount_option(options, "stake"), max(rules.min_stake, min(rules.bounds.max_stake, earnings)))
 
 

@@ -28,7 +28,7 @@ from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.text import format_duration, format_gigabytes
 
 _STARTUP_SECONDS: Final = 30
-# Two requests ask for the same job if they agree in the trainer's options and in these of the market.
+# Two requests ask for the same job if they agree in the trainer's options and in these options of the market.
 _IN_FINGERPRINT: Final = ("audit", "num_audits", "keep_history")
 
 
@@ -110,13 +110,13 @@ def make_quote(run: PreparedRun, rules: NetworkRules, earlier: EarlierJob | None
     model = run.request.model
     restriction = hub_restriction(model)
     is_private = bool(restriction) or (model.is_pretrained and not model.is_on_hub)
-    rules = replace(rules, online=replace(rules.online, is_model_private=is_private))
+    rules = replace(rules, is_model_private=is_private)
     request = JobRequest(**vars(run.request), rules=rules, absent_verifiers=earlier.absent if earlier else ())
     require_room_for_code(request.sampling)
     plan = plan_job(request)
     terms = plan_terms(plan, request.options, rules)
 
-    warnings = [*_check_model(request, restriction), *_check_waiting(plan), *_check_periods(plan, terms, rules)]
+    warnings = [*_check_model(request, restriction), *_check_periods(plan, terms, rules)]
     job = earlier.job if earlier else None
     if job and job.submitter == rules.submitter and not job.is_closed:
         warnings.append(f"If you start, job {job.number} is closed, and the rest of its budget is refunded.")
@@ -129,11 +129,12 @@ def make_quote(run: PreparedRun, rules: NetworkRules, earlier: EarlierJob | None
 def quote_continuation(earlier: EarlierJob, changes: Mapping[str, Any], rules: NetworkRules) -> Quote:
     """Quote a job that continues a checkpoint, with the earlier options apart from `changes`. Raises UserError."""
     changes = dict(changes)
+    # An inherited option is reset if it could contradict a changed option.
     if changes.get("verifiers") or changes.get("num_verifiers"):
         changes = {"num_verifiers": None, "threshold": None} | changes
     if changes.get("replicas", 1) != 1:
         changes = {"round_steps": None} | changes
-    if not changes.get("allowed_workers"):  # The data never gets more readers unasked.
+    if not changes.get("allowed_workers"):  # Only the user may open the data to more workers.
         changes["allowed_workers"] = earlier.allowed_workers
     return make_quote(prepare_continuation(earlier, changes, Options), rules, earlier)
 
@@ -165,21 +166,18 @@ def _check_model(request: JobRequest, restriction: str) -> list[str]:
     return warnings
 
 
-def _check_waiting(plan: JobPlan) -> tuple[str, ...]:
-    """Return a warning for each role whose machines have no room for the job now."""
-    busy = [bids.role for bids in (plan.workers, plan.verifiers) if bids.is_busy]
-    return tuple(f"The {role}s that could take the job are busy, so it will wait for them." for role in busy)
-
-
 def _check_periods(plan: JobPlan, terms: Terms, rules: NetworkRules) -> list[str]:
-    """Return a warning if the job outlasts its deadline, and one if checking a round outlasts the grace period."""
+    """Return warnings if the job has to wait, or needs more time than its deadline or the grace period allows."""
     warnings = []
+    if any(listing.is_busy for listing in plan.workers + plan.verifiers):
+        warnings.append("Machines that the job needs are busy, so it will wait for them.")
     if plan.seconds > terms.deadline:
         warnings.append(
             f"The job is closed after {format_duration(terms.deadline)}, which is before its expected end; "
             "use a later --deadline-hours, or use fewer --steps."
         )
-    if (seconds := plan.workload.round_checking_seconds(plan.spec)) > rules.grace_period:
+    seconds = plan.workload.round_checking_seconds(plan.spec)
+    if seconds > rules.grace_period:
         warnings.append(
             f"Checking a round can take {format_duration(seconds)}, and this network's grace period is "
             f"{format_duration(rules.grace_period)}. So closing the job early can lose its newest rounds."

@@ -10,8 +10,8 @@ from sentinel_market.node.estimates.deterrence import CourtState
 from sentinel_market.node.estimates.workload import JobWorkload
 from sentinel_market.protocol.job import JobSpec, is_slashable
 from sentinel_market.protocol.limits import DEFAULT_CAPS, StorageCaps
+from sentinel_market.protocol.listing import ListedRole, Listing
 from sentinel_market.submitter.options import Options
-from sentinel_market.submitter.quoting.bids import Bids, OnlineListings
 from sentinel_market.train.planning.plan import TrainRequest
 
 
@@ -28,6 +28,7 @@ class NetworkRules:
         submitter: The account that would pay, or "" if there is no key yet.
         admitted: The admitted verifiers, the least loaded first.
         online: The workers and verifiers that are online.
+        is_model_private: Whether the job's model is a folder, or is gated or private on the Hub.
         caps: The coordinator's limits on what a job stores.
     """
 
@@ -43,7 +44,8 @@ class NetworkRules:
     bounds: Bounds
     submitter: str = ""
     admitted: tuple[str, ...] = ()
-    online: OnlineListings = field(default_factory=OnlineListings)
+    online: tuple[Listing, ...] = ()
+    is_model_private: bool = False
     caps: StorageCaps = DEFAULT_CAPS
     slashing_classes: tuple[str, ...] = ()
     test_token: bool = True
@@ -67,12 +69,20 @@ class NetworkRules:
             test_token=network.test_token,
         )
 
+    def list_online(self, role: ListedRole) -> list[Listing]:
+        """Return the listings of the workers or of the verifiers."""
+        return [listing for listing in self.online if listing.role == role]
+
+    def serves_model(self, listing: Listing) -> bool:
+        """Return whether a machine would use the job's model for this submitter."""
+        return not self.is_model_private or listing.serves_private_model(self.submitter)
+
     def describe_court(self, spec: JobSpec) -> CourtState:
         """Return the network's means to slash in a job."""
-        listings = filter(None, map(self.online.find_verifier, self.admitted))
+        listings = [listing for listing in self.list_online("verifier") if listing.account in self.admitted]
         return CourtState(
             slashes=is_slashable(spec.compute_class, self.slashing_classes, test_token=self.test_token),
-            judges=tuple(filter(self.online.serves_model, listings)),
+            judges=tuple(filter(self.serves_model, listings)),
             countersignatures=self.countersignatures,
             slashable_period=self.slashable_period,
         )
@@ -92,40 +102,24 @@ class JobRequest(TrainRequest):
 
 
 @dataclass(frozen=True, kw_only=True)
-class OtherOffer:
-    """The best offer in the kind of compute class, native or portable, that a plan has not taken.
-
-    Attributes:
-        cost: See `pricing.expected_cost`.
-        obstacle: The reason why there is no such offer, or "". With an obstacle, `cost` and `seconds` are 0.
-    """
-
-    cost: int = 0
-    seconds: float = 0.0
-    obstacle: str = ""
-
-
-@dataclass(frozen=True, kw_only=True)
 class JobPlan:
     """A job file and the machines that it is planned for.
 
     Attributes:
-        workers, verifiers: The listed machines that could take the job.
-        stake: The stake of a slot that those workers can reserve, in base units.
-        other_offer: It is None if the options name the class.
+        workers: The workers that are expected to claim the slots.
+        median_workers: The one or two workers in the middle of the market by cost, if they could take the job.
     """
 
     workload: JobWorkload
     spec: JobSpec
-    workers: Bids
-    verifiers: Bids
-    stake: int
-    other_offer: OtherOffer | None = None
+    workers: tuple[Listing, ...]
+    verifiers: tuple[Listing, ...]
+    median_workers: tuple[Listing, ...]
 
     @property
     def verifier_accounts(self) -> tuple[str, ...]:
         """The accounts of the chosen verifiers."""
-        return tuple(bid.listing.account for bid in self.verifiers.expected)
+        return tuple(listing.account for listing in self.verifiers)
 
     @property
     def seconds(self) -> float:

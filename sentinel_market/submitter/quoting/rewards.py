@@ -21,7 +21,7 @@ from sentinel_market.utils.errors import ConfigError, RewardError
 
 _MAX_SOURCES_BYTES: Final = MAX_JOB_FILE_BYTES * 3 // 4
 _NUM_GROUPS: Final = 4
-"""This many training rows are tried, and as many held-out ones."""
+"""This many training rows are tried, and as many held-out rows."""
 _JUNK: Final = ("", 'I think it is 42, or -3.5.\n{"a": [1, null]} <answer>caf\u00e9', "!!! ((")
 _WAY_OUT: Final = "train on this machine with --local"
 
@@ -32,7 +32,7 @@ def require_room_for_code(sampling: SamplingSection | None) -> None:
     if size > _MAX_SOURCES_BYTES:
         raise ConfigError(
             f"the reward functions have {size:,} bytes of source, and a job holds {_MAX_SOURCES_BYTES:,}; "
-            f"join those that share code into one, or {_WAY_OUT}"
+            f"merge the functions that share code, or {_WAY_OUT}"
         )
 
 
@@ -42,7 +42,7 @@ def require_same_scores(plan: TrainPlan) -> None:
     A function that a continued job inherits runs only in the sandbox.
 
     Raises:
-        RewardError: A function fails in either way, or its scores differ.
+        RewardError: A function fails natively or in the sandbox, or its scores differ.
     """
     sampling = plan.spec.training.sampling
     if sampling is None or not sampling.has_code:
@@ -62,10 +62,11 @@ def _make_trial(corpus: Corpus, sampling: SamplingSection) -> tuple[list[RewardR
         for data in part.reward_rows.take(range(min(_NUM_GROUPS, len(part)))):
             row = RewardRow.from_bytes(data)
             answers = [*row.references, *map(str, row.columns.values())][:3]
-            # The offset lets small groups have all kinds of text between them.
+            # Each group starts at another text, so that even small groups together cover every kind.
             texts += islice(cycle([*answers, *_JUNK]), len(rows), len(rows) + sampling.group_size)
             rows += [row] * sampling.group_size
     texts = [text[: MEAN_TOKEN_BYTES * sampling.max_tokens] for text in texts]
+    # No tokenizer is loaded, so every fourth byte stands in for a token.
     return rows, [Completion(text=text, answer=text, tokens=(*text.encode()[::4], 0)) for text in texts]
 
 

@@ -1,24 +1,19 @@
-"""Chooses the verifiers of a job among the admitted ones, by price and load. All functions are pure."""
+"""Finds the admitted verifiers that a job may have. All functions are pure."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import replace
-from typing import Final
 
+from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import Job
-from sentinel_market.submitter.quoting.bids import Bid, Bids
-from sentinel_market.submitter.quoting.pricing import count_verifiers, parse_accounts
+from sentinel_market.submitter.quoting.pricing import parse_accounts
 from sentinel_market.submitter.quoting.request import JobRequest
 from sentinel_market.utils.errors import ConfigError
 
-_PRICE_TOLERANCE_PERCENT: Final = 25
-"""A verifier with less load is preferred if the job then costs at most this much more."""
-
 
 def order_by_load(admitted: Sequence[str], recent_jobs: Sequence[Job]) -> tuple[str, ...]:
-    """Sort verifiers by their jobs that have not ended. In a tie, the one that was named longest ago comes first."""
+    """Sort verifiers by their open jobs. In a tie, the verifier that was named longest ago comes first."""
     load: Counter[str] = Counter()
     last_named: dict[str, int] = {}
     for job in sorted(recent_jobs, key=lambda job: job.number):
@@ -28,44 +23,31 @@ def order_by_load(admitted: Sequence[str], recent_jobs: Sequence[Job]) -> tuple[
     return tuple(sorted(admitted, key=lambda account: (load[account], last_named.get(account, 0))))
 
 
-def eligible_verifiers(request: JobRequest) -> tuple[str, ...]:
-    """Return the verifiers that the options name, or else all admitted ones with the preferred first.
+def list_eligible_verifiers(request: JobRequest) -> list[Listing]:
+    """Return the verifiers that the options name, or else all that are admitted and online, the least loaded first.
 
     Raises:
-        ConfigError: A named verifier is not admitted, or the network has too few.
+        ConfigError: A named verifier is not admitted or not online, or no admitted verifier is online.
     """
-    admitted, needed = request.rules.admitted, count_verifiers(request.options)
+    admitted = request.rules.admitted
+    online = {listing.account: listing for listing in request.rules.list_online("verifier")}
     named = parse_accounts("verifiers", request.options.verifiers)
     for account in named:
         if account not in admitted:
             raise ConfigError(
                 f"{account} is not an admitted verifier; remove --verifier, or see `sentinel network verifiers`"
             )
-    if len(admitted) < needed:
-        way_out = "lower --num-verifiers, or ask" if admitted else "ask"
+        if account not in online:
+            raise ConfigError(f"the verifier {account} is not online; try again later, or remove --verifier")
+    listings = [online[account] for account in named or admitted if account in online]
+    if not listings:
         raise ConfigError(
-            f"the network has {len(admitted)} admitted verifiers, and the job needs {needed}; "
-            f"{way_out} its owner to admit one"
+            "no admitted verifier is online, so the job has no price; ask the network's owner to admit or start one, "
+            "or train on this machine with --local"
         )
-    return named or tuple(sorted(admitted, key=lambda account: is_avoided(request, account)))
+    return listings
 
 
 def is_avoided(request: JobRequest, account: str) -> bool:
     """Return whether a verifier is chosen only if no other can serve."""
     return account in request.absent_verifiers or account == request.rules.submitter
-
-
-def rank_verifiers(request: JobRequest, verifiers: Bids, *, workers_pay: int) -> Bids:
-    """Put verifiers with room first, and keep the order of load among those that are cheap.
-
-    Args:
-        workers_pay: The pay of all stages together for a step.
-    """
-
-    def drawbacks(bid: Bid) -> tuple[bool, bool]:
-        return is_avoided(request, bid.listing.account), bid.listing.is_busy
-
-    cheapest = sorted(verifiers.bids, key=lambda bid: (drawbacks(bid), bid.price))[verifiers.needed - 1]
-    tolerated = (workers_pay + cheapest.price) * (100 + _PRICE_TOLERANCE_PERCENT) // 100 - workers_pay
-    ranked = sorted(verifiers.bids, key=lambda bid: (drawbacks(bid), max(bid.price, tolerated)))
-    return replace(verifiers, bids=tuple(ranked))

@@ -223,7 +223,7 @@ class TrainOptions(spec.Hyperparameters):
     )
     stages: spec.Stages | None = option(
         None,
-        "Number of pipeline stages. Default: 1, unless a pipeline is clearly cheaper.",
+        "Number of pipeline stages. Default: 1.",
         group=COMPUTE,
         inherit="fixed",
     )

@@ -7,15 +7,32 @@ from dataclasses import replace
 from typing import TypeVar
 
 from sentinel_market.train.config.hardware import Hardware
-from sentinel_market.train.config.options import TrainOptions
-from sentinel_market.train.config.spec import TrainSpec
+from sentinel_market.train.config.options import TrainOptions, given_or
+from sentinel_market.train.config.spec import ComputeClass, ParallelismSection, TrainSpec
 from sentinel_market.train.estimates.memory import MemoryPlan, needs_activation_checkpointing, streamed_bytes_per_step
 from sentinel_market.train.estimates.workload import Streaming, Workload, stored_base_bytes
 from sentinel_market.train.planning.hyperparameters import choose_microbatch_size
+from sentinel_market.train.planning.plan import TrainRequest
 from sentinel_market.utils.errors import Obstacle
 from sentinel_market.utils.text import format_gigabytes
 
 W = TypeVar("W", bound=Workload)
+
+
+def draft_workload(request: TrainRequest, compute_class: ComputeClass, hardware: Hardware) -> Workload:
+    """Return the workload before a spec exists. It assumes that no layer is recomputed or streamed."""
+    options = request.options
+    return Workload(
+        model=request.model,
+        parallelism=ParallelismSection(stages=given_or(options.stages, 1), replicas=options.replicas),
+        mean_length=request.shape.mean_length,
+        hardware=hardware,
+        precision=options.precision or compute_class.default_precision,
+        objective=options.objective,
+        sampling=request.sampling,
+        local_steps=given_or(options.local_steps, 1),
+        portable=compute_class.kind == "portable",
+    )
 
 
 def draft_specs(

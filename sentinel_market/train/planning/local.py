@@ -12,8 +12,8 @@ import torch
 from sentinel_market.train.compute.classes import class_settings, identify_class, portable_class
 from sentinel_market.train.compute.device import choose_device, free_device_memory, require_device
 from sentinel_market.train.config.hardware import MAX_RATE, Hardware
-from sentinel_market.train.config.options import PORTABLE, TrainOptions, given_or
-from sentinel_market.train.config.spec import ComputeClass, ParallelismSection, TrainingSection, TrainSpec
+from sentinel_market.train.config.options import PORTABLE, TrainOptions
+from sentinel_market.train.config.spec import ComputeClass, TrainingSection, TrainSpec
 from sentinel_market.train.engine.checks import require_portable
 from sentinel_market.train.engine.self_test import require_implementation
 from sentinel_market.train.estimates.memory import (
@@ -27,7 +27,13 @@ from sentinel_market.train.estimates.memory import (
 )
 from sentinel_market.train.estimates.workload import Workload, count_evaluations, disk_seconds
 from sentinel_market.train.planning import summary
-from sentinel_market.train.planning.fitting import draft_specs, find_memory_shortage, find_streaming, fit_workload
+from sentinel_market.train.planning.fitting import (
+    draft_specs,
+    draft_workload,
+    find_memory_shortage,
+    find_streaming,
+    fit_workload,
+)
 from sentinel_market.train.planning.hyperparameters import check_precision, plan_training
 from sentinel_market.train.planning.plan import PreparedRun, TrainPlan, TrainRequest
 from sentinel_market.train.planning.prepare import complete_plan
@@ -148,17 +154,7 @@ def _choose_spec(
 ) -> tuple[TrainSpec, MemoryPlan]:
     """Return the first draft that fits. Streaming computes each layer twice, so smaller microbatches come first."""
     options = request.options
-    workload = Workload(
-        model=request.model,
-        parallelism=ParallelismSection(stages=given_or(options.stages, 1), replicas=options.replicas),
-        mean_length=request.shape.mean_length,
-        hardware=hardware,
-        precision=options.precision or compute_class.default_precision,
-        objective=options.objective,
-        sampling=request.sampling,
-        local_steps=given_or(options.local_steps, 1),
-        portable=compute_class.kind == "portable",
-    )
+    workload = draft_workload(request, compute_class, hardware)
 
     def write(fitted: Workload) -> TrainSpec:
         return request.to_spec(

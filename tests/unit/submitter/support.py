@@ -11,7 +11,6 @@ from lab.harness.machines import MACHINES, TEST_RULES
 from sentinel_market.protocol.listing import ANY_SUBMITTER, ListedRole, Listing
 from sentinel_market.protocol.signing import to_checksum_address
 from sentinel_market.submitter import Options, Quote
-from sentinel_market.submitter.quoting.bids import OnlineListings
 from sentinel_market.submitter.quoting.quote import EarlierJob, make_quote, quote_continuation
 from sentinel_market.submitter.quoting.request import NetworkRules
 from sentinel_market.train.config.options import TrainOptions
@@ -81,8 +80,7 @@ def listing(number: int, cents: int = 10, role: ListedRole = "worker", kind: str
 def online_rules(*listings: Listing, **changes: Any) -> NetworkRules:
     """Return a network that has admitted the listed verifiers, in this order of load, and then `OFFLINE`."""
     admitted = (*(item.account for item in listings if item.role == "verifier"), OFFLINE)
-    online = OnlineListings.from_listings(listings, submitter=SUBMITTER)
-    return replace(TEST_RULES, **{"online": online, "admitted": admitted, "submitter": SUBMITTER} | changes)
+    return replace(TEST_RULES, **{"online": listings, "admitted": admitted, "submitter": SUBMITTER} | changes)
 
 
 def network(kind: str = "cpu", **changes: Any) -> NetworkRules:

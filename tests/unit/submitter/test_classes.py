@@ -17,7 +17,6 @@ from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.train.tune import plan_continuation
-from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.settings import load_settings
 from tests.support.models import cpu_class
@@ -74,32 +73,19 @@ def test_the_cheapest_class_that_can_be_served_is_chosen(
 
 
 @pytest.mark.parametrize(("listings", "other"), [([WORKER], "portable"), ([WORKER, OTHER_WORKER], "native")])
-def test_the_quote_says_what_the_other_class_would_cost(listings: list[Listing], other: str) -> None:
+def test_the_other_class_would_cost_more(listings: list[Listing], other: str) -> None:
     chosen, named = (quote_online(VERIFIER, *listings, compute_class=name) for name in (None, other))
     assert chosen.cost < named.cost
-    assert f"(`--compute-class {other}`) it would cost about {show_amount(named.cost)}" in summary_text(chosen)
-    assert "would cost" not in summary_text(named)
 
 
-def test_the_quote_says_why_the_other_class_has_no_offer() -> None:
-    assert "no bf16" in summary_text(quote_online(GPU_VERIFIER, GPU_WORKER, precision="bf16"))
-    assert f"not of the compute class {CPU}" in summary_text(quote_online(VERIFIER, GPU_WORKER))
-    assert "no verifier" in summary_text(quote_online(listing(99, role="verifier", classes=(CPU,)), WORKER))
-
-
-def test_a_worker_of_another_class_makes_no_bid() -> None:
-    bids = quote_online(VERIFIER, WORKER, OTHER_WORKER, compute_class="native").plan.workers
-    assert bids is not None
-    assert [bid.listing for bid in bids.bids] == [WORKER]
-    assert bids.rejections.total() == 1
+def test_a_worker_of_another_class_is_not_chosen() -> None:
+    assert quote_online(VERIFIER, WORKER, OTHER_WORKER, compute_class="native").plan.workers == (WORKER,)
 
 
 @pytest.mark.parametrize("lie", [{"name": "A faster one"}, {"kind": "portable"}, {"threads": 64}])
 def test_a_real_id_with_false_fields_is_another_class(lie: dict[str, Any]) -> None:
     liar = listing(5, 9, classes=(replace(CPU, **lie),))
-    bids = quote_online(VERIFIER, liar, WORKER).plan.workers
-    assert bids is not None
-    assert [bid.listing for bid in bids.bids] == [WORKER]
+    assert quote_online(VERIFIER, liar, WORKER).plan.workers == (WORKER,)
 
 
 @pytest.mark.parametrize(
@@ -113,7 +99,7 @@ def test_a_real_id_with_false_fields_is_another_class(lie: dict[str, Any]) -> No
         ),
         ([listing(99, role="verifier", classes=()), WORKER], {}, "no verifier .* compute class"),
         ([VERIFIER, OTHER_WORKER], {"compute_class": "native"}, "not of the compute class.*--compute-class portable"),
-        ([VERIFIER, OTHER_WORKER], {"precision": "bf16"}, "not of the compute class.*--precision fp32"),
+        ([VERIFIER, OTHER_WORKER], {"precision": "bf16"}, "no bf16.*--precision fp32"),
         ([VERIFIER, WORKER], {"compute_class": "portable", "precision": "bf16"}, "--precision fp32"),
     ],
 )
@@ -131,7 +117,6 @@ def test_the_quote_and_the_programs_agree_on_the_cost_of_the_portable_class(slow
     native = quote_online(worker, verifier, batch_size=512, steps=100)
     portable = quote_online(worker, verifier, compute_class="portable", batch_size=512, steps=100)
     assert portable.workload.compute_seconds(512) == pytest.approx(slowdown * native.workload.compute_seconds(512))
-    assert f"computes {speed // 10**9} GFLOP/s" in summary_text(portable)
     terms, spec = portable.terms, portable.spec
     assert terms.opening_price > native.terms.opening_price
     assert terms.verifier_price > native.terms.verifier_price
@@ -145,7 +130,6 @@ def test_an_audit_costs_one_step_and_the_quote_prices_auditing_all_of_them() -> 
     assert sample.workload.audit_seconds(8) == sample.workload.compute_seconds(8)
     assert every.cost > sample.cost
     assert "About 15 % of the steps are audited" in summary_text(sample)
-    assert f"for {show_amount(every.cost - sample.cost)} more" in summary_text(sample)
     assert "backdoor" not in summary_text(every)
 
 
@@ -172,7 +156,8 @@ def test_the_quote_says_what_a_slow_verifier_costs() -> None:
     verifiers = (listing(number, role="verifier", portable_flops=speed) for number in (98, 99))
     slow = quote_online(GPU_WORKER, *verifiers, steps=100, batch_size=8)
     assert slow.seconds > 10 * 400 > usual.seconds
-    assert all(part in summary_text(slow) for part in ("needs 7 minutes for a step", "not slashed", "3 evaluations"))
+    assert "wait longest for the verifiers' audits" in summary_text(slow)
+    assert "not slashed" in summary_text(slow)
 
 
 def test_a_local_run_has_the_class_of_this_process() -> None:
@@ -191,6 +176,4 @@ def test_a_run_goes_on_in_the_class_of_today() -> None:
 def test_a_listing_without_a_portable_speed_does_not_offer_that_class(speed: int) -> None:
     hostile = Listing.from_bytes(listing(5, 1, classes=(OTHER_CPU, PORTABLE), portable_flops=speed).to_bytes())
     assert hostile.machine.classes == (OTHER_CPU,)
-    bids = quote_online(VERIFIER, OTHER_WORKER, hostile).plan.workers
-    assert bids is not None
-    assert [bid.listing for bid in bids.bids] == [OTHER_WORKER]
+    assert quote_online(VERIFIER, OTHER_WORKER, hostile).plan.workers == (OTHER_WORKER,)

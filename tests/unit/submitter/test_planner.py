@@ -16,7 +16,7 @@ from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms
 from sentinel_market.submitter.quoting.request import JobPlan
-from sentinel_market.submitter.quoting.rounds import plan_rounds
+from sentinel_market.submitter.quoting.solo import add_rounds
 from sentinel_market.train.config.spec import TrainingSection
 from sentinel_market.train.estimates.memory import stage_device_bytes
 from sentinel_market.train.planning.hyperparameters import choose_microbatch_size, plan_training
@@ -44,7 +44,6 @@ def test_8b_at_2048_tokens_gets_a_quote_for_a_gpu_of_24_gb(models: dict[str, Pat
     assert quoted.spec.training.precision == "bf16"
     assert stage_device_bytes(quoted.spec) < 24e9
     assert max(map(len, str(quoted).splitlines())) <= 80
-    assert "on its GPU and" in summary_text(quoted)
 
 
 def test_a_cpu_computes_in_fp32() -> None:
@@ -76,17 +75,16 @@ def test_a_worker_earns_its_hourly_price() -> None:
     assert terms.opening_price * terms.steps / 1e18 / hours == pytest.approx(0.75, rel=0.01)
 
 
-def test_a_model_is_streamed_from_a_fast_disk_and_split_on_a_slow_one() -> None:
-    def plan_8b(**figures: int) -> JobPlan:
+def test_a_model_that_does_not_fit_is_streamed_unless_it_is_split() -> None:
+    def plan_8b(stages: int | None = None, **figures: int) -> JobPlan:
         machine = MACHINES["24gb"].model_copy(update={"gpu_bytes": 16 * 10**9, "host_bytes": 24 * 10**9} | figures)
-        return plan_job(make_job_request("Llama-3.1-8B", machine))
+        return plan_job(make_job_request("Llama-3.1-8B", machine, stages=stages))
 
-    streamed = plan_8b(disk_speed=10**10)
+    streamed = plan_8b()
     assert streamed.spec.parallelism.stages == 1
     assert streamed.workload.streaming
     for uplink, activation_bits in ((2 * 10**7, 4), (10**10, None)):
-        split = plan_8b(disk_speed=2 * 10**8, uplink=uplink)
-        assert split.spec.parallelism.stages > 1
+        split = plan_8b(stages=2, uplink=uplink)
         assert not split.workload.streaming
         assert split.spec.training.activation_bits == activation_bits
 
@@ -115,7 +113,7 @@ def test_slow_steps_get_long_rounds_and_few_checkpoints() -> None:
     plan = plan_job(make_job_request("Llama-3.1-8B", batch_size=64))
     workload, training = plan.workload, replace(plan.spec.training, steps=5000)
     assert not plan.spec.rounds.keep_history
-    rounds = plan_rounds(workload, training, Options(keep_history=True))
+    rounds = add_rounds(workload, replace(plan.spec, training=training), Options(keep_history=True)).rounds
     step_seconds = workload.step_seconds(training.batch_size, training.bits)
     assert rounds.keep_history
     assert rounds.steps == 8

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from sentinel_market.node.estimates.workload import downlink
-from sentinel_market.protocol.costs.fees import planned_storage_bytes
 from sentinel_market.submitter import Options
 from sentinel_market.submitter.quoting.quote import quote_continuation
 from sentinel_market.train.config.fields import GRPO, get_options
@@ -18,7 +17,6 @@ from sentinel_market.train.estimates.memory import stage_bytes
 from sentinel_market.train.models.base_model import require_base_model
 from sentinel_market.train.planning.prepare import with_base_digest
 from sentinel_market.utils.errors import UserError
-from sentinel_market.utils.text import format_gigabytes
 from tests.unit.submitter.support import (
     NETWORK,
     ROWS,
@@ -71,10 +69,11 @@ def test_a_slow_uplink_enlarges_the_step_and_then_takes_fewer_bits(base: Path) -
     assert [quoted.spec.training.bits for quoted in (fast, slow, slower, slowest)] == [8, 8, 4, 2]
     assert 50 <= slowest.spec.training.steps < 55
     assert slowest.workload.computing_share(slowest.spec) < 0.5 < fast.workload.computing_share(fast.spec)
-    assert f"keeps {100 * slowest.workload.computing_share(slowest.spec):.0f} %" in summary_text(slowest)
-    given = quote(base, rules=network(uplink=10**6), batch_size=3, bits=32).spec.training
-    assert given.batch_size == 3
-    assert given.bits == 32
+    assert "wait longest" not in summary_text(fast)
+    given = quote(base, rules=network(uplink=10**6), batch_size=3, bits=32)
+    assert given.spec.training.batch_size == 3
+    assert given.spec.training.bits == 32
+    assert "wait longest for their links" in summary_text(given)
 
 
 def test_a_slow_audit_does_not_set_the_size_of_a_step(base: Path) -> None:
@@ -90,23 +89,16 @@ def test_the_summary_says_what_a_person_must_know(base: Path) -> None:
         "LoRA",
         "Read 400 rows",
         "--allow-workers",
-        "2 must sign",
+        *VERIFIERS,
         "a backdoor could slip through",
         "At most",
     ):
         assert part in summary_text(quoted)
-    workers = [worker.account for worker in NETWORK.online.workers]
+    workers = [worker.account for worker in NETWORK.list_online("worker")]
     pipeline = summary_text(quote(base, method="full", stages=2, steps=86, allowed_workers=workers))
-    for part in ("About 36 % of the steps are audited", "Stages send activations", "stays frozen"):
+    for part in ("About 36 % of the steps are audited", "stays frozen"):
         assert part in pipeline
     assert "the workers that you allow" in pipeline
-
-
-def test_the_summary_says_what_the_coordinator_stores(base: Path) -> None:
-    pruned, kept = (quote(base, steps=5000, keep_history=keep) for keep in (False, True))
-    assert "--keep-history" in summary_text(pruned)
-    assert "--keep-history" not in summary_text(kept)
-    assert format_gigabytes(planned_storage_bytes(kept.spec, 1)) in summary_text(kept)
 
 
 def test_the_job_file_has_no_local_path_and_its_base_is_found_by_digest(base: Path, tmp_path: Path) -> None:

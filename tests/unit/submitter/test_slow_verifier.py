@@ -30,11 +30,11 @@ def plan(slowdown: float = 1, **options: Any) -> JobPlan:
 
 
 def test_audits_and_evaluations_fall_with_the_speed_of_the_verifier() -> None:
-    fast, middle, slow = (plan(slowdown).spec for slowdown in (1 / 30, 1 / 3, 1))
+    fast, slow = (plan(slowdown).spec for slowdown in (1 / 30, 1))
     assert fast.verification.num_audits == 20
     assert slow.verification.num_audits == 0
     count_audits = plan().workload.count_audits
-    assert count_audits(fast) > count_audits(middle) > count_audits(slow) >= slow.training.steps / slow.rounds.steps
+    assert count_audits(fast) > count_audits(slow) >= slow.training.steps / slow.rounds.steps
     assert count_evaluations(fast.training) > count_evaluations(slow.training) >= 2
 
 
@@ -50,7 +50,7 @@ def test_the_worker_is_paid_for_its_waits() -> None:
     planned = plan_job(request)
     terms = plan_terms(planned, request.options, request.rules)
     hourly = rates.hourly_price(terms.opening_price, planned.seconds / terms.steps)
-    assert hourly == pytest.approx(request.rules.online.workers[0].hourly_price, rel=0.1)
+    assert hourly == pytest.approx(request.rules.list_online("worker")[0].hourly_price, rel=0.1)
 
 
 @pytest.mark.parametrize("options", [{}, {"slowdown": 3}, {"audit": "all"}, {"replicas": 2, "audit": "all"}])
@@ -72,12 +72,12 @@ def test_a_verifier_serves_only_a_job_that_plans_for_its_speed() -> None:
     assert not machines.can_audit_in_time(plan(1 / 30).spec, SERVER)
 
 
-def test_a_fast_verifier_gets_its_own_plan() -> None:
+def test_a_fast_verifier_is_preferred() -> None:
     request = make_mixed_request(batch_size=8)
     online = request.rules.online
-    fast = listing(99, role="verifier", kind="24gb", classes=online.verifiers[0].machine.classes)
-    admitted = (online.verifiers[0].account, fast.account)
-    rules = replace(request.rules, admitted=admitted, online=replace(online, verifiers=(*online.verifiers, fast)))
+    fast = listing(99, role="verifier", kind="24gb", classes=online[0].machine.classes)
+    admitted = (online[0].account, fast.account)
+    rules = replace(request.rules, admitted=admitted, online=(*online, fast))
     planned = plan_job(replace(request, rules=rules))
     assert planned.verifier_accounts == (fast.account,)
     assert planned.spec.verification.num_audits == 20

@@ -21,13 +21,13 @@ from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.train.config.spec import MAX_STEPS
 from sentinel_market.train.planning.local import list_local_plans
 from sentinel_market.utils.errors import ConfigError
-from tests.unit.submitter.support import continue_from, quote, summary_text
+from tests.unit.submitter.support import continue_from, network, quote, summary_text
 from verifier.acceptance import require_deterrence
 
 
 def request_at_home(rules: dict[str, Any] | None = None, **options: Any) -> JobRequest:
     request = make_swarm_request("0.6B", **{"link": {}, "verifier_gb": 64, "replicas": 4, "stages": 1} | options)
-    online = replace(request.rules.online, workers=request.rules.online.workers[:4])
+    online = (*request.rules.list_online("verifier"), *request.rules.list_online("worker")[: request.options.replicas])
     return replace(request, rules=replace(request.rules, **{"online": online} | (rules or {})))
 
 
@@ -159,8 +159,13 @@ def test_round_steps_are_for_a_single_replica() -> None:
 def test_the_summary_shows_the_swarm() -> None:
     local = quote(replicas=4, local_steps=5, steps=400, batch_size=2)
     batch = f"global batch is {4 * local.spec.training.batch_size} sequences"
-    for part in ("20 rounds of 5 local steps", batch, "without stragglers after"):
+    for part in ("20 rounds of 5 local steps", batch):
         assert part in summary_text(local)
     assert continue_from(local, steps=42).spec.training.steps == 45
     assert "3 replicas share them in 1 round" in summary_text(quote(replicas=8, local_steps=1, steps=3))
-    assert "Pipelines of small models are slow" in summary_text(quote(replicas=2, stages=2, steps=40))
+
+
+def test_the_summary_blames_the_record_and_not_a_fast_link() -> None:
+    summary = summary_text(quote(replicas=2, local_steps=1, steps=40, rules=network(uplink=10**10)))
+    assert "wait longest for the merge and the record" in summary
+    assert "link" not in summary

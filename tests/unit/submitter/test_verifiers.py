@@ -56,7 +56,7 @@ def test_only_admitted_verifiers_are_chosen() -> None:
     with pytest.raises(ConfigError, match=stranger.account):
         quote(rules, verifiers=[stranger.account])
     with pytest.raises(ConfigError, match="--num-verifiers"):
-        quote(rules, num_verifiers=2)
+        quote(online_rules(WORKER, stranger), num_verifiers=2)
 
 
 def test_a_continuation_avoids_an_absent_verifier_if_it_can() -> None:
@@ -75,8 +75,7 @@ def test_a_private_model_goes_to_machines_that_have_named_the_submitter(tmp_path
     worker, willing = listing(2, 50, **named), verifier(92, 50, **named)
     quoted = quote(online_rules(WORKER, worker, verifier(91), willing), folder)
     assert quoted.terms.verifiers == (willing.account,)
-    assert quoted.plan.workers is not None
-    assert [bid.listing for bid in quoted.plan.workers.bids] == [worker]
+    assert quoted.plan.workers == (worker,)
     with pytest.raises(ConfigError, match=f"--private-for {SUBMITTER}"):
         quote(online_rules(worker, verifier(91)), folder, verifiers=[verifier(91).account])
 

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from lab.bench.price_table import make_job_request
+from lab.bench.slow_verifier import make_mixed_request
 from lab.harness.machines import TEST_RULES
 from sentinel_market.node.estimates import machines
 from sentinel_market.protocol.costs import rates
@@ -44,7 +45,6 @@ def test_the_auction_runs_from_the_cheapest_worker_that_can_do_the_job_to_the_mi
     assert quoted.terms.verifier_price == rates.step_price(
         10 * CENT, machines.verifier_seconds(quoted.spec, VERIFIER.machine)
     )
-    assert "3 of 4 workers online could take it, for 0.10 to 0.90 TEST an hour" in summary_text(quoted)
     assert not quoted.warnings
 
 
@@ -69,7 +69,7 @@ def test_a_slow_uplink_gets_fewer_bits() -> None:
         ([listing(1, max_stake=1)], {}, "not able to reserve a stake of .*: 1"),
         ([listing(1)], {"allowed_workers": [listing(2).account]}, "not among --allow-workers: 1"),
         ([listing(1)], {"highest_price": "0.000000001"}, "asking more than highest_price: 1"),
-        ([listing(1, host_bytes=10**6)], {}, "GB of free main memory: 1.*--seq-len"),
+        ([listing(1, host_bytes=10**6)], {}, "GB of free main memory: 1.*--stages.*--seq-len"),
     ],
 )
 def test_if_nobody_could_take_the_job_it_is_refused_with_the_reason(
@@ -101,10 +101,7 @@ def test_a_large_model_goes_to_the_cheapest_gpu_that_holds_it() -> None:
         "Llama-3.1-8B",
     )
     request = replace(request, rules=online_rules(*others, right, verifier))
-    match = plan_job(request).workers
-    assert match is not None
-    assert [bid.listing for bid in match.expected] == [right]
-    assert match.rejections.total() == 1
+    assert plan_job(request).workers == (right,)
 
 
 @pytest.mark.parametrize("cents", [0, 10**9])
@@ -128,3 +125,17 @@ def test_one_false_listing_neither_inflates_the_budget_nor_shuts_the_honest_work
 def test_a_typo_among_the_allowed_workers_is_named() -> None:
     with pytest.raises(ConfigError, match="foo"):
         quote(listing(1), allowed_workers=["foo"])
+
+
+def test_a_very_slow_worker_is_not_chosen_even_if_it_is_free() -> None:
+    assert quote(listing(1, 0, fp32_flops=10**7), listing(2)).plan.workers == (listing(2),)
+
+
+def test_one_false_speed_does_not_block_the_quote() -> None:
+    """The liar's speed calls for steps that are too large for the verifier to audit."""
+    request = make_mixed_request()
+    verifier, honest, *_ = request.rules.online
+    liar = listing(50, 0, kind="24gb", classes=honest.machine.classes, portable_flops=10**17, uplink=4 * 10**6)
+    with pytest.raises(ConfigError, match="for an audit"):
+        plan_job(replace(request, rules=online_rules(verifier, liar)))
+    assert plan_job(replace(request, rules=online_rules(verifier, liar, honest))).workers == (honest,)

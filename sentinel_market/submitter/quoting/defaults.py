@@ -1,0 +1,126 @@
+"""The defaults that a single replica and a swarm share: hyperparameters, checkpoints and timeouts."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Final
+
+from sentinel_market.node.estimates.workload import (
+    JobWorkload,
+    downlink,
+)
+from sentinel_market.protocol.costs.rates import STEP_TIMEOUT_FACTOR
+from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
+from sentinel_market.protocol.limits import (
+    MAX_AUDIT_SECONDS,
+    MAX_RECORD_SECONDS,
+    MAX_ROUND_SECONDS,
+    STALL_TIMEOUT_SECONDS,
+)
+from sentinel_market.submitter.options import Options
+from sentinel_market.submitter.quoting.request import JobRequest
+from sentinel_market.train.config.boundaries import ActivationBits
+from sentinel_market.train.config.options import given_or
+from sentinel_market.train.config.spec import GradientBits, TrainingSection, TrainSpec
+from sentinel_market.train.planning.hyperparameters import OVERHEAD_SHARE, plan_training
+from sentinel_market.train.rewards.sandbox import SANDBOX_VERSION
+
+_MIN_STEP_TIMEOUT_SECONDS: Final = 30
+_MAX_STEP_TIMEOUT_SECONDS: Final = 86_400
+_TIMEOUT_SECONDS: Final = 120
+_CHECKPOINT_SHARE: Final = 1 / 20
+"""The share of the time in which a verifier uploads checkpoints, besides the last and the best checkpoint."""
+_MIN_CHECKPOINT_ROUNDS: Final = 3
+"""Each upload lets the coordinator delete older blobs, which a submitter may still be downloading."""
+_MAX_CATCH_UP_SECONDS: Final = 3000
+NEGLIGIBLE_SECONDS: Final = 600
+"""Neither audits nor synchronous steps are given up to shorten a job that takes less than this."""
+
+
+def plan_job_training(
+    request: JobRequest,
+    workload: JobWorkload,
+    *,
+    min_step_seconds: float,
+    can_send: Callable[[int, GradientBits], bool],
+) -> TrainingSection:
+    """Return the training settings. On a slow link the steps get larger, and then the tensors get fewer bits.
+
+    Args:
+        min_step_seconds: A step of the default size computes for at least this long.
+        can_send: Tells whether the link is fast enough for a batch size and a bit width.
+    """
+    options = request.options
+    evaluation_speed = min(1, workload.flops(workload.verifier) / workload.flops(workload.worker))
+    training = plan_training(
+        workload, request.shape, options, upload_seconds=min_step_seconds, evaluation_speed=evaluation_speed
+    )
+    widths: tuple[GradientBits, ...] = (8, 4)
+    bits = options.bits or next((width for width in widths if can_send(training.batch_size, width)), 2)
+    activation_bits = options.activation_bits or _choose_activation_bits(workload, training.batch_size, bits)
+    return replace(training, bits=bits, activation_bits=activation_bits)
+
+
+def _choose_activation_bits(workload: JobWorkload, batch_size: int, bits: GradientBits) -> ActivationBits | None:
+    """Return the widest activation bit width with which a step is nearly as fast as with 4 bits."""
+    widths: tuple[ActivationBits | None, ...] = (None, 8)
+    acceptable = (1 + OVERHEAD_SHARE) * replace(workload, activation_bits=4).pace_seconds(batch_size, bits)
+    for width in widths:
+        if replace(workload, activation_bits=width).pace_seconds(batch_size, bits) <= acceptable:
+            return width
+    return 4
+
+
+def make_job(
+    workload: JobWorkload, spec: TrainSpec, options: Options, *, rounds: RoundsSection, num_audits: int
+) -> JobSpec:
+    """Return the job file. `num_audits` is a default. The default evaluation shrinks until the verifier keeps up."""
+    verification = VerificationSection(audit=options.audit, num_audits=given_or(options.num_audits, num_audits))
+    job = JobSpec.from_train_spec(spec, rounds=rounds, verification=verification)
+    if options.eval_sequences is None:
+        while job.training.eval_sequences > 1 and not workload.can_evaluate_in_time(job):
+            job = replace(job, training=replace(job.training, eval_sequences=job.training.eval_sequences // 2))
+    return replace(job, sandbox=SANDBOX_VERSION if job.has_code else "")
+
+
+def plan_rounds(
+    workload: JobWorkload, spec: TrainSpec, options: Options, *, round_steps: int, round_seconds: int
+) -> RoundsSection:
+    """Return rounds of this length, with their checkpoint interval and their timeouts.
+
+    A worker may be ten times slower than estimated, and may take twice the estimated time to catch up with the job.
+    """
+    training = spec.training
+    local_steps = training.local_steps
+    step_seconds = workload.step_seconds(training.batch_size, training.bits)
+    checkpoint_steps = options.checkpoint_steps or _choose_checkpoint_steps(workload, training, round_steps)
+    catch_up_seconds = workload.longest_catch_up_seconds(
+        training, checkpoint_steps=checkpoint_steps, round_steps=round_steps
+    )
+    catch_up_seconds += 8 * spec.data.size / downlink(workload.worker)
+
+    step_timeout = math.ceil(max(_MIN_STEP_TIMEOUT_SECONDS / local_steps, STEP_TIMEOUT_FACTOR * step_seconds))
+    timeout = _TIMEOUT_SECONDS + math.ceil(2 * catch_up_seconds)
+    return RoundsSection(
+        steps=round_steps,
+        seconds=given_or(options.round_seconds, min(round_seconds, MAX_ROUND_SECONDS)),
+        step_seconds=given_or(options.step_seconds, min(step_timeout, _MAX_STEP_TIMEOUT_SECONDS)),
+        timeout_seconds=given_or(options.timeout_seconds, min(timeout, STALL_TIMEOUT_SECONDS)),
+        audit_seconds=min(MAX_AUDIT_SECONDS, int(local_steps * workload.audit_seconds(training.batch_size))),
+        record_seconds=min(MAX_RECORD_SECONDS, math.ceil(workload.record_seconds(training.batch_size, training.bits))),
+        checkpoint_steps=checkpoint_steps,
+        keep_history=options.keep_history,
+    )
+
+
+def _choose_checkpoint_steps(workload: JobWorkload, training: TrainingSection, round_steps: int) -> int:
+    """Return an interval that leaves most of the verifier's uplink free, as long as a new worker can catch up."""
+    num_replicas = workload.parallelism.replicas
+    seconds_between_steps = workload.pace_seconds(training.batch_size, training.bits) / num_replicas
+    steps = math.ceil(workload.checkpoint_seconds() / (_CHECKPOINT_SHARE * seconds_between_steps))
+    steps = max(steps, _MIN_CHECKPOINT_ROUNDS * round_steps * num_replicas)
+    replay_seconds = _MAX_CATCH_UP_SECONDS - workload.catch_up_seconds(0, training.bits)
+    replayable_steps = training.local_steps * int(replay_seconds / workload.follow_seconds(training.bits))
+    return max(1, min(steps, replayable_steps, training.steps))

@@ -1,0 +1,168 @@
+"""Ranks the listed workers and verifiers, and checks whether they could take a job. All functions are pure.
+
+Nobody verifies a listing, so the rules keep a single false listing from setting the budget or the stake.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from sentinel_market.node.estimates import machines
+from sentinel_market.node.estimates.workload import JobWorkload
+from sentinel_market.protocol.costs.rates import usual_hourly_price
+from sentinel_market.protocol.costs.storage import verifier_disk_bytes
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.listing import ListedRole, Listing, Machine
+from sentinel_market.submitter.quoting import pricing
+from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, NetworkRules
+from sentinel_market.submitter.quoting.verifiers import is_avoided
+from sentinel_market.train.config.spec import ComputeClass
+from sentinel_market.train.estimates.memory import choose_memory_plan
+from sentinel_market.train.estimates.workload import stored_base_bytes
+from sentinel_market.train.planning.fitting import find_memory_shortage
+from sentinel_market.utils.amounts import show_amount
+from sentinel_market.utils.errors import ConfigError, Obstacle
+from sentinel_market.utils.text import format_count, format_gigabytes
+
+_STANDARD_BATCH_SIZE: Final = 8
+_TIME_VALUE: Final = usual_hourly_price(gpu_bytes=0)
+"""An hour of waiting counts as this much money, so that a very slow machine ranks low even if it is free."""
+_PLAUSIBLE_FACTOR: Final = 10
+"""A worker is overpriced if it costs this many times as much as the verifier's machine at its usual price."""
+_LOAD_TOLERANCE: Final = 2
+"""A verifier with less load is preferred if it costs at most this many times as much as the cheapest."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Ranking:
+    """The machines of one role in a compute class, the best first.
+
+    Attributes:
+        needed: How many machines the job needs.
+        obstacles: One obstacle for each machine that was removed from `listings`.
+    """
+
+    role: ListedRole
+    needed: int
+    listings: Sequence[Listing]
+    obstacles: tuple[Obstacle, ...] = ()
+
+    def without(self, findings: Mapping[Listing, Obstacle | None]) -> Ranking:
+        """Return the ranking without the machines that have an obstacle."""
+        remaining = [listing for listing in self.listings if not findings.get(listing)]
+        return replace(self, listings=remaining, obstacles=(*self.obstacles, *filter(None, findings.values())))
+
+    def take(self) -> tuple[Listing, ...]:
+        """Return the best machines for the job. If too few are left, raise ConfigError with the commonest obstacle."""
+        if len(self.listings) >= self.needed:
+            return tuple(self.listings[: self.needed])
+        needs = format_count(self.needed, self.role)
+        problem = f"the job needs {needs}, and {len(self.listings)} of those online could take it"
+        if not self.obstacles:
+            raise ConfigError(f"{problem}; try again later, or use fewer --stages, --replicas or --num-verifiers")
+        [(obstacle, count)] = Counter(self.obstacles).most_common(1)
+        raise ConfigError(f"{problem} ({obstacle.reason}: {count}); {obstacle.way_out}")
+
+
+def rank_verifiers(request: JobRequest, verifiers: Ranking, workload: JobWorkload) -> Ranking:
+    """Put the idle verifiers first, and then the cheap ones. Verifiers of similar cost keep their order of load."""
+    costs = {item: _standard_cost(workload, item.machine, item.hourly_price) for item in verifiers.listings}
+    tolerated = _LOAD_TOLERANCE * min(costs.values())
+    ranked = sorted(
+        costs, key=lambda item: (is_avoided(request, item.account), item.is_busy, max(costs[item], tolerated))
+    )
+    return replace(verifiers, listings=ranked)
+
+
+def rank_workers(workers: Ranking, workload: JobWorkload) -> tuple[Ranking, list[Listing]]:
+    """Put the idle workers first, and then the cheap ones. Also return the one or two workers with the median cost.
+
+    Overpriced workers come last, and do not count for the median.
+    """
+    costs = {item: _standard_cost(workload, item.machine, item.hourly_price) for item in workers.listings}
+    usual_price = usual_hourly_price(workload.verifier.gpu_bytes)
+    limit = _PLAUSIBLE_FACTOR * _standard_cost(workload, workload.verifier, usual_price)
+    by_cost = sorted(workers.listings, key=lambda item: costs[item])
+    plausible = [item for item in by_cost if costs[item] <= limit]
+    medians = plausible[(len(plausible) - 1) // 2 : len(plausible) // 2 + 1]
+    ranked = sorted(by_cost, key=lambda item: (costs[item] > limit, item.is_busy))
+    return replace(workers, listings=ranked), medians
+
+
+def _standard_cost(workload: JobWorkload, machine: Machine, hourly_price: int) -> float:
+    """Return a machine's hourly price times its seconds for a standard step. It only serves to compare machines."""
+    seconds = replace(workload, hardware=machine).step_seconds(_STANDARD_BATCH_SIZE, bits=2)
+    return (hourly_price + _TIME_VALUE) * max(machines.MIN_STEP_SECONDS, seconds)
+
+
+def find_exclusion(request: JobRequest, listing: Listing, compute_class: ComputeClass) -> Obstacle | None:
+    """Return an obstacle if a machine cannot take the job with any settings."""
+    allowed = [account.lower() for account in request.options.allowed_workers]
+    if listing.role == "worker" and allowed and listing.account.lower() not in allowed:
+        return Obstacle("not among --allow-workers", "allow a worker that is online")
+    if not request.rules.serves_model(listing):
+        submitter = request.rules.submitter or "YOUR_ADDRESS"
+        return Obstacle(
+            "not serving you a model that is not public",
+            f"choose a public model, or ask the owners to add --private-for {submitter}",
+        )
+    # All fields of the class are compared, because a listing could pair a real id with a false name.
+    if compute_class not in listing.machine.classes:
+        way_out = "try again later" if compute_class.kind == "portable" else "use --compute-class portable"
+        return Obstacle(f"not of the compute class {compute_class}", way_out)
+    return None
+
+
+def find_worker_misfit(spec: JobSpec, listing: Listing, rules: NetworkRules) -> Obstacle | None:
+    """Return an obstacle if a worker lacks the resources or the speed for a job."""
+    shortage = _find_shortage(spec, listing, stages=spec.parallelism.stages)
+    if shortage:
+        return shortage
+    if not machines.is_fast_enough(spec, listing.machine):
+        return Obstacle("too slow", "use a longer --step-seconds")
+    workload = machines.workload_on(spec, listing.machine)
+    return machines.find_missed_round(workload, spec, grace_period=rules.grace_period)
+
+
+def find_worker_obstacle(request: JobRequest, plan: JobPlan, listing: Listing) -> Obstacle | None:
+    """Return an obstacle if a worker could not train a planned job, or would not accept its terms."""
+    misfit = find_worker_misfit(plan.spec, listing, request.rules)
+    if misfit:
+        return misfit
+    stake = pricing.choose_stake(plan, request.options, request.rules)
+    if stake > listing.max_stake:
+        return Obstacle(f"not able to reserve a stake of {show_amount(stake)}", "use a lower --stake")
+    return pricing.find_price_excess(request.options, "highest_price", pricing.worker_price(plan.spec, [listing]))
+
+
+def find_verifier_obstacle(request: JobRequest, plan: JobPlan, listing: Listing) -> Obstacle | None:
+    """Return an obstacle if a verifier could not check a planned job, or would not accept its terms."""
+    return (
+        _find_shortage(plan.spec, listing, stages=1, disk_bytes=verifier_disk_bytes(plan.spec))
+        or machines.find_verifier_delay(plan.spec, listing.machine)
+        or pricing.find_price_excess(
+            request.options, "verifier_price", pricing.verifier_price(plan, listing, request.rules)
+        )
+    )
+
+
+def _find_shortage(spec: JobSpec, listing: Listing, *, stages: int, disk_bytes: int = 0) -> Obstacle | None:
+    """Check the sandbox, the disk and the memory. The disk holds `disk_bytes`, and 1 / `stages` of the model."""
+    if spec.has_code and listing.sandbox != spec.sandbox:
+        reason = f"not running Python rewards in the sandbox {spec.sandbox}"
+        return Obstacle(reason, "use built-in rewards, or train on this machine with --local")
+    way_out = "use a smaller model, or LoRA with --quantization nf4"
+    if disk_bytes:
+        way_out = "use fewer --replicas or --bits, or ask a verifier's owner for a higher --max-disk-gb"
+    if spec.model.is_on_hub:  # A model in a folder is never downloaded.
+        disk_bytes += stored_base_bytes(spec.model, stages)
+    if disk_bytes > listing.machine.disk_bytes:
+        return Obstacle(f"less than {format_gigabytes(disk_bytes)} of disk", way_out)
+    smallest = choose_memory_plan(machines.memory_plans(spec, listing.machine, listing.role))
+    shortage = find_memory_shortage(spec, smallest, listing.machine)
+    if shortage and listing.role == "worker" and spec.training.sampling is None:
+        return Obstacle(shortage.reason, f"split the model with more --stages, or {shortage.way_out}")
+    return shortage
