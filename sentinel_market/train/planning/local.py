@@ -109,8 +109,8 @@ def list_local_plans(spec: TrainSpec, *, on_gpu: bool) -> tuple[MemoryPlan, ...]
         plans = list_stage_plans(spec, on_gpu=on_gpu)
     else:
         plans = list_pipeline_plans(spec, pipeline_state(spec), on_gpu=on_gpu)
-    # A swarm keeps all updates of a round, and their mean.
-    updates = (spec.parallelism.replicas + 1) * decoded_update_bytes(spec) if spec.is_swarm else 0
+    # A merge needs the update of each replica, and their mean.
+    updates = (spec.parallelism.replicas + 1) * decoded_update_bytes(spec) if spec.num_merges else 0
     return tuple(plan._replace(host_bytes=plan.host_bytes + updates) for plan in plans)
 
 
