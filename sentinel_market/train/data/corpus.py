@@ -57,7 +57,7 @@ class Sequences:
         return self.tokens[rows].long(), self.targets[rows].long()
 
     def lengths(self) -> Tensor:
-        """Return each row's tokens without the padding after its last target: int64, shape [n]."""
+        """Return each row's length, without the padding after its last target: int64, shape [n]."""
         # In each reversed row, the index of the first target is the number of padding positions.
         return self.targets.shape[1] - (self.targets != IGNORED).flip(1).byte().argmax(dim=1)
 
@@ -85,7 +85,7 @@ class Corpus:
     """The tokenized dataset of a run, addressed by its digest.
 
     Attributes:
-        train: The training rows that are in no shard. They are numbered after those of the shards.
+        train: The training rows that are in no shard. They are numbered after the sharded rows.
         vocabulary: If the sequences are prompts, the bytes of each token id. See `make_vocabulary`.
         reference_adapter: The trained weights of DPO's reference model (fp32, shape [N]), if it is not the base model.
         shards: The digests of the shards.
@@ -106,7 +106,7 @@ class Corpus:
 
     @property
     def num_rows(self) -> int:
-        """The number of training rows, with those of the shards."""
+        """The total number of training rows, including the rows in shards."""
         return len(self.shards) * shard_rows(self.seq_len) + len(self.train)
 
     def load(self, rows: list[int]) -> tuple[Sequences, list[int]]:
@@ -114,11 +114,13 @@ class Corpus:
         if not self.shards:
             return self.train, rows
         assert self.read_shard is not None
-        size, last = shard_rows(self.seq_len), len(self.shards)
+        rows_per_shard = shard_rows(self.seq_len)
+        num_shards = len(self.shards)
         tokens, targets = [], []
-        for index, run in groupby(rows, key=lambda row: min(row // size, last)):
-            part = self.train if index == last else self.read_shard(self.shards[index])
-            offsets = [row - index * size for row in run]
+        # `self.train` acts as one more shard, which may be longer than the others.
+        for index, run in groupby(rows, key=lambda row: min(row // rows_per_shard, num_shards)):
+            part = self.train if index == num_shards else self.read_shard(self.shards[index])
+            offsets = [row - index * rows_per_shard for row in run]
             tokens.append(part.tokens[offsets])
             targets.append(part.targets[offsets])
         return Sequences(torch.cat(tokens), torch.cat(targets)), list(range(len(rows)))
@@ -142,7 +144,8 @@ class Corpus:
             ("validation.reward_rows", self.validation.reward_rows),
             ("vocabulary", self.vocabulary),
         ):
-            tensors |= {} if texts is None else texts.to_tensors(name)
+            if texts is not None:
+                tensors |= texts.to_tensors(name)
         if self.reference_adapter is not None:
             tensors["reference_adapter"] = self.reference_adapter
         # The library refuses tensors that share memory, so each is cloned.
@@ -154,7 +157,7 @@ class Corpus:
         """Read an untrusted file. `engine.inputs.read_corpus` also checks the objective's requirements.
 
         Raises:
-            ConfigError: A model of these sizes cannot train on all of it.
+            ConfigError: The file is damaged, or does not match `seq_len` or `vocab_size`.
         """
         start = DIGEST_BYTES * num_shards
         try:
@@ -171,7 +174,8 @@ class Corpus:
             forms = {(rows.dtype, rows.shape) for rows in (part.tokens, part.targets)}
             if name == "validation" and forms == {(torch.int32, (0, seq_len))}:
                 continue  # The run has no validation set.
-            if problem := part.find_problem(seq_len, vocab_size):
+            problem = part.find_problem(seq_len, vocab_size)
+            if problem:
                 raise ConfigError(f"the {name} part of the run's data {problem}; prepare it again")
         return cls(
             train,

@@ -19,7 +19,7 @@ class RefuseDataError(Exception):
 
 
 class NoDataError(ConfigError):
-    """A file holds nothing to train on. Among other files it is left out; a damaged file never is."""
+    """A file holds nothing to train on. Such a file is skipped if there are others. A damaged file is never skipped."""
 
 
 class ColumnsError(NoDataError):

@@ -46,7 +46,8 @@ def pack_documents(groups: list[DocumentGroup], seq_len: int, *, seed: int, padd
         if position < len(open_sequences):
             room, index = open_sequences.pop(position)
         else:
-            room, index = capacity, len(sequences)
+            room = capacity
+            index = len(sequences)
             sequences.append([])
         sequences[index].append(document)
         room -= len(document)

@@ -54,7 +54,7 @@ log = logging.getLogger(__name__)
 BLOCK_TOKENS: Final = 1 << 25
 """A block of rows ends after this many tokens."""
 _MIN_ROW_TOKENS: Final = 64
-"""A shorter row counts as this many, because its Python objects take more memory than its tokens."""
+"""A row counts as at least this many tokens, because its Python objects take more memory than its tokens."""
 # A sample of plain text has no prompt of its own, so at most this many first tokens serve as one.
 _TEXT_PROMPT_LEN: Final = 16
 _MAX_SAMPLES: Final = 1000
@@ -118,8 +118,8 @@ def prepare(
         held_out: The validation data, or the share of the tokens to split off for it, which may be 0. By default it
             is the data's own validation or test split, or else 5 %.
         pairs: Whether each row is a preference pair. It then gets a sequence of its own; see docs/train.md.
-        packing: Whether other documents may share a sequence. Recurrent layers would carry one into the next.
-        task: With it, each row is a prompt with a reference answer, and gets a sequence of its own; see docs/grpo.md.
+        packing: Whether documents may share a sequence. Turn it off for recurrent layers, which leak state across them.
+        task: For GRPO. Each row is then a prompt with a reference answer, in its own sequence; see docs/grpo.md.
 
     Raises:
         ConfigError: The data or a setting cannot be used.
@@ -135,6 +135,7 @@ def prepare(
     # Steps 1 to 3: load, parse and tokenize.
     source = open_source(data)
     stream = _read_train_files(source, column_map, encoder, report=report)
+    # Only supervised data is sharded, so pairs and prompts are read at once.
     first_block = list(stream) if pairs or task else _take_block(stream)
     next_row = next(stream, None)
     held_out_rows = _read_held_out(
@@ -145,8 +146,9 @@ def prepare(
     # Steps 4 and 5: truncate and split.
     name = get_data_name(data)
     rows = train_rows + held_out_rows
-    room = task.sampling.max_tokens if task else 0
-    seq_len = seq_len or min(choose_seq_len(rows, max_seq_len, pairs=pairs) + room, max_seq_len)
+    completion_len = task.sampling.max_tokens if task else 0
+    if not seq_len:
+        seq_len = min(choose_seq_len(rows, max_seq_len, pairs=pairs) + completion_len, max_seq_len)
     truncate = partial(drop_long_pairs if pairs else truncate_examples, max_seq_len=max_seq_len, report=report)
     if task:
         truncate = partial(task.keep_gradable, encoder=encoder, report=report)
@@ -159,7 +161,8 @@ def prepare(
             )
     else:
         ppm = DEFAULT_HELD_OUT_PPM if share is None else share
-        pieces = [] if pairs or task or not ppm else cut_single_text(train_rows, seq_len, report)
+        is_supervised = not (pairs or task)
+        pieces = cut_single_text(train_rows, seq_len, report) if is_supervised and ppm else []
         groups = pieces or truncate(name, train_rows, seq_len)
         train, validation = split_held_out(groups, ppm, seed)
         report.misses_share = is_far_from(count_tokens(validation) * PPM, count_tokens(groups) * ppm)
@@ -194,6 +197,7 @@ def prepare(
     if next_row is None:
         sequences = pack_train(train)
     else:
+        # These iterators are lazy, so only one of the later blocks is in memory at a time.
         later_blocks = iter(partial(_take_block, chain([next_row], stream)), [])
         blocks = chain(map(pack_train, [train]), map(pack_later_block, later_blocks))
         shards, sequences = write_shards(blocks, seq_len, seed=seed)
@@ -224,7 +228,8 @@ def _read_train_files(
 ) -> Iterator[EncodedRow]:
     report.left_out += source.left_out
     yield from encode_files(source.name, source.train, column_map=column_map, encoder=encoder, report=report)
-    if missing := sorted(column_map.companions.keys() - report.used_columns):
+    missing = sorted(column_map.companions.keys() - report.used_columns)
+    if missing:
         raise ConfigError(f"no row of {source.name} has a column {missing[0]} that fits this role; correct --map")
 
 
@@ -243,7 +248,7 @@ def _read_held_out(
 ) -> list[EncodedRow]:
     """Return the held-out rows that the user or the data names, if any.
 
-    With None for `held_out` the user has asked for a share of the training rows, so the data's own split is not used.
+    `held_out` is None if the user asked for a fraction of the training rows. The data's own split is not used then.
     """
     read = partial(encode_files, column_map=column_map, encoder=encoder, report=report)
     # The first of these that has rows is held out: the user's choice, the validation files, the test files.
@@ -281,7 +286,10 @@ def _apply_split_column(
         report.unused_columns.add("split")
         return rows, held_out_rows
     for split in ("validation", "test"):
-        if may_hold_out and not held_out_rows and (held_out_rows := [row for row in rows if row.split == split]):
+        if held_out_rows or not may_hold_out:
+            break
+        held_out_rows = [row for row in rows if row.split == split]
+        if held_out_rows:
             report.held_out_from = f"the rows of the {split} split"
             rows = [row for row in rows if row.split != split]
     return _drop_other_splits(rows, report), held_out_rows
@@ -358,7 +366,7 @@ def _make_sample(document: Document, encoder: Encoder) -> Sample:
     answer = next(iter(document.row.references), encoder.read_response(ids[:start], answer_ids).answer)
     if document.is_chat and not encoder.template.is_raw:
         answer = answer.strip()
-    num_answer_tokens = len(answer_ids) - 1  # With the reasoning, and without the end token.
+    num_answer_tokens = len(answer_ids) - 1  # This counts the reasoning, but not the end token.
     references = document.row.references or (answer,)
     row = replace(document.row, prompt=document.row.prompt or prompt, references=references)
     row = replace(row, columns=as_json(row.columns))

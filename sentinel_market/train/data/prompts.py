@@ -43,7 +43,8 @@ class PromptTask:
         Raises:
             ConfigError: No row is left.
         """
-        kept, max_tokens = [], self.sampling.max_tokens
+        kept = []
+        max_tokens = self.sampling.max_tokens
         reasons: Counter[str] = Counter()
         examples: dict[str, str] = {}
         for group in (row.group for row in rows):
@@ -78,7 +79,7 @@ class PromptTask:
         return pack_prompts([document.ids[:-1].tolist() for document in documents], rows, seq_len)
 
     def _trim_row(self, row: RewardRow) -> RewardRow:
-        """Return a row without the parts that no reward reads, because a network's machines get the rest."""
+        """Remove the parts of a row that no reward reads, so that they are not uploaded to other machines."""
         if not any(reward.needs_reference for reward in self.sampling.rewards):
             row = replace(row, references=())
         return row if self.sampling.has_code else RewardRow(references=row.references)
@@ -94,14 +95,19 @@ class PromptTask:
         for reward in self.sampling.rewards:
             if reward.needs_reference and not row.references:
                 return f"the reward '{reward}' needs a reference answer; select it with --completion '{{COLUMN}}'"
-            if not reward.is_python and (reason := self._check_reference(reward, row.references, encoder)):
+            if reward.is_python:
+                continue
+            reason = self._check_reference(reward, row.references, encoder)
+            if reason:
                 return reason
         return ""
 
     def _check_reference(self, reward: Reward, references: Sequence[str], encoder: Encoder) -> str:
-        # One readable reference answer is enough.
+        """Return why no completion can earn a built-in reward, or "" if the shortest correct completion earns it."""
+        # One readable reference answer is enough, so take the shortest of the readable ones.
         reference = min(references, key=lambda text: (bool(check_reference(reward, text)), len(text)), default="")
-        if problem := check_reference(reward, reference):
+        problem = check_reference(reward, reference)
+        if problem:
             return (
                 f"the reward '{reward}' cannot read the reference answer, because {problem}; "
                 "give only the final answer, or choose another reward"
@@ -113,11 +119,12 @@ class PromptTask:
             completion = read_completion(self.vocabulary, (), tokens[:max_tokens], sampling)
             return score_builtin(reward, completion, references)
 
-        if not score(max(len(tokens), self.sampling.max_tokens)):
+        max_tokens = self.sampling.max_tokens
+        if not score(max(len(tokens), max_tokens)):
             return (
                 f"no completion satisfies the reward '{reward}', which sees only the final answer, without reasoning "
                 "and special tokens; choose other markers, or write the reward in Python"
             )
-        if not score(max_tokens := self.sampling.max_tokens):
+        if not score(max_tokens):
             return f"no completion of {max_tokens} tokens satisfies the reward '{reward}'; raise --max-tokens"
         return ""

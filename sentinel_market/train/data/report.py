@@ -37,12 +37,12 @@ class DataReport:
     """The statistics of a prepared dataset, and the rows, columns and files that were skipped.
 
     Attributes:
-        files: Files that were read, with the held-out ones.
-        rows: Rows that were read, with the held-out and the dropped ones. A plain text file is one row.
-        tokens: Positions of one epoch, without padding.
-        trained_tokens: Those of them that have a loss.
-        sequences: Sequences of one epoch, each of `seq_len` positions.
-        held_out_sequences: Sequences that are held out.
+        files: The number of files read, including held-out files.
+        rows: The number of rows read, including held-out and dropped rows. A plain text file is one row.
+        tokens: The number of tokens in one epoch, without padding.
+        trained_tokens: The number of tokens in one epoch that have a loss.
+        sequences: The number of sequences in one epoch, each of `seq_len` positions.
+        held_out_sequences: The number of validation sequences.
         pairs: Whether each sequence is a preference pair.
         prompts: Whether each sequence is a prompt whose completions are sampled.
         held_out_from: Where the held-out data is from, or "" if it was split off.
@@ -170,7 +170,9 @@ class DataReport:
     def to_json(self) -> dict[str, Any]:
         """Return the whole report in the types of JSON. Nothing is shortened."""
         content = {name: sorted(value) if isinstance(value, set) else value for name, value in vars(self).items()}
-        return content | {name: [vars(span) for span in content[name]] for name in ("example", "rejected_example")}
+        for name in ("example", "rejected_example"):
+            content[name] = [vars(span) for span in content[name]]
+        return content
 
 
 def _span_lines(spans: list[Span], learned_label: str, width: int) -> list[str]:

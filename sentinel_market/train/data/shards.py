@@ -23,7 +23,7 @@ from sentinel_market.utils.errors import ConfigError, MalformedError
 from sentinel_market.utils.files import cache_folder
 
 Fetch = Callable[[str], bytes | None]
-"""Returns the blob with a digest, or None if it is absent. It may raise MalformedError for one that is too large."""
+"""Returns the blob with a digest, or None if it is absent. It may raise MalformedError if the blob is too large."""
 
 _CACHED_SHARDS: Final = 16
 
@@ -46,12 +46,13 @@ def write_shards(blocks: Iterable[Sequences], seq_len: int, *, seed: int) -> tup
     """Shuffle the rows of all blocks on disk, and cut them into shards.
 
     Returns:
-        The digests of the shards, and the remaining rows. Those fill a shard or more, so they are a fair sample.
+        The digests of the shards, and the remaining rows. At least a shard's worth remains, as a sample of the data.
 
     Raises:
-        ConfigError: There are more than `MAX_SHARDS`.
+        ConfigError: The data needs more than `MAX_SHARDS` shards.
     """
-    size, row_bytes = shard_rows(seq_len), 8 * seq_len
+    size = shard_rows(seq_len)
+    row_bytes = 8 * seq_len  # Each position has an int32 token and an int32 target.
     _folder().mkdir(parents=True, exist_ok=True, mode=0o700)
     with tempfile.TemporaryFile(dir=_folder()) as spill, tempfile.TemporaryDirectory(dir=_folder()) as staging:
         for block in blocks:
@@ -64,7 +65,8 @@ def write_shards(blocks: Iterable[Sequences], seq_len: int, *, seed: int) -> tup
         num_sharded = max(0, len(order) // size - 1) * size
 
         digests = []
-        with (path := Path(staging) / "shards").open("wb") as file:
+        path = Path(staging) / "shards"
+        with path.open("wb") as file:
             for start in range(0, num_sharded, size):
                 shard = _read_rows(spill, order[start : start + size], row_bytes)
                 file.write(shard)
@@ -74,8 +76,9 @@ def write_shards(blocks: Iterable[Sequences], seq_len: int, *, seed: int) -> tup
 
 
 def open_local_shards(corpus: Corpus) -> Fetch:
-    """Return a reader of the shards that `write_shards` has kept on this machine. A damaged one counts as absent."""
-    path, size = _shard_file(corpus.shards), shard_bytes(corpus.seq_len)
+    """Return a reader of the shards that `write_shards` has kept on this machine. A damaged shard counts as absent."""
+    path = _shard_file(corpus.shards)
+    size = shard_bytes(corpus.seq_len)
     offsets = {digest: index * size for index, digest in enumerate(corpus.shards)}
 
     def fetch(digest: str) -> bytes | None:
@@ -108,7 +111,8 @@ def make_shard_reader(fetch: Fetch, *, seq_len: int, vocab_size: int) -> Callabl
         if len(data) != size:
             raise ShardError(digest, f"has {len(data):,} bytes, and not {size:,}")
         shard = _decode(data, seq_len)
-        if problem := shard.find_problem(seq_len, vocab_size):
+        problem = shard.find_problem(seq_len, vocab_size)
+        if problem:
             raise ShardError(digest, problem)
         return shard
 

@@ -23,17 +23,18 @@ DEFAULT_HELD_OUT_PPM: Final = 50_000
 _FAR_FACTOR: Final = 3
 _NUMBER: Final = re.compile(r"-?(\d+\.?\d*|\.\d+)(e-?\d+)? ?%?", re.ASCII)
 _MAX_BRANCHES: Final = 4
-"""A beginning that goes on in more ways than this is a greeting, and does not identify a conversation."""
+"""A prefix with more continuations than this is generic, like a greeting, and does not identify a conversation."""
 
 
 def parse_share(held_out: object) -> int | None:
     """Parse a `--held-out` such as `0.1`, `10%` or `0` into parts per million. Return None if it names data.
 
     Raises:
-        ConfigError: It is a number, but no share.
+        ConfigError: The value is a number outside [0, 1).
     """
     is_number = isinstance(held_out, int | float) and not isinstance(held_out, bool)
-    if not is_number and not (isinstance(held_out, str) and _NUMBER.fullmatch(held_out)):
+    is_numeric_text = isinstance(held_out, str) and _NUMBER.fullmatch(held_out)
+    if not (is_number or is_numeric_text):
         return None
     text = str(held_out)
     share = float(text.removesuffix("%")) / (100 if text.endswith("%") else 1)
@@ -88,7 +89,8 @@ def _split_clusters(
             chosen.append(key)
             missing -= size
     chosen = chosen or [min(sizes, key=sizes.__getitem__)]
-    held_out = [group for key in chosen[: len(sizes) - 1] for group in clusters.pop(key)]  # One always stays.
+    chosen = chosen[: len(sizes) - 1]  # Keep at least one cluster for training.
+    held_out = [group for key in chosen for group in clusters.pop(key)]
     return [group for cluster in clusters.values() for group in cluster], held_out
 
 
@@ -114,12 +116,18 @@ def _find_common_prefixes(groups: Sequence[DocumentGroup]) -> set[bytes]:
 def remove_overlap(
     train: Sequence[DocumentGroup], held_out: Sequence[DocumentGroup]
 ) -> tuple[list[DocumentGroup], list[DocumentGroup]]:
-    """Deduplicate against the held-out set. Return the kept groups, and its copies, prefixes and continuations."""
+    """Return the kept and the removed training groups.
+
+    A group is removed if it is a copy, a prefix or a continuation of a held-out group.
+    """
     beginnings = {fingerprint for group in held_out for fingerprint in group.fingerprints}
     complete = {group.fingerprints[-1] for group in held_out} - _find_common_prefixes([*train, *held_out])
     kept: list[DocumentGroup] = []
     removed: list[DocumentGroup] = []
     for group in train:
         overlaps = group.fingerprints[-1] in beginnings or not complete.isdisjoint(group.fingerprints)
-        (removed if overlaps else kept).append(group)
+        if overlaps:
+            removed.append(group)
+        else:
+            kept.append(group)
     return kept, removed

@@ -1,6 +1,6 @@
 """Lists of byte strings as tensors: the rows of prompts, and the bytes of each token of a vocabulary.
 
-With the latter, a machine decodes tokens without running an untrusted tokenizer.
+With such a vocabulary, a machine decodes tokens without running an untrusted tokenizer.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from sentinel_market.train.config.rewards import MAX_ROW_BYTES, MAX_TOKEN_BYTES,
 SPECIAL: Final = b"\xff"
 """The prefix of a special token in a vocabulary. No text in UTF-8 has this byte."""
 WORD_START: Final = SPECIAL + b" "
-"""It stands for a token's leading space if the tokenizer drops that at the start of a text, as SentencePiece does."""
+"""This replaces a token's leading space if the tokenizer drops that at the start of a text, as SentencePiece does."""
 
 
 @dataclass(frozen=True)
@@ -26,7 +26,7 @@ class Texts:
     """A ragged array of n byte strings.
 
     Attributes:
-        content: uint8, shape [bytes]. It holds all of them, one after the other.
+        content: uint8, shape [bytes]. The concatenated strings.
         offsets: int64, shape [n + 1]. String i is `content[offsets[i] : offsets[i + 1]]`.
     """
 
@@ -42,7 +42,8 @@ class Texts:
     @classmethod
     def from_tensors(cls, tensors: Mapping[str, Tensor], name: str) -> Texts | None:
         """Invert `to_tensors`, without validation. Return None if `name` is missing."""
-        content, offsets = tensors.get(f"{name}.content"), tensors.get(f"{name}.offsets")
+        content = tensors.get(f"{name}.content")
+        offsets = tensors.get(f"{name}.offsets")
         return None if content is None or offsets is None else cls(content, offsets)
 
     def to_tensors(self, name: str) -> dict[str, Tensor]:
@@ -54,7 +55,8 @@ class Texts:
 
     def take(self, indices: Iterable[int]) -> list[bytes]:
         """Return the strings with these indices."""
-        content, offsets = self.content.numpy(), self.offsets.numpy()
+        content = self.content.numpy()
+        offsets = self.offsets.numpy()
         return [content[offsets[index] : offsets[index + 1]].tobytes() for index in indices]
 
     def decode(self, indices: Iterable[int], *, keep_special: bool = False) -> str:
@@ -63,14 +65,14 @@ class Texts:
         for piece in filter(None, self.take(indices)):
             if piece.startswith(WORD_START):
                 pieces.append(piece.removeprefix(SPECIAL if pieces else WORD_START))
-            elif piece == SPECIAL or not piece.startswith(SPECIAL):
+            elif piece == SPECIAL or not piece.startswith(SPECIAL):  # A lone 0xFF is an ordinary byte token.
                 pieces.append(piece)
             elif keep_special:
                 pieces.append(piece.removeprefix(SPECIAL))
         return b"".join(pieces).decode(errors="replace")
 
     def are_rows(self, count: int) -> bool:
-        """Return whether these untrusted tensors are that many rows of the data."""
+        """Return whether these untrusted tensors hold exactly `count` reward rows within the size limit."""
         return self._are_valid(count, MAX_ROW_BYTES)
 
     def is_vocabulary(self, vocab_size: int) -> bool:
@@ -79,8 +81,10 @@ class Texts:
 
     def _are_valid(self, count: int, max_bytes: int) -> bool:
         content, offsets = self.content, self.offsets
-        if (content.dtype, content.ndim, offsets.dtype, offsets.shape) != (torch.uint8, 1, torch.int64, (count + 1,)):
+        if content.dtype != torch.uint8 or content.ndim != 1:
+            return False
+        if offsets.dtype != torch.int64 or offsets.shape != (count + 1,):
             return False
         lengths = offsets.diff()
         has_valid_lengths = bool(((lengths >= 0) & (lengths <= max_bytes)).all())
-        return has_valid_lengths and (int(offsets[0]), int(offsets[-1])) == (0, len(content))
+        return has_valid_lengths and int(offsets[0]) == 0 and int(offsets[-1]) == len(content)

@@ -21,7 +21,7 @@ _PROBE: Final = "the first word"
 
 
 def load_tokenizer(folder: Path, chat_template: TemplateSource = "") -> PreTrainedTokenizerBase:
-    """Load a folder's tokenizer, and run none of its code. `chat_template` replaces its own. Raises ConfigError."""
+    """Load a tokenizer without running custom code. `chat_template` overrides its template. Raises ConfigError."""
     from transformers import AutoTokenizer
 
     # Check the files first: transformers would ignore a broken link, and read a Git LFS pointer as a chat template.
@@ -63,7 +63,8 @@ def load_tokenizer(folder: Path, chat_template: TemplateSource = "") -> PreTrain
 
 def read_chat_template(folder: Path) -> TemplateSource:
     """Return the chat template of a folder that need not have a tokenizer, or "". Raises ConfigError."""
-    default, settings = folder / "chat_template.jinja", folder / "tokenizer_config.json"
+    default = folder / "chat_template.jinja"
+    settings = folder / "tokenizer_config.json"
     if not default.exists():  # Earlier versions of transformers saved it among the settings.
         template = read_json(settings, str(folder)).get("chat_template") if settings.exists() else ""
         return template if isinstance(template, str) else ""

@@ -26,7 +26,7 @@ _PROBE: Final = 'It is 1,024.5 - "yes"!\n\n  {café: 東京}'
 def make_vocabulary(tokenizer: PreTrainedTokenizerBase, vocab_size: int) -> Texts:
     """Return the bytes of each of a model's token ids.
 
-    Unused and special tokens have none, except for the markers of reasoning, which get the prefix `SPECIAL`.
+    Unused and special tokens are empty, except for the markers of reasoning, which get the prefix `SPECIAL`.
 
     Raises:
         ConfigError: The tokenizer is neither byte-level BPE nor of SentencePiece's kind.
@@ -36,12 +36,13 @@ def make_vocabulary(tokenizer: PreTrainedTokenizerBase, vocab_size: int) -> Text
     vocabulary = tokenizer.get_vocab()
     probe = tokenizer.encode(_PROBE, add_special_tokens=False)
     expected = str(tokenizer.decode(probe, skip_special_tokens=True, clean_up_tokenization_spaces=False))
+    # Try both encodings, and keep the table that decodes a probe text as the tokenizer does.
     for convert in (_from_byte_level, _from_sentencepiece):
         table = dict(zip(vocabulary.values(), convert(vocabulary), strict=True))
         table |= {index: b"" if token.special else token.content.encode() for index, token in added.items()}
         table |= {index: SPECIAL + text.encode() for index, text in special.items() if text in MARKERS}
         decoded = b"".join(table[index] for index in probe).decode(errors="replace")
-        if decoded == f" {expected}":
+        if decoded == f" {expected}":  # The tokenizer drops the space before the first word.
             table |= {index: WORD_START + text[1:] for index, text in table.items() if text.startswith(b" ")}
         if decoded.strip() == expected.strip():
             return Texts.from_list([table.get(index, b"")[:MAX_TOKEN_BYTES] for index in range(vocab_size)])
@@ -56,7 +57,8 @@ def read_completion(
 ) -> Completion:
     """Decode the token ids of a completion. Its text is bounded, so that long tokens cannot make grading slow."""
     finished = tokens[-1] in sampling.stop_tokens
-    ids, max_length = tokens[:-1] if finished else tokens, MEAN_TOKEN_BYTES * sampling.max_tokens
+    ids = tokens[:-1] if finished else tokens
+    max_length = MEAN_TOKEN_BYTES * sampling.max_tokens
     reasoning, answer = split_reasoning(
         vocabulary.decode(ids, keep_special=True)[:max_length],
         vocabulary.decode(prompt[-PROMPT_END_TOKENS:], keep_special=True),
@@ -74,7 +76,9 @@ def _from_byte_level(tokens: Iterable[str]) -> Sequence[bytes]:
 
 
 def _from_sentencepiece(tokens: Iterable[str]) -> Sequence[bytes]:
-    return [
-        bytes.fromhex(byte[1]) if (byte := _BYTE_TOKEN.fullmatch(token)) else token.replace("\u2581", " ").encode()
-        for token in tokens
-    ]
+    """Decode SentencePiece tokens, which write a raw byte as `<0xAB>` and a space as U+2581."""
+    pieces = []
+    for token in tokens:
+        byte = _BYTE_TOKEN.fullmatch(token)
+        pieces.append(bytes.fromhex(byte[1]) if byte else token.replace("\u2581", " ").encode())
+    return pieces

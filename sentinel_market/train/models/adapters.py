@@ -33,7 +33,8 @@ def add_adapters(transformer: Any, layers: nn.ModuleList, model: ModelSection) -
 
     projections = _list_projections(layers)
     choices = [*projections, EXPERTS] if get_experts(layers) else projections
-    if unknown := set(model.target_modules) - set(choices):
+    unknown = set(model.target_modules) - set(choices)
+    if unknown:
         raise ConfigError(f"the model has no target module {min(unknown)!r}; choose among {', '.join(choices)}")
     targets = model.target_modules or projections
     config = LoraConfig(
@@ -52,12 +53,12 @@ def add_adapters(transformer: Any, layers: nn.ModuleList, model: ModelSection) -
 
 
 def get_experts(module: nn.Module) -> list[Any]:
-    """Return the experts of each layer within a module. Where they have adapters, it is the wrapper of `peft`."""
+    """Return the `experts` submodule of each layer. For experts with adapters, that is the `peft` wrapper."""
     return [child for name, child in module.named_modules() if name.rpartition(".")[2] == EXPERTS]
 
 
 def _list_projections(layers: nn.ModuleList) -> list[str]:
-    """Return the names of the linear layers that can have an adapter. Beside experts, only attention can."""
+    """Return the names of the linear layers that can have an adapter. In MoE models, only attention layers can."""
     from transformers.pytorch_utils import Conv1D
 
     has_experts = bool(get_experts(layers))
@@ -71,11 +72,12 @@ def _list_projections(layers: nn.ModuleList) -> list[str]:
 
 
 def _add_token_rows(transformer: Any, tokens: list[int]) -> dict[str, list[int]]:
-    """Add `TOKEN_ROWS` to the embedding and the head, and return the same as `trainable_token_indices` of `peft`.
+    """Add `TOKEN_ROWS` to the embedding and the head. Return the matching `trainable_token_indices` for `peft`.
 
     The layer of `peft` copies the whole table in each pass, so `engine.tokens` computes with these rows instead.
     """
-    embedding, head = transformer.get_input_embeddings(), transformer.get_output_embeddings()
+    embedding = transformer.get_input_embeddings()
+    head = transformer.get_output_embeddings()
     vocab_size, dim = embedding.weight.shape
     if len(set(tokens)) < len(tokens) or max(tokens) >= vocab_size:
         raise ConfigError(f"the trainable tokens are {tokens!r:.80}; name different ids below {vocab_size}")

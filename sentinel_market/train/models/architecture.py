@@ -106,7 +106,7 @@ def max_seq_len(model: ModelSection) -> int:
 def kept_attention_scores(model: ModelSection) -> int:
     """Return the number of attention scores per token that a layer saves for the backward pass.
 
-    Only a model that cannot use sdpa keeps any, and only in a native class.
+    Scores are saved only with eager attention, and only in a native compute class.
 
     This builds nothing and never raises, so it is safe on an untrusted spec. Settings that cannot be built may give 0.
     """
@@ -122,7 +122,7 @@ class CacheSizes(NamedTuple):
 
     Attributes:
         cache: The keys and values of all layers, or the states of recurrent ones. Sliding windows count in full.
-        attention: Those of the largest layer, with keys and values repeated for each query head.
+        attention: The cache of the largest layer, with keys and values repeated for each query head.
     """
 
     cache: int
@@ -140,8 +140,10 @@ def cache_sizes(model: ModelSection) -> CacheSizes:
             own = repeated = layer.linear_num_value_heads * layer.linear_key_head_dim * layer.linear_value_head_dim
         else:
             num_heads = layer.num_attention_heads
-            per_head = 2 * model.seq_len * (getattr(layer, "head_dim", None) or model.dim // num_heads)
-            own, repeated = per_head * getattr(layer, "num_key_value_heads", num_heads), per_head * num_heads
+            head_dim = getattr(layer, "head_dim", None) or model.dim // num_heads
+            per_head = 2 * model.seq_len * head_dim
+            own = per_head * getattr(layer, "num_key_value_heads", num_heads)
+            repeated = per_head * num_heads
         cache += own
         attention = max(attention, repeated)
     return CacheSizes(cache, attention)
@@ -180,7 +182,8 @@ def _build_meta_model(model: ModelSection) -> Any:
     try:
         settings = json.loads(model.architecture)
         # An unknown setting would be copied into the config.json of the trained model.
-        if unknown := settings.keys() - declared_settings(settings).keys():
+        unknown = settings.keys() - declared_settings(settings).keys()
+        if unknown:
             raise ConfigError(f"the model has the unknown setting {min(unknown)!r:.60}; choose another model")
         config = parse_config(settings)
         attention = "eager" if _needs_eager_attention(settings) else "sdpa"
@@ -226,7 +229,8 @@ def _register_saved_buffers(transformer: Any) -> None:
 def _compute_buffers(transformer: Any) -> None:
     """Fill buffers such as the rotary frequencies. They follow from the configuration, and no file has them."""
     for module in transformer.modules():
-        if buffers := dict(module.named_buffers(recurse=False)):
+        buffers = dict(module.named_buffers(recurse=False))
+        if buffers:
             for name, buffer in buffers.items():
                 setattr(module, name, torch.full_like(buffer, torch.nan, device="cpu"))
             with _PortablePowers():
@@ -239,7 +243,7 @@ def _compute_buffers(transformer: Any) -> None:
 class _PortablePowers(TorchFunctionMode):
     """Computes powers without libm, whose last bit depends on the processor.
 
-    All else that goes into a buffer is rounded by IEEE 754. So hosts with different CPUs give their GPUs equal buffers.
+    IEEE 754 defines the result of every other operation that fills a buffer, so all CPUs compute identical buffers.
     """
 
     def __torch_function__(self, func: Callable[..., Any], types: object, args: Any = (), kwargs: Any = None) -> Any:

@@ -73,7 +73,8 @@ def resolve_model(model: ModelSection) -> tuple[ModelSection, Path]:
         base_bits = _widest_bits(match_parameters(model, catalog.tensors).values())
         return replace(model, digest=catalog.digest, files=catalog.files, base_bits=base_bits), folder
     model = with_config(replace(model, name=str(folder.resolve()), revision="", files=()), folder)
-    if weights_among(names := list_files(folder)):
+    names = list_files(folder)
+    if weights_among(names):
         tensors = read_local_tensors(folder, weight_files(folder, names, model.name), model.name)
         require_loadable(model, tensors, partial(read_range, folder))
         model = with_tensor_names(model, tensors)
@@ -84,7 +85,8 @@ def resolve_model(model: ModelSection) -> tuple[ModelSection, Path]:
 def with_config(model: ModelSection, folder: Path) -> ModelSection:
     """Return the model with the architecture and the sizes of a folder's `config.json`. Raises ConfigError."""
     config = dict(text_config(read_config(folder, model.name)))
-    if quantization := config.pop("quantization_config", None):
+    quantization = config.pop("quantization_config", None)
+    if quantization:
         model = with_published_quantization(model, quantization)
     is_16_bits = config.get("dtype", config.get("torch_dtype")) in ("bfloat16", "float16")
     return with_architecture(replace(model, base_bits=16 if is_16_bits else 32), config)
@@ -102,7 +104,7 @@ def identify_weights(model: ModelSection) -> ModelSection:
     A folder without weights means random weights, and no digest.
 
     Raises:
-        ConfigError: The weights are damaged, or are not those of `model.digest`.
+        ConfigError: The weights are damaged, or do not match `model.digest`.
     """
     if model.is_on_hub or not has_weights(model):
         return model
@@ -142,8 +144,9 @@ def require_base_model(
     def read_file(file: WeightFile) -> store.Chunks:
         if not model.is_on_hub:
             raise _missing_folder(model)
-        # The user may have downloaded it with another program, and then perhaps with a token.
-        if not public_only and (cached := hub.snapshot_folder(model) / file.name).is_file():
+        # The Hugging Face cache may hold files that were downloaded with a token, so `public_only` must not read it.
+        cached = hub.snapshot_folder(model) / file.name
+        if not public_only and cached.is_file():
             return store.read_chunks(cached)
         return hub.stream_file(model, file, anonymous=public_only, max_bandwidth=max_bandwidth)
 
@@ -159,10 +162,10 @@ def require_base_model(
 
 
 def stage_tensors(model: ModelSection, catalog: Catalog, stage: int | None, num_stages: int) -> list[TensorHeader]:
-    """Return the tensors that a stage reads, or with None those of all stages.
+    """Return the tensors that a stage reads. If `stage` is None, return the tensors of the whole model.
 
     Raises:
-        ConfigError: The tensors of the catalog do not fit the model. That holds for all stages alike.
+        ConfigError: The tensors of the catalog do not fit the model. All stages are checked, not only `stage`.
     """
     matched = match_parameters(model, catalog.tensors)
     if _widest_bits(matched.values()) > model.base_bits:
@@ -183,7 +186,7 @@ def missing_disk_bytes(
     """Return the bytes of disk that `require_base_model` would still need. It may download headers.
 
     Raises:
-        ConfigError: The weights are not those that the spec describes.
+        ConfigError: The weights do not match the spec.
         HubUnreachableError: The hub does not answer.
     """
     if not model.is_pretrained:
@@ -192,10 +195,10 @@ def missing_disk_bytes(
         return model.base_bits // 8 * _count_parameters(model)
     catalog = _require_catalog(model, public_only=public_only)
     tensors = stage_tensors(model, catalog, stage, num_stages)
-    # An added folder is complete once the store has its published form.
-    return store.missing_bytes(
-        catalog, _stored_headers(model, tensors) if model.is_on_hub else tensors, public_only=public_only
-    )
+    # A download is stored after quantization, but a local folder is stored in its published form.
+    if model.is_on_hub:
+        tensors = _stored_headers(model, tensors)
+    return store.missing_bytes(catalog, tensors, public_only=public_only)
 
 
 def read_stored_rows(model: ModelSection, name: str, rows: Sequence[int]) -> Tensor:
@@ -228,7 +231,8 @@ def _stored_headers(model: ModelSection, tensors: Iterable[TensorHeader]) -> lis
 def _require_catalog(model: ModelSection, *, public_only: bool) -> Catalog:
     """Return the catalog that has the model's digest, from the store or else from the hub."""
     # An error about a private model's tensors would tell a stranger their shapes.
-    catalog = store.find_catalog(model.digest) if not public_only or store.is_public_model(model.digest) else None
+    may_use_store = not public_only or store.is_public_model(model.digest)
+    catalog = store.find_catalog(model.digest) if may_use_store else None
     if not model.is_on_hub:
         if catalog is None:
             raise _missing_folder(model)
@@ -244,7 +248,8 @@ def _require_catalog(model: ModelSection, *, public_only: bool) -> Catalog:
 
 def _find_published_catalog(model: ModelSection, snapshot: Path) -> Catalog:
     """Return the checked catalog of a commit. It is kept on disk, because a commit never changes."""
-    if catalog := _read_resolved_catalog(model):
+    catalog = _read_resolved_catalog(model)
+    if catalog:
         return catalog
     try:
         files = hub.list_weight_files(model, snapshot)
@@ -279,7 +284,7 @@ def _widest_bits(tensors: Iterable[TensorHeader]) -> Literal[16, 32]:
 
 
 def _require_plausible_size(model: ModelSection, files: Iterable[WeightFile]) -> None:
-    """Raise ConfigError if the files are far larger than the model. Even the bytes that are not kept take time."""
+    """Raise ConfigError if the files are far larger than the model, because unused bytes must be downloaded too."""
     size = sum(file.size for file in files)
     if size > _MAX_BYTES_PER_PARAMETER * _count_parameters(model) + MAX_HEADER_BYTES:
         raise ConfigError(

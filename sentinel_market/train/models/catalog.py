@@ -1,7 +1,7 @@
 """The *catalog* of a base model: the digest and the header of each of its safetensors files.
 
 A spec names the catalog's digest. So every machine agrees on the file and the bytes of each tensor, whichever files it
-has downloaded. The format of a header is that of the `safetensors` library.
+has downloaded. Headers are in the `safetensors` format.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from sentinel_market.utils.errors import ConfigError
 LENGTH_BYTES: Final = 8
 """A file starts with the length of its header, in this many bytes."""
 MAX_HEADER_BYTES: Final = 32 << 20
-"""The most for all headers of a model together."""
+"""The limit on the total size of a model's headers."""
 SAVE_AGAIN: Final = "load it with transformers, and write it to a new folder with save_pretrained"
 STALE_BUFFER: Final = re.compile(r"(^|\.)(rotary_emb\.inv_freq|(attn|attention)\.(masked_)?bias)$")
 """Old versions of transformers saved these tensors. Today they follow from the configuration."""
@@ -98,7 +98,7 @@ def read_raw_headers(files: Sequence[str], read: Callable[[str, int, int], bytes
         read: Returns the bytes of a file from one position up to another.
 
     Raises:
-        ConfigError: A header is no text, or all together are longer than `MAX_HEADER_BYTES`.
+        ConfigError: A header is not UTF-8, or the headers together are longer than `MAX_HEADER_BYTES`.
     """
 
     def read_length(file: str) -> int:
@@ -149,7 +149,7 @@ def tensors_by_name(headers: Iterable[TensorHeader]) -> dict[str, TensorHeader]:
     """Return the headers by name, without stale buffers.
 
     Raises:
-        ConfigError: A tensor is there twice, or has a name that no file can have.
+        ConfigError: A tensor is there twice, or its name is not a safe file name.
     """
     tensors: dict[str, TensorHeader] = {}
     for header in headers:
@@ -157,7 +157,8 @@ def tensors_by_name(headers: Iterable[TensorHeader]) -> dict[str, TensorHeader]:
             continue
         if not TENSOR_NAME.fullmatch(header.name):
             raise ConfigError(f"{header.file} has a tensor with the odd name {header.name!r:.100}; {SAVE_AGAIN}")
-        if earlier := tensors.get(header.name.lower()):  # Some file systems ignore case.
+        earlier = tensors.get(header.name.lower())
+        if earlier:  # Some file systems ignore case.
             raise ConfigError(
                 f"the tensor {header.name!r:.100} is in {earlier.file} and again in {header.file}; {SAVE_AGAIN}"
             )

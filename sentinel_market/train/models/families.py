@@ -111,7 +111,7 @@ _MAX_SIZES: Final = {
     **dict.fromkeys((*COUNT_SETTINGS, "indexer_compress_ratio", "num_mtp_layers", "mtp_num_hidden_layers"), 1024),
     **dict.fromkeys(("num_hidden_layers", "n_layer"), MAX_LAYERS),
 }
-"""These sizes take time and memory even without weights."""
+"""Upper bounds on the sizes that cost time and memory even on the meta device."""
 _MAY_BE_ZERO: Final = ("num_mtp_layers", "mtp_num_hidden_layers")
 _LAYER_OVERRIDES: Final = {"head_dim", "num_key_value_heads"}
 
@@ -122,8 +122,9 @@ def get_family(model: ModelSection) -> Family:
 
 
 def text_config(config_json: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the settings of the text model in a `config.json`. Those of a multimodal model are a part of it."""
-    wrapper, text = config_json.get("model_type"), config_json.get("text_config")
+    """Return the settings of the text model in a `config.json`. A multimodal model nests them in `text_config`."""
+    wrapper = config_json.get("model_type")
+    text = config_json.get("text_config")
     model_types = [model_type for model_type, family in FAMILIES.items() if wrapper and family.wrapper == wrapper]
     if not (model_types and isinstance(text, dict)):
         return config_json
@@ -144,7 +145,10 @@ def parse_config(settings: Mapping[str, Any]) -> Any:
     for group in (settings, *_get_layer_overrides(settings)):
         for name, limit in _MAX_SIZES.items():
             least = 0 if name in _MAY_BE_ZERO else 1
-            if (size := group.get(name)) is not None and not (type(size) is int and least <= size <= limit):
+            size = group.get(name)
+            if size is None:
+                continue
+            if type(size) is not int or not least <= size <= limit:
                 raise ConfigError(f"the model has {name} = {size!r:.40}; it must be from {least} to {limit}")
     try:
         config = config_class.from_dict(copy.deepcopy(dict(settings)))  # `from_dict` changes its argument.
@@ -189,7 +193,7 @@ def _get_layer_overrides(settings: Mapping[str, Any]) -> list[dict[str, Any]]:
 
 
 def get_rope_groups(rope: dict[str, Any] | None) -> list[dict[str, Any]]:
-    """Return the rotary settings, and those that they contain for each type of layer."""
+    """Return the top-level RoPE settings, followed by the nested settings of each layer type."""
     return [rope, *(group for group in rope.values() if isinstance(group, dict))] if rope else []
 
 
@@ -222,7 +226,8 @@ def _unsupported_features(config: Any, settings: Mapping[str, Any]) -> Iterator[
     if settings.get("quantization_config"):
         yield "quantized weights"
     # With "vision", only the tokens of an image see each other.
-    if settings.get("use_bidirectional_attention") not in (None, False, "vision") or not settings.get("is_causal", 1):
+    is_bidirectional = settings.get("use_bidirectional_attention") not in (None, False, "vision")
+    if is_bidirectional or not settings.get("is_causal", True):
         yield "attention in both directions"
     if settings.get("add_cross_attention"):
         yield "cross attention"

@@ -50,7 +50,7 @@ _UNSUPPORTED_SETTINGS: Final = {
 
 
 def list_files(folder: Path) -> list[str]:
-    """Return the relative paths in a folder, three levels deep. Hidden ones are left out, and broken links are not."""
+    """Return the relative paths in a folder, three levels deep. Skip hidden files, but include broken links."""
     paths = (path for pattern in ("*", "*/*", "*/*/*") for path in folder.glob(pattern))
     names = (path.relative_to(folder).as_posix() for path in paths)
     return sorted(name for name in names if "/." not in f"/{name}")
@@ -109,7 +109,8 @@ def read_config(folder: Path, source: str) -> dict[str, Any]:
     for setting, reason in _UNSUPPORTED_SETTINGS.items():
         if settings.get(setting):
             raise ConfigError(f"config.json of {source} has {setting}, {reason}")
-    if other_task := re.search(r"\w+For\w*(Classification|QuestionAnswering)", str(settings.get("architectures"))):
+    other_task = re.search(r"\w+For\w*(Classification|QuestionAnswering)", str(settings.get("architectures")))
+    if other_task:
         raise ConfigError(f"{source} is a {other_task[0]}, which writes no text; name a causal language model")
     return settings
 
@@ -129,7 +130,8 @@ def weight_files(folder: Path, names: Collection[str], source: str) -> list[str]
         return [SINGLE_FILE]
     if INDEX_FILE in names:
         return _read_shard_names(folder / INDEX_FILE, source)
-    if others := weights_among(names):
+    others = weights_among(names)
+    if others:
         raise ConfigError(f"{source} has {others[0]}, but neither {SINGLE_FILE} nor {INDEX_FILE}; {SAVE_AGAIN}")
     raise ConfigError(f"{source} has no {SINGLE_FILE}; name a model with weights")
 
@@ -249,7 +251,7 @@ def require_loadable(
     (stored_head,) = published_shapes(model, "lm_head.weight")
     if embedding == head and stored_head in matched:
         tables = [matched[name] for name in (*published_shapes(model, embedding), stored_head)]
-        # Training moves all rows of a separate head, so the first ones tell, and nobody has to download the tables.
+        # An untied head differs from the embedding in every row, so the first rows are enough to compare.
         starts = {read(table.file, table.start, table.start + min(table.nbytes, _COMPARED_BYTES)) for table in tables}
         if len(starts) > 1:
             raise ConfigError(

@@ -105,7 +105,8 @@ def list_weight_files(model: ModelSection, snapshot: Path) -> tuple[WeightFile, 
         listed = {entry.path: entry for entry in tree if isinstance(entry, RepoFile)}
     files = []
     for name in weight_files(snapshot, listed, model.name):
-        if (entry := listed.get(name)) is None:
+        entry = listed.get(name)
+        if entry is None:
             raise ConfigError(f"{name} of {model.name} is missing on the hub; choose another model or revision")
         fields = {"name": name, "size": entry.size, "digest": entry.lfs and entry.lfs.sha256}
         try:
@@ -149,7 +150,7 @@ def stream_file(
 
     position = 0
     throttle = Throttle(max_bandwidth)
-    pauses: Iterator[int] = iter(())
+    pauses: Iterator[int] = iter(())  # There are no retries until the first bytes arrive.
     progress = tqdm(  # type: ignore[no-untyped-call]
         desc=file.name, total=file.size, unit="B", unit_scale=True, disable=None, leave=False
     )
@@ -163,7 +164,8 @@ def stream_file(
                     progress.update(len(chunk))
                     yield chunk
             except HubUnreachableError:
-                if (pause := next(pauses, None)) is None:
+                pause = next(pauses, None)
+                if pause is None:
                     raise
                 time.sleep(pause)
 
@@ -207,10 +209,12 @@ def _request_range(model: ModelSection, file: str, wanted: range, *, anonymous: 
         with get_session().stream("GET", url, headers=headers, timeout=_STALL_SECONDS) as response:
             response.raise_for_status()
             is_range = response.status_code == HTTPStatus.PARTIAL_CONTENT
-            if (wanted.start and not is_range) or response.headers.get("Content-Encoding", "identity") != "identity":
+            is_compressed = response.headers.get("Content-Encoding", "identity") != "identity"
+            if is_compressed or (wanted.start and not is_range):
                 raise OSError(0, "it does not serve byte ranges")
             for chunk in response.iter_bytes():
-                if piece := chunk[:remaining]:
+                piece = chunk[:remaining]
+                if piece:
                     remaining -= len(piece)
                     yield piece
                 if len(piece) < len(chunk):

@@ -93,6 +93,7 @@ def get_stage_parameters(model: ModelSection, stage: int, num_stages: int) -> di
     for name, parameter in transformer.named_parameters():
         # A parameter outside the layers goes with the layer before it, or with layer 0.
         layer_index = layer_indices.get(id(parameter), layer_index)
+        # A tied head is listed under the embedding's name, but the last stage needs it too.
         if layer_index in own_layers or (name == head and stage == num_stages - 1):
             parameters[name] = parameter
     return parameters

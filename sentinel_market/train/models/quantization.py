@@ -34,7 +34,7 @@ NF4_VALUES: Final = torch.tensor(
     ]
 )
 CPU_SLICE_ELEMENTS: Final = 1 << 18
-"""A CPU converts this many weights at once, so that they stay in its cache. It changes no bit."""
+"""A CPU converts this many weights at once, so that they stay in its cache. The result does not depend on it."""
 
 _NF4_BOUNDS: Final = ((NF4_VALUES[:-1] + NF4_VALUES[1:]) / 2).numpy()
 _MIN_DIVISOR: Final = 1e-38
@@ -74,9 +74,12 @@ def quantize_nf4(weight: Tensor) -> tuple[Tensor, Tensor]:
 def dequantize(codes: Tensor, scales: Tensor, dtype: torch.dtype = torch.float32) -> Tensor:
     """Return the matrix [..., out, in] on the device of its codes. The type of the scales tells the format."""
     nf4_pairs, mxfp4_pairs, mxfp4_scales = _get_tables(codes.device)
-    pairs, block, factors = nf4_pairs, NF4_BLOCK, scales.reshape(-1)
+    factors = scales.reshape(-1)
     if scales.dtype == torch.uint8:
-        pairs, block, factors = mxfp4_pairs, MXFP4_BLOCK, mxfp4_scales.index_select(0, factors.int())
+        pairs, block = mxfp4_pairs, MXFP4_BLOCK
+        factors = mxfp4_scales.index_select(0, factors.int())
+    else:
+        pairs, block = nf4_pairs, NF4_BLOCK
     code_blocks = codes.reshape(-1, block // 2)
     weights = codes.new_empty((len(code_blocks), block), dtype=dtype)
     num_blocks = CPU_SLICE_ELEMENTS // block if codes.is_cpu else len(weights)

@@ -1,7 +1,7 @@
 """Writes and reads the 4-bit matrices of a base model in the store.
 
 Published 4-bit tensors are stored as they are. Other matrices are quantized to NF4 on their way into the store, one
-tensor at a time, so a download never keeps their 16 bits.
+tensor at a time, so the 16-bit weights of a download are not kept.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from sentinel_market.train.models.quantized_files import (
 from sentinel_market.train.models.tensor_names import published_shapes
 from sentinel_market.utils.errors import ConfigError
 
-# These files outlive a release. So rename them if a bit of `quantize_nf4` ever changes.
+# The store survives upgrades. Change these suffixes whenever the output of `quantize_nf4` changes.
 _CODES_SUFFIX: Final = "@nf4"
 _SCALES_SUFFIX: Final = "@nf4-scales"
 
@@ -86,14 +86,15 @@ def load_scales(model: ModelSection, name: str) -> Tensor:
 
 def load_decoded(model: ModelSection, name: str) -> Tensor:
     """Return a copy of any base parameter in fp32, with the values that training uses. Raises ConfigError."""
-    if (module := get_quantized_parameters(model).get(name)) is None:
+    module = get_quantized_parameters(model).get(name)
+    if module is None:
         return store.load_base_weight(model, name).to(torch.float32, copy=True)
     weight = dequantize(load_codes(model, name), load_scales(model, name))
     return weight.mT.contiguous() if is_transposed(module) else weight
 
 
 def _assemble(model: ModelSection, name: str, load: Callable[[str], Tensor]) -> Tensor:
-    """Return the codes or the scales of a parameter. Only those of experts that the files keep apart are copied."""
+    """Return the codes or the scales of a parameter. This copies only if each expert has its own tensor."""
     parts = [load(stored) for stored in published_shapes(model, name)]
     shape = tuple(get_meta_model(model).get_parameter(name).shape)
     rows = matrix_shape(get_quantized_parameters(model)[name], shape)[:-1]
@@ -108,7 +109,8 @@ def _load_stored_scales(model: ModelSection, name: str) -> Tensor:
         return load(_SCALES_SUFFIX)
     if model.quantization == "mxfp4":
         return load("_scales")
-    if (scales := load(".absmax")).dtype == torch.float32:
+    scales = load(".absmax")
+    if scales.dtype == torch.float32:
         return scales
     try:
         offset = _NestedState.model_validate_json(load(NF4_STATE_SUFFIX).numpy().tobytes()).nested_offset

@@ -63,8 +63,10 @@ def get_quantized_parameters(model: ModelSection) -> dict[str, nn.Module]:
         if ".lora_" in name or module is transformer.get_output_embeddings():
             continue
         is_linear = parameter.ndim == 2 and type(module) in (nn.Linear, Conv1D)
-        if (is_linear and model.quantization == "nf4") or (parameter.ndim == 3 and is_experts(module)):
-            if (width := matrix_shape(module, tuple(parameter.shape))[-1]) % block:
+        is_expert_stack = parameter.ndim == 3 and is_experts(module)
+        if is_expert_stack or (is_linear and model.quantization == "nf4"):
+            width = matrix_shape(module, tuple(parameter.shape))[-1]
+            if width % block:
                 raise ConfigError(
                     f"{model.name} has a matrix with {width} inputs, and {model.quantization} needs a multiple of "
                     f"{block}; train it without quantization"
@@ -97,7 +99,7 @@ def find_quantized_tensors(model: ModelSection, name: str, tensors: Mapping[str,
     """Return the headers of the tensors that hold a pre-quantized parameter.
 
     Raises:
-        ConfigError: One is missing, or has another type or shape. This includes a matrix that was left in 16 bits.
+        ConfigError: A tensor is missing or has the wrong dtype or shape, as when a matrix was left in 16 bits.
     """
     module = get_quantized_parameters(model)[name]
     expected: dict[str, tuple[str, tuple[int, ...]]] = {}
@@ -108,7 +110,7 @@ def find_quantized_tensors(model: ModelSection, name: str, tensors: Mapping[str,
             expected |= _describe_nf4(stored, math.prod(shape), tensors)
     for stored, (dtype, shape) in expected.items():
         header = tensors.get(stored)
-        if header is None or (header.dtype, header.shape) != (dtype, shape):
+        if header is None or header.dtype != dtype or header.shape != shape:
             raise ConfigError(
                 f"{model.name} has no {stored} of type {dtype} and shape {list(shape)}, "
                 f"so not all of its matrices are in plain {model.quantization}; {_WAY_OUT}"

@@ -39,7 +39,10 @@ _CATALOG_FILE: Final = "catalog.json"
 _REVISION_FILE: Final = "revision"
 """A base model that was downloaded has this file, and may be deleted. Its mtime is the time of the last use."""
 _PUBLIC_FOLDER: Final = "downloaded-without-token"
-"""It names the digests of files. Only their tensors are used with `public_only`, which keeps private models private."""
+"""This folder has a marker for each file that was downloaded without a token.
+
+With `public_only`, only tensors from marked files are used, so a stranger's job cannot read a private model.
+"""
 _TENSOR_HEADER_BYTES: Final = 512
 """The values of every stored tensor start here, so that they have the same alignment on all machines."""
 _CHUNK_BYTES: Final = 1 << 20
@@ -72,7 +75,7 @@ class Conversion:
     """
 
     def describe(self, tensor: TensorHeader) -> list[TensorHeader]:
-        """Return `[tensor]`, or the tensors that replace it. Their names are `NAME@SUFFIX`, which no file can have."""
+        """Return `[tensor]`, or the tensors that replace it. They are named `NAME@SUFFIX`, to avoid collisions."""
         return [tensor]
 
     def convert(self, tensor: TensorHeader, values: Tensor) -> Sequence[Tensor]:  # noqa: ARG002
@@ -143,7 +146,8 @@ def find_catalog(digest: str) -> Catalog | None:
     """Return the catalog of a base model in the store, or None if it is missing or damaged."""
     path = store_folder() / digest / _CATALOG_FILE
     with suppress(OSError, ValueError):
-        if (catalog := _read_catalog(path, path.stat().st_mtime_ns)).digest == digest:
+        catalog = _read_catalog(path, path.stat().st_mtime_ns)
+        if catalog.digest == digest:
             return catalog
     return None
 
@@ -185,11 +189,12 @@ def store_tensors(
 ) -> None:
     """Write those of these tensors that are missing or damaged. Call `open_model` first.
 
-    A file's other tensors pass through its digest and are dropped, so they take no disk. Tensors appear in the store
+    The other tensors of a file are only hashed and then dropped, so they take no disk. Tensors appear in the store
     only when their whole file has matched its digest, and a killed process loses only the file that it was reading.
 
     Args:
-        public: `read_file` sends no token. A file is read unless that has been done so before, and is marked as public.
+        public: Whether `read_file` downloads without a token. If so, stored tensors count only if their file is
+            marked as public, and each file that is read gets that mark.
         conversion: It is applied to one tensor at a time, after the file has matched its digest.
 
     Raises:
@@ -204,16 +209,20 @@ def store_tensors(
 
     for file in catalog.files:
         wanted = [tensor for tensor in tensors if tensor.file == file.name]
-        if not (missing := [tensor for tensor in wanted if not is_stored(file, conversion.describe(tensor))]):
+        missing = [tensor for tensor in wanted if not is_stored(file, conversion.describe(tensor))]
+        if not missing:
             continue
         with _write_errors(), _write_lock(folder) as scratch:
-            # Another process may have written some meanwhile, and one to convert may be here in its published form.
+            # Check again, because another process may have written tensors while we waited for the lock.
             missing = [tensor for tensor in missing if not is_stored(file, conversion.describe(tensor))]
-            if to_read := {tensor for tensor in missing if not is_stored(file, [tensor])}:
+            # A tensor that is stored in its published form can be converted without reading the file again.
+            to_read = {tensor for tensor in missing if not is_stored(file, [tensor])}
+            if to_read:
                 with closing(read_file(file)) as chunks:
                     _extract_tensors(scratch, file, catalog.headers[file.name], tensors=to_read, chunks=chunks)
             for tensor in missing:
-                if (parts := conversion.describe(tensor)) != [tensor]:
+                parts = conversion.describe(tensor)
+                if parts != [tensor]:
                     source = _map_tensor(_path_in(scratch if tensor in to_read else folder, tensor))
                     for part, values in zip(parts, conversion.convert(tensor, source), strict=True):
                         _write_tensor(_path_in(scratch, part), part, [values.flatten().view(torch.uint8).numpy().data])
@@ -249,8 +258,10 @@ def list_downloaded_models() -> list[DownloadedModel]:
     downloads = []
     for path in store_folder().glob(f"*/{_REVISION_FILE}"):
         with suppress(OSError, ValueError):  # Another process is deleting it, or it is damaged.
-            if re.fullmatch("[0-9a-f]{40}", revision := path.read_text()):
-                size, used_at = _folder_bytes(path.parent), path.stat().st_mtime
+            revision = path.read_text()
+            if re.fullmatch("[0-9a-f]{40}", revision):
+                size = _folder_bytes(path.parent)
+                used_at = path.stat().st_mtime
                 downloads.append(
                     DownloadedModel(digest=path.parent.name, revision=revision, size=size, used_at=used_at)
                 )
@@ -258,7 +269,7 @@ def list_downloaded_models() -> list[DownloadedModel]:
 
 
 def usable_disk_bytes() -> int:
-    """Return the room for base models. It includes earlier downloads, which are deleted when a job needs theirs."""
+    """Return the disk bytes available for base models: the free space, plus downloads that can be evicted."""
     store_folder().mkdir(parents=True, exist_ok=True)
     return shutil.disk_usage(store_folder()).free + sum(download.size for download in list_downloaded_models())
 
@@ -282,24 +293,30 @@ def make_room(
         ConfigError: The tensors alone are larger than `max_bytes`.
         JobUnavailableError: The downloads that would have to be deleted are in use, or the disk is too full.
     """
-    if not (needed := missing_bytes(catalog, tensors, public_only=public_only)):
+    needed = missing_bytes(catalog, tensors, public_only=public_only)
+    if not needed:
         return
     with _write_errors():
         store_folder().mkdir(parents=True, exist_ok=True)
     if max_bytes is not None:
-        if (total := sum(_TENSOR_HEADER_BYTES + tensor.nbytes for tensor in tensors)) > max_bytes:
+        total = sum(_TENSOR_HEADER_BYTES + tensor.nbytes for tensor in tensors)
+        if total > max_bytes:
             raise ConfigError(f"its base needs {total / 1e9:.1f} GB of disk, and --max-disk-gb is {max_bytes / 1e9:g}")
         downloads = sorted(list_downloaded_models(), key=lambda download: download.digest == catalog.digest)
         used = sum(download.size for download in downloads)
         room = used + shutil.disk_usage(store_folder()).free - scratch_bytes
-        limit = min(max_bytes, room) if total <= room else max_bytes  # Nothing is deleted in vain.
+        # Evict for lack of disk space only if the tensors would fit afterwards.
+        limit = min(max_bytes, room) if total <= room else max_bytes
         for download in downloads:
             if used + needed > limit and _delete_if_unused(store_folder() / download.digest):
                 used -= download.size
-                needed = total if download.digest == catalog.digest else needed
+                if download.digest == catalog.digest:
+                    needed = total  # The tensors that this model already had are gone too.
         if used + needed > max_bytes:
             raise JobUnavailableError("its base does not fit in --max-disk-gb beside the models that are in use")
-    if (needed := needed + scratch_bytes) > (free := shutil.disk_usage(store_folder()).free):
+    needed += scratch_bytes
+    free = shutil.disk_usage(store_folder()).free
+    if needed > free:
         raise JobUnavailableError(
             f"the base model needs {needed / 1e9:.1f} GB in {store_folder()}, and {free / 1e9:.1f} GB are free; "
             "make room, or set XDG_CACHE_HOME"
@@ -413,7 +430,10 @@ class _HashingReader:
 
     def read_until(self, stop: int) -> Iterator[memoryview]:
         """Yield the bytes up to this position, or up to the end of the file."""
-        while self._position < stop and (chunk := self._rest or memoryview(next(self._chunks, b""))):
+        while self._position < stop:
+            chunk = self._rest or memoryview(next(self._chunks, b""))
+            if not chunk:
+                return
             piece = chunk[: stop - self._position]
             self._rest = chunk[len(piece) :]
             self._position += len(piece)

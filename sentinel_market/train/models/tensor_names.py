@@ -27,7 +27,7 @@ _SHARED_KEYS_AND_VALUES: Final = re.compile(r".*layers\.(\d{1,4})\.self_attn\.[k
 
 
 def with_tensor_names(model: ModelSection, names: Collection[str]) -> ModelSection:
-    """Return the model with the `tensor_prefix` and `fused_experts` of files that hold the tensors of these names."""
+    """Infer `tensor_prefix` and `fused_experts` from a checkpoint's tensor names, and return the updated model."""
     prefixes: list[TensorPrefix] = [None, ""]
     if get_family(model).wrapper:
         prefixes += [WRAPPED_PREFIX, _OLD_WRAPPED_PREFIX]
@@ -61,7 +61,7 @@ def published_shapes(model: ModelSection, name: str) -> dict[str, tuple[int, ...
 
 
 def assemble_parameter(model: ModelSection, name: str, load: Callable[[str], Tensor]) -> Tensor:
-    """Return a base parameter of the meta model. Only experts that the files keep apart are copied.
+    """Return a base parameter of the meta model. This copies only if each expert has its own tensor.
 
     Args:
         load: Returns the tensor that has a name in the files.
@@ -77,9 +77,11 @@ def is_unused_tensor(model: ModelSection, name: str) -> bool:
         return True
     if is_wrapped(model) and not name.startswith((WRAPPED_PREFIX, "language_model.", "lm_head.")):
         return True
-    # Gemma 4 is published with the keys and values of layers that use those of an earlier layer.
-    if match := _SHARED_KEYS_AND_VALUES.fullmatch(name):
-        layers, index = get_layers(get_meta_model(model)), int(match[1])
+    # Some Gemma 4 layers reuse an earlier layer's keys and values. The checkpoint still has their unused projections.
+    match = _SHARED_KEYS_AND_VALUES.fullmatch(name)
+    if match:
+        layers = get_layers(get_meta_model(model))
+        index = int(match[1])
         return index < len(layers) and getattr(getattr(layers[index], "self_attn", None), "is_kv_shared_layer", False)
     return False
 

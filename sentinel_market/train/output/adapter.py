@@ -1,4 +1,4 @@
-"""Reads the LoRA adapter from which a run starts: that of a result, or any plain one that `peft` has saved.
+"""Reads the LoRA adapter from which a run starts. It can be a result folder, or a plain LoRA saved by `peft`.
 
 The adapter decides the run's rank, alpha, target modules and trainable tokens. Its tensors then have exactly the names
 and shapes that the run trains, and become the run's first checkpoint.
@@ -76,8 +76,8 @@ class Adapter:
 
     Attributes:
         name: Its origin, such as its absolute folder, or `NAME@COMMIT` on the Hub.
-        tensors: fp32, by their names in a file of `peft`. Those of rsLoRA are rescaled to plain LoRA.
-        spec: The run that has trained it, if that is known. An untrusted directory can claim any.
+        tensors: The fp32 weights, by their names in a `peft` file. rsLoRA weights are rescaled to plain LoRA.
+        spec: The run that has trained it, if that is known. It comes from the folder, so it is untrusted.
         chat_template: The template that was saved with it, or "".
         warnings: Sentences about its training that the user should read.
     """
@@ -100,7 +100,7 @@ def read_adapter(name: str) -> Adapter:
     """Read an adapter from a folder, or from the Hub as `NAME` or `NAME@REVISION`. No code or pickle is run.
 
     Raises:
-        ConfigError: It is missing, damaged, or no plain LoRA.
+        ConfigError: It is missing, damaged, or not a plain LoRA.
         HubUnreachableError: The Hub does not answer.
     """
     folder = expand_path(name)
@@ -133,8 +133,11 @@ def read_adapter(name: str) -> Adapter:
     for key, tensor in tensors.items():
         if tensor.dtype not in (torch.float32, torch.bfloat16, torch.float16) or not tensor.isfinite().all():
             raise ConfigError(f"the tensor {key!a:.120} of {name} is not finite fp32, bf16 or fp16; take another")
-        if part := next((part for marker, part in _FROZEN_PARTS.items() if marker in key), None):
-            raise ConfigError(f"the adapter {name} has LoRA on the {part}, which a run cannot adapt; {_MERGE_FIRST}")
+        for marker, part in _FROZEN_PARTS.items():
+            if marker in key:
+                raise ConfigError(
+                    f"the adapter {name} has LoRA on the {part}, which a run cannot adapt; {_MERGE_FIRST}"
+                )
     # rsLoRA scales by alpha / sqrt(r), where plain LoRA scales by alpha / r. Alpha stays, and B takes the difference.
     scale = math.sqrt(config.r) if config.use_rslora else 1
     return Adapter(
@@ -148,11 +151,14 @@ def read_adapter(name: str) -> Adapter:
 
 
 def _parse_config(settings: Mapping[str, Any], name: str) -> AdapterConfig:
-    """Refuse every feature that is turned on and not known to be harmless, so that those of a newer `peft` are too."""
+    """Parse `adapter_config.json`. Unknown settings that are turned on are refused, as a newer `peft` may add some."""
     allowed = {"peft_type": ("LORA",), "bias": ("none",), "init_lora_weights": _PLAIN_INITIALIZATIONS}
     for key, value in {**settings, "peft_type": settings.get("peft_type") or "unknown"}.items():
-        is_known = key in _HARMLESS_SETTINGS or key in AdapterConfig.model_fields
-        if value and not (value in allowed[key] if key in allowed else is_known):
+        if key in allowed:
+            is_supported = value in allowed[key]
+        else:
+            is_supported = key in _HARMLESS_SETTINGS or key in AdapterConfig.model_fields
+        if value and not is_supported:
             feature = escape_controls(f"{key:.60}={value!r:.60}")
             raise ConfigError(f"the adapter {name} has {feature}, and a run trains only plain LoRA; {_MERGE_FIRST}")
     try:
@@ -180,7 +186,8 @@ def fit_model(model: ModelSection, adapter: Adapter) -> ModelSection:
         trainable_tokens=lists.pop(),
     )
     # The tensors name the target modules, whatever pattern the configuration has for them.
-    if (targets := _list_target_modules(adapter.tensors)) != _list_target_modules(trained_shapes(model)):
+    targets = _list_target_modules(adapter.tensors)
+    if targets != _list_target_modules(trained_shapes(model)):
         model = replace(model, target_modules=targets)
     misfit = f"the adapter {adapter.name} does not fit {model.name}"
     way_out = f"if that is its base model, {_MERGE_FIRST}"
@@ -190,7 +197,8 @@ def fit_model(model: ModelSection, adapter: Adapter) -> ModelSection:
     except ConfigError:
         raise ConfigError(f"{misfit}, on which a run cannot adapt all of {list(targets)!a:.200}; {way_out}") from None
     for key in sorted(shapes.keys() | adapter.tensors.keys()):
-        own, needed = tuple(adapter.tensors[key].shape) if key in adapter.tensors else None, shapes.get(key)
+        own = tuple(adapter.tensors[key].shape) if key in adapter.tensors else None
+        needed = shapes.get(key)
         if own != needed:
             difference = f"its {key!a:.120} is {own or 'missing'}, where a run has {needed or 'no such tensor'}"
             raise ConfigError(f"{misfit}: {difference}; {way_out}")
@@ -198,6 +206,6 @@ def fit_model(model: ModelSection, adapter: Adapter) -> ModelSection:
 
 
 def _list_target_modules(tensors: Mapping[str, object]) -> tuple[str, ...]:
-    """Return the last names of the modules that have an adapter. Experts lie within one wrapper for each matrix."""
+    """Return the adapted modules, such as `q_proj`. `peft` wraps experts once per matrix, which adds `.base_layer`."""
     paths = (name.partition(".lora_A.")[0] for name in tensors if ".lora_A." in name)
     return tuple(sorted({path.removesuffix(".base_layer").rpartition(".")[2] for path in paths}))

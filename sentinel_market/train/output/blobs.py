@@ -47,9 +47,11 @@ def read_blob(folder: Path, digest: str, *, max_bytes: int) -> bytes:
     path = folder / BLOBS_FOLDER / digest
     if not path.is_file():
         raise ConfigError(f"{path} is missing; get the folder again")
-    if path.stat().st_size > max_bytes or digest_blob(data := path.read_bytes()) != digest:
-        raise ConfigError(f"{path} is damaged; get the folder again")
-    return data
+    if path.stat().st_size <= max_bytes:
+        data = path.read_bytes()
+        if digest_blob(data) == digest:
+            return data
+    raise ConfigError(f"{path} is damaged; get the folder again")
 
 
 def write_blob(folder: Path, data: bytes) -> None:

@@ -100,7 +100,9 @@ def model_card(record: RunRecord) -> str:
 def _loading_fields(model: ModelSection, *, is_adapter: bool) -> dict[str, str]:
     """Return the fields of the template that load the base model in the form on which it was trained."""
     is_multimodal = is_adapter and loads_with_wrapper(model)
-    imports = ["GenerationConfig", "pipeline", *(["AutoModelForImageTextToText"] if is_multimodal else [])]
+    imports = ["GenerationConfig", "pipeline"]
+    if is_multimodal:
+        imports.append("AutoModelForImageTextToText")
     packages = "`torch`, `peft` and `transformers`" if is_adapter else "`torch` and `transformers`"
     preamble = arguments = note = ""
     if is_adapter and model.quantization != "none":
@@ -131,15 +133,17 @@ def _settings(record: RunRecord) -> dict[str, object]:
         rows["target modules"] = ", ".join(model.target_modules)
     if model.trainable_tokens:
         rows["ids of the trained tokens"] = ", ".join(map(str, model.trainable_tokens))
-    if adapter := record.source.adapter:
+    adapter = record.source.adapter
+    if adapter:
         rows["started from the adapter"] = Path(adapter).name if Path(adapter).is_absolute() else adapter
     if spec.start.steps:
         rows["steps of earlier runs"] = spec.start.steps
     rows["steps"] = f"{record.steps} of {spec.training.steps}"
     rows["pairs in a step" if uses_pairs else "sequences in a step"] = spec.training.batch_size
-    if spec.is_swarm:
+    if spec.parallelism.replicas > 1:
         rows |= {"replicas": spec.parallelism.replicas, "local steps": spec.training.local_steps}
-    if sampling := spec.training.sampling:
+    sampling = spec.training.sampling
+    if sampling:
         rows["rewards"] = ", ".join(_as_code(str(reward)) for reward in sampling.rewards)
         rows["sampling"] = (
             f"groups of {sampling.group_size}, at most {sampling.max_tokens} tokens, "
@@ -165,7 +169,8 @@ def _describe_trained_part(spec: TrainSpec) -> str:
 
 
 def _outcomes(record: RunRecord) -> dict[str, str]:
-    metric_name, (first, last) = record.spec.training.main_metric, record.first_and_last
+    metric_name = record.spec.training.main_metric
+    first, last = record.first_and_last
     values = {
         f"{metric_name} in the first step": first,
         f"{metric_name} in the last step": last,

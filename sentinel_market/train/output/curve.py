@@ -28,7 +28,8 @@ def read_curves(
     Args:
         metrics: The metrics of each step, by the number of this run's steps before it. Unknown names are ignored.
     """
-    config, names = training_config(spec), _name_curves(spec)
+    config = training_config(spec)
+    names = _name_curves(spec)
     points: dict[CurvePoint, float] = {}
     for position, values in metrics.items():
         step = spec.start.steps + position + 1

@@ -1,6 +1,6 @@
 """Converts a result to GGUF for llama.cpp, and writes the Modelfile of Ollama. This is `sentinel model export`.
 
-The conversion is that of llama.cpp's own script, which runs as a child process on the merged model.
+llama.cpp's own script does the conversion. It runs as a child process on the merged model.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ def _run_converter(arguments: list[object]) -> None:
 
 
 def make_modelfile(tokenizer: PreTrainedTokenizerBase, *, chat: bool) -> str:
-    """Return a Modelfile under which Ollama writes the prompts of the training data, and decodes chats greedily.
+    """Return a Modelfile that makes Ollama format prompts as training did, and decode chats greedily.
 
     Raises:
         ConfigError: The chat template cannot be written for Ollama.
@@ -101,13 +101,14 @@ def make_modelfile(tokenizer: PreTrainedTokenizerBase, *, chat: bool) -> str:
             "the chat template does not write each message once, so Ollama cannot follow it; "
             "use `sentinel model merge`, and run the converter of llama.cpp on that folder"
         ) from None
-    if re.fullmatch(r'[^\s"]+', stop := encoder.decode([encoder.end_of_answer_id])):
+    stop = encoder.decode([encoder.end_of_answer_id])
+    if re.fullmatch(r'[^\s"]+', stop):
         lines.append(f'PARAMETER stop "{stop}"')
     return "\n".join([*lines, "PARAMETER temperature 0", "PARAMETER repeat_penalty 1\n"])
 
 
 def _quote_for_go(text: str) -> str:
-    """Return an action that writes a text. Unprintable characters are escaped, because Ollama would drop them."""
+    """Return a Go template action that prints `text`. Escape unprintable characters, which Ollama would drop."""
     quoted = json.dumps(text, ensure_ascii=False)
     return "{{ " + "".join(char if char.isprintable() else f"\\U{ord(char):08x}" for char in quoted) + " }}"
 
@@ -120,7 +121,8 @@ def _translate_template(encoder: Encoder) -> str:
         parts = text.removeprefix(encoder.decode(encoder.start_ids)).split(_CONTENT)  # Ollama adds the start token.
         return list(map(_quote_for_go, parts))
 
-    user, assistant = Message("user", _CONTENT), Message("assistant", _CONTENT)
+    user = Message("user", _CONTENT)
+    assistant = Message("assistant", _CONTENT)
     opening, generation_prompt = split_prompt(user)
     _, before_answer, after_answer, _ = split_prompt(user, assistant, user)
     try:

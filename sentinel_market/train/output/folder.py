@@ -55,11 +55,13 @@ _UNFINISHED: Final = "unfinished-"
 def require_empty_folder(folder: Path) -> None:
     """Raise ConfigError unless a result can be written there: the folder is new or empty, and not read-only."""
     try:
-        if leftover := next(folder.glob(f"{_UNFINISHED}*"), None):
+        leftover = next(folder.glob(f"{_UNFINISHED}*"), None)
+        if leftover:
             raise ConfigError(f"{leftover} is from a command that was stopped or still runs; delete it, and try again")
         if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
             raise ConfigError(f"{folder} already exists; name a new or empty folder")
-        tempfile.TemporaryFile(dir=next(path for path in (folder, *folder.absolute().parents) if path.exists())).close()
+        nearest_existing = next(path for path in (folder, *folder.absolute().parents) if path.exists())
+        tempfile.TemporaryFile(dir=nearest_existing).close()  # This tests for write permission.
     except OSError as error:
         raise ConfigError(f"cannot write to {folder} ({error.strerror}); name another folder") from None
 
@@ -106,7 +108,8 @@ def write_result(folder: Path, record: RunRecord, metrics: Mapping[int, StepMetr
         metrics: The metrics of each step, by the number of this run's steps before it.
         base_folder: The folder of the base model's tokenizer, from `prepare_base`.
     """
-    name, curves = record.spec.training.main_metric, read_curves(record.spec, metrics, record.held_out)
+    name = record.spec.training.main_metric
+    curves = read_curves(record.spec, metrics, record.held_out)
     (folder / f"{name}.csv").write_text(curve_csv(curves), encoding="utf-8")
     write_tokenizer(folder, base_folder, chat=record.source.chat, chat_template=record.source.saved_template)
     weights = [checkpoint.weights for checkpoint in read_checkpoints(folder, record.spec, record.checkpoint)]
@@ -170,8 +173,8 @@ def _save_tokenizer(folder: Path, tokenizer: PreTrainedTokenizerBase, base_folde
     # Version 4 accepts only a dict as `extra_special_tokens`, and takes a list under the older name.
     if isinstance(settings.get("extra_special_tokens"), list):
         settings["additional_special_tokens"] = settings.pop("extra_special_tokens")
-    # llama.cpp reads a SentencePiece vocabulary only from these two. Without the second, it would split a chat's
-    # special tokens like ordinary text.
+    # llama.cpp reads a SentencePiece vocabulary only from tokenizer.model. It also needs `added_tokens_decoder`, or it
+    # would split a chat's special tokens like ordinary text.
     if (base_folder / _SENTENCEPIECE_FILE).is_file():
         shutil.copyfile(base_folder / _SENTENCEPIECE_FILE, folder / _SENTENCEPIECE_FILE)
         added_tokens = tokenizer.added_tokens_decoder.items()
@@ -195,7 +198,7 @@ def prepare_base(spec: TrainSpec, source: RunSources, *, merge: bool) -> tuple[R
 
 
 def find_base(model: ModelSection, base: Path | None = None) -> tuple[ModelSection, Path]:
-    """Find the run's base model on the Hub or in a folder. A folder's weights go into the store; none are downloaded.
+    """Find the run's base model on the Hub or in a folder. Local weights are stored, and none are downloaded.
 
     The name is untrusted, so a folder is used only if it has the run's configuration and weights.
     Raises ConfigError, HubUnreachableError.

@@ -28,7 +28,7 @@ def push_model(folder: Path, repository: str, *, public: bool = False) -> str:
     Args:
         folder: A result, whose files replace those in the repository, or the output of `export_gguf`.
         repository: `OWNER/NAME`. It is created if it is missing.
-        public: Whether a new repository is public, and whether an existing one may be. That stays as it is.
+        public: Create a public repository, or allow an existing public one. An existing one keeps its visibility.
 
     Raises:
         ConfigError: The folder cannot be used from the Hub, the repository is public against your wish, or the Hub
@@ -48,8 +48,9 @@ def push_model(folder: Path, repository: str, *, public: bool = False) -> str:
     patterns = (GGUF_FILE, MODELFILE) if is_export else _RESULT_FILES
     # A symlink in an untrusted folder could point to any file of this machine.
     paths = [path for pattern in patterns for path in folder.glob(pattern)]
-    if link := next((path for path in paths if not path.resolve().is_relative_to(folder.resolve())), None):
-        raise ConfigError(f"{link} is a link to a file outside of the folder; put a copy in its place")
+    for path in paths:
+        if not path.resolve().is_relative_to(folder.resolve()):
+            raise ConfigError(f"{path} is a link to a file outside of the folder; put a copy in its place")
     api = HfApi()
     try:
         url = api.create_repo(repository, private=not public, exist_ok=True)

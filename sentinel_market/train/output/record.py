@@ -76,8 +76,10 @@ class TaskMetric:
         is_share = 0 <= self.before <= 1 and 0 <= self.after <= 1
         before, after = (f"{100 * score:.1f} %" if is_share else f"{score:.4g}" for score in (self.before, self.after))
         text = f"{before} before, {after} after, on {self.examples} held-out examples"
-        # A model that always gives that answer would reach this accuracy.
-        return f"{text} (majority class: {100 * self.majority:.1f} %)" if self.majority >= _NOTABLE_MAJORITY else text
+        if self.majority >= _NOTABLE_MAJORITY:
+            # This is the accuracy of a model that always gives the most common answer.
+            text += f" (majority class: {100 * self.majority:.1f} %)"
+        return text
 
 
 class RunRecord(BaseModel):

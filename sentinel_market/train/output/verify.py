@@ -39,7 +39,8 @@ def find_changes(folder: Path) -> list[str]:
         UserError: The record cannot be read, or the comparison needs a base model that is not available.
     """
     record = read_record(folder)
-    if changed_files := list(_compare_files(folder, record)):
+    changed_files = list(_compare_files(folder, record))
+    if changed_files:
         return changed_files
     if record.merged or has_frozen_embedding(record.spec):  # Then some weights come from the base model.
         require_base_model(record.model)
@@ -66,7 +67,7 @@ def _check_best_folder(folder: Path, record: RunRecord) -> Iterator[str]:
     if not record.has_best:
         return
     best = read_record(folder / BEST_FOLDER)
-    if best.has_best or (best.spec, best.steps) != (record.spec, record.best_steps):
+    if best.has_best or best.spec != record.spec or best.steps != record.best_steps:
         yield f"{BEST_FOLDER} is not the checkpoint of step {record.best_steps}"
     else:
         yield from (f"{BEST_FOLDER}: {change}" for change in find_changes(folder / BEST_FOLDER))

@@ -95,7 +95,7 @@ def full_model_tensors(model: ModelSection, trained: Mapping[str, Tensor]) -> It
         owner, _, kind = name.rpartition(".")
         if kind == "weight" and hasattr(transformer.get_submodule(owner), TOKEN_ROWS):
             weight[list(model.trainable_tokens)] = trained[_name_in_file(model, f"{owner}.{TOKEN_ROWS}")]
-        while owner.endswith(".base_layer"):  # Experts lie within one wrapper for each of their matrices.
+        while owner.endswith(".base_layer"):  # `peft` wraps experts once per matrix, so wrappers can be nested.
             owner = owner.removesuffix(".base_layer")
             layer = transformer.get_submodule(owner)
             if kind == getattr(layer, "parameter_name", "weight"):
@@ -149,7 +149,8 @@ def adapter_config(model: ModelSection) -> dict[str, Any]:
     }
     if config.target_parameters:
         settings["target_parameters"] = sorted(config.target_parameters)
-    if tokens := config.trainable_token_indices:
+    tokens = config.trainable_token_indices
+    if tokens:
         settings["trainable_token_indices"] = tokens
     return settings
 

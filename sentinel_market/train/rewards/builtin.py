@@ -19,10 +19,11 @@ from sentinel_market.train.rewards.inputs import Completion
 from sentinel_market.train.rewards.latex import are_equivalent, inside_braces, unbox
 
 MAX_JSON_CONTAINERS: Final = 256
-"""The most opening brackets in valid JSON. It keeps the parser far from Python's recursion limit."""
+"""JSON with more opening brackets counts as invalid. This keeps the parser far from Python's recursion limit."""
 
 _NUMBER: Final = re.compile(r"((?<![\w)])-\\?\$?)?((?:\d+(?:,\d{3}(?!\d))*)(?:\.\d+)?|\.\d+)(/\d+)?", re.ASCII)
 _LATEX_FRACTION: Final = re.compile(r"(?<!\d)\\[dt]?frac\{(\d+)\}\{(\d+)\}", re.ASCII)
+# A number is part of a larger expression if `_BEFORE_OPERAND` matches before it, or `_AFTER_OPERAND` after it.
 _BEFORE_OPERAND: Final = re.compile(
     r"((\d ?[-x]|[\d)] ?[+*/\u00d7÷]) ?\$?|\d([eE][-+]?|\*\*)|\b[a-z]( [-+*/] |[+/])"
     r"|(\^|√|\}\{|\\(sqrt|[dt]?frac|times|cdot|div)) ?[{(]?)\Z",
@@ -34,7 +35,7 @@ _AFTER_OPERAND: Final = re.compile(r" ?(\\pi|π|\}\{|[²³]|(hundred|thousand|[m
 _WORD: Final = re.compile(r"(?:(?<!\w)-(?=\d))?(?:[\w\u00c0-\u0dff]|(?<=\d)[.,/](?=\d))+|\S", re.ASCII)
 _LOWER_CASE: Final = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
 _PROSE: Final = re.compile(r"[^{]*?[a-z]{2} [a-z]{2,20} [a-z]{2}")
-"""Three words before the first brace, so not those of a unit in `\\text{}`."""
+"""This matches three words in a row. They must come before the first brace, so a unit in `\\text{}` does not match."""
 
 
 def score_builtin(reward: Reward, completion: Completion, references: Sequence[str]) -> float:
@@ -65,10 +66,12 @@ def check_reference(reward: Reward, reference: str) -> str:
             return f"its last line has {'several numbers' if num_numbers else 'no number'}"
         if _last_number(expected) is None:
             return "it is an expression, which needs the reward math"
-    if reward.kind == "math" and not _math_answer(expected).strip(string.whitespace):
-        return r"its last \boxed{} is empty or not closed"
-    if reward.kind == "math" and _math_answer(expected) == expected and _PROSE.match(expected):
-        return r"it is a text without \boxed{}"
+    if reward.kind == "math":
+        math_answer = _math_answer(expected)
+        if not math_answer.strip(string.whitespace):
+            return r"its last \boxed{} is empty or not closed"
+        if math_answer == expected and _PROSE.match(expected):
+            return r"it is a text without \boxed{}"
     if reward.kind == "json" and not _read_fields(expected):
         return "it is not a JSON object or array"
     return ""
@@ -116,7 +119,8 @@ def _plain_numbers(text: str) -> str:
 def _last_number(text: str) -> tuple[Decimal, str] | None:
     """Return the exact value of the last number and its denominator, or None if it is only part of an expression."""
     text = _plain_numbers(text)
-    if not (numbers := list(_NUMBER.finditer(text))):
+    numbers = list(_NUMBER.finditer(text))
+    if not numbers:
         return None
     last = numbers[-1]
     if _BEFORE_OPERAND.search(text[: last.start()][-_OPERATOR_CHARACTERS:]) or _AFTER_OPERAND.match(text, last.end()):
@@ -146,7 +150,8 @@ def _has_words(answer: str, expected: str) -> bool:
 
 def _share_of_equal_fields(answer: str, expected: str) -> float:
     """Count the fields of both sides, so that an invented field costs as much as a missing one."""
-    given, wanted = _read_fields(answer), _read_fields(expected)
+    given = _read_fields(answer)
+    wanted = _read_fields(expected)
     num_equal = sum(path in given and given[path] == value for path, value in wanted.items())
     return num_equal / len(given | wanted)
 
@@ -162,7 +167,7 @@ def _read_fields(text: str) -> dict[tuple[str, ...], object]:
     """Return the values of a JSON object by their paths, or nothing if the text is invalid. An array is one value."""
 
     def read_number(digits: str) -> tuple[Decimal]:
-        return (Decimal(digits),)  # A bare 1 would equal true.
+        return (Decimal(digits),)  # The tuple keeps the number 1 from comparing equal to `true`.
 
     text = _unfence(text)
     if not text.startswith(("{", "[")) or text.count("{") + text.count("[") > MAX_JSON_CONTAINERS:

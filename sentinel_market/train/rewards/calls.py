@@ -25,9 +25,9 @@ class CallError(Exception):
     """A failed call.
 
     Attributes:
-        reason: The predicate of the message, such as "raised KeyError: 'a'".
+        reason: What the function did, such as "raised KeyError: 'a'".
         line: The line of the function's file, if it is known.
-        has_row: False if no row can be the cause.
+        has_row: Whether a dataset row may have caused the failure.
         index: The position of the completion that is the cause, if it is known.
     """
 
@@ -49,7 +49,7 @@ def collect_scores(
 
     Args:
         call: Calls the function with a copy of each cell, and raises CallError.
-        describe: Names the function and its file, with a line or else that of its definition.
+        describe: Names the function, its file and the given line. With None, it names the line of the definition.
 
     Raises:
         RewardError: The call has failed. To find the row, it was repeated on single completions.
@@ -100,8 +100,11 @@ def _as_turn(row: RewardRow, text: str) -> tuple[object, object]:
     prompt = row.prompt
     if isinstance(prompt, str):
         return prompt, text
-    if prompt and prompt[-1].get("role") == "assistant" and isinstance(prefill := prompt[-1].get("content"), str):
-        prompt, text = prompt[:-1], prefill + text
+    if prompt and prompt[-1].get("role") == "assistant":
+        prefill = prompt[-1].get("content")
+        if isinstance(prefill, str):
+            prompt = prompt[:-1]
+            text = prefill + text
     return prompt, [{"role": "assistant", "content": text}]
 
 
@@ -123,9 +126,9 @@ def _check_score(value: Any, index: int) -> float:
         score = None if isinstance(value, str | bytes) else float(value)
     except OverflowError:
         score = float("inf")
-    except (TypeError, ValueError, RuntimeError):  # The last is for a tensor with several elements.
+    except (TypeError, ValueError, RuntimeError):  # A tensor with several elements raises RuntimeError.
         score = None
-    if score is None or not abs(score) <= _FLOAT32_MAX:
+    if score is None or not abs(score) <= _FLOAT32_MAX:  # The comparison is negated so that NaN fails too.
         shown = type(value).__name__ if score is None else score
         raise CallError(f"returned {shown} as a score. Return a finite float32 number, or None to skip", index=index)
     return score

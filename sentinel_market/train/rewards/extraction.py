@@ -32,13 +32,14 @@ def extract_definition(text: str, name: str, *, is_main: bool, last_line: int | 
     tree = ast.parse(text)
     statements: list[ast.stmt] = []
     for statement in tree.body:
-        if not (isinstance(statement, ast.If) and ast.unparse(statement.test) == "__name__ == '__main__'"):
-            statements.append(statement)
-        else:
+        if isinstance(statement, ast.If) and ast.unparse(statement.test) == "__name__ == '__main__'":
             statements += statement.body if is_main else statement.orelse
+        else:
+            statements.append(statement)
     statements = [statement for statement in statements if last_line is None or statement.lineno <= last_line]
     if nested_line is not None:
-        statements += [n for n in ast.walk(tree) if isinstance(n, _FUNCTIONS) and _first_line(n) == nested_line]
+        functions = (node for node in ast.walk(tree) if isinstance(node, _FUNCTIONS))
+        statements += [node for node in functions if _first_line(node) == nested_line]
     return _render(text, _select(statements, name))
 
 
@@ -46,21 +47,26 @@ def _select(statements: Sequence[ast.stmt], name: str) -> dict[ast.stmt, set[str
     """Follow a name's references backwards. Return the needed statements, each with the names that it provides."""
     codes = [compile(ast.Module([node], []), "", "exec", _FLAGS, dont_inherit=True) for node in statements]
     stored = [_names(code, "STORE_NAME", "STORE_GLOBAL") for code in codes]
-    # A module's settings stay out, because they can hold secrets, as in `os.environ["TOKEN"] = ...`.
-    imported = {n for node, names in zip(statements, stored, strict=True) if isinstance(node, _IMPORTS) for n in names}
+    imported: set[str] = set()
+    for node, names in zip(statements, stored, strict=True):
+        if isinstance(node, _IMPORTS):
+            imported |= names
+    # Changes to imported modules are left out, because they can hold secrets, as in `os.environ["TOKEN"] = ...`.
     changed = [{*_changed_names(node), *_changed_by_decorators(node, statements)} - imported for node in statements]
     stars = [node for node in statements if isinstance(node, ast.ImportFrom) and node.names[0].name == "*"]
 
     selected: dict[ast.stmt, set[str]] = {}
+    # Each entry is a name to resolve, and the index of the statement before which to search.
     pending = [(name, len(statements))]
     while pending:
         needed, end = pending.pop()
         if not any(needed in names for names in stored) and not hasattr(builtins, needed):
-            selected |= {node: {"*"} for node in stars}
+            selected |= {node: {"*"} for node in stars}  # An undefined name can only come from a star import.
         for index in reversed(range(end)):
             if needed not in stored[index] | changed[index]:
                 continue
             if statements[index] not in selected:
+                # Top-level code sees only earlier statements. A function body runs later, so it sees all of them.
                 pending += [(read, index) for read in _names(codes[index], "LOAD_NAME", "LOAD_GLOBAL")]
                 pending += [(read, len(statements)) for read in _nested_reads(codes[index])]
             selected.setdefault(statements[index], set()).add(needed)
@@ -74,7 +80,7 @@ def _names(code: CodeType, *operations: str) -> set[str]:
 
 
 def _nested_reads(code: CodeType) -> Iterator[str]:
-    """Yield the globals that the functions and classes in some code read. The compiler has told them from locals."""
+    """Yield the global names that are read by the functions and classes defined in `code`."""
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield from _names(constant, "LOAD_NAME", "LOAD_GLOBAL")
@@ -119,16 +125,20 @@ def _render(text: str, selected: dict[ast.stmt, set[str]]) -> str:
     output = [""] * len(lines)
     indent = ""
     for node in sorted(selected, key=lambda node: (node.lineno, node.col_offset)):
-        first, line = _first_line(node) - 1, lines[node.lineno - 1]
+        first = _first_line(node) - 1
+        line = lines[node.lineno - 1]
         if isinstance(node, _IMPORTS):
-            node.names = [a for a in node.names if (a.asname or a.name.partition(".")[0]) in selected[node]]
-        segment = ast.unparse(node) if isinstance(node, _IMPORTS) else ast.get_source_segment(text, node) or ""
-        if output[first]:
+            needed = selected[node]
+            node.names = [alias for alias in node.names if (alias.asname or alias.name.partition(".")[0]) in needed]
+            segment = ast.unparse(node)
+        else:
+            segment = ast.get_source_segment(text, node) or ""
+        if output[first]:  # Another statement is already on this line.
             start = f"{output[first]}; "
         else:
             start = line[: len(line) - len(line.lstrip())]
             if start and start != indent:
-                output[first - 1] = "if True:"  # In place of the block that the statement is in.
+                output[first - 1] = "if True:"  # An indented statement needs a block around it.
             indent = start
         parts = [*lines[first : node.lineno - 1], *(start + segment).split("\n")]
         output[first : first + len(parts)] = parts

@@ -57,11 +57,14 @@ class Source:
         return cls(reward.file, reward.function, reward.source)
 
     def describe(self, line: int | None = None) -> str:
-        """Name the function for a message, with a line or else that of its definition. All fields may be hostile."""
-        name = re.escape(self.function[:200])
-        if line is None and (match := re.search(rf"(?m)^[ \t]*(?:(?:async )?def {name}\(|{name} =)", self.text)):
-            line = self.text.count("\n", 0, match.start()) + 1
-        return f"the reward function {shorten(self.function)} ({shorten(self.file)}{f', line {line}' if line else ''})"
+        """Name the function for an error message. `line` defaults to its definition. All fields may be hostile."""
+        if line is None:
+            name = re.escape(self.function[:200])
+            definition = re.search(rf"(?m)^[ \t]*(?:(?:async )?def {name}\(|{name} =)", self.text)
+            if definition:
+                line = self.text.count("\n", 0, definition.start()) + 1
+        place = f", line {line}" if line else ""
+        return f"the reward function {shorten(self.function)} ({shorten(self.file)}{place})"
 
 
 def load_function(path: Path, name: str) -> Callable[..., Any]:
@@ -97,7 +100,8 @@ def _import_file(path: Path, content: bytes) -> ModuleType:
         exec(compile(content, path, "exec", dont_inherit=True), vars(module))
     except (Exception, SystemExit) as error:
         line = _last_line(traceback.walk_tb(error.__traceback__), vars(module))
-        reason, way_out = _describe_error(error), "correct that line"
+        reason = _describe_error(error)
+        way_out = "correct that line"
         if isinstance(error, SyntaxError) and line is None:
             line, reason = error.lineno, f"SyntaxError: {error.msg}"
         elif isinstance(error, ModuleNotFoundError):
@@ -150,14 +154,16 @@ def _find_global(function: Callable[..., Any]) -> tuple[dict[str, Any], str | No
     inner = inspect.unwrap(function.func if isinstance(function, partial) else function)
     own = getattr(inner, "__globals__", None) or getattr(inspect.getmodule(inner), "__dict__", {})
     for namespace in (own, *map(vars, _modules.values()), vars(sys.modules["__main__"])):
-        if names := [name for name, value in namespace.items() if value is function]:
-            return namespace, min(names, key=lambda name: name.startswith("_"))  # IPython's outputs come last.
+        names = [name for name, value in namespace.items() if value is function]
+        if names:
+            return namespace, min(names, key=lambda name: name.startswith("_"))  # Avoid IPython's aliases, like `_`.
     return own, None
 
 
 def _read_text(namespace: dict[str, Any]) -> tuple[str, str]:
     """Return the base name and the text of a module's file. For IPython, join the cells that have run."""
-    if path := namespace.get("__file__"):
+    path = namespace.get("__file__")
+    if path:
         linecache.checkcache(path)
         return Path(path).name, "".join(linecache.getlines(path, namespace))
     cells = []
@@ -196,7 +202,9 @@ def call_function(
     def describe(line: int | None) -> str:
         source = read_source(function)
         code = None if source.text else getattr(function, "__code__", None)
-        return source.describe(line or (code.co_firstlineno if code else None))
+        if code and not line:
+            line = code.co_firstlineno
+        return source.describe(line)
 
     def warn(frame: FrameType | None) -> None:
         line = _last_line(reversed(list(traceback.walk_stack(frame))), namespace)
@@ -211,7 +219,11 @@ def call_function(
 
 @cache
 def _event_loop() -> asyncio.AbstractEventLoop:
-    """Start the loop of async functions. Their clients are tied to one loop, and a notebook's thread has its own."""
+    """Return the event loop that runs async reward functions, in a background thread.
+
+    All calls share it, because an async HTTP client is tied to one loop. It needs its own thread, because a notebook
+    already runs a loop in the main thread.
+    """
     loop = asyncio.new_event_loop()
 
     def serve() -> None:
@@ -232,7 +244,8 @@ def _when_slow(report: Callable[[FrameType | None], None]) -> Iterator[None]:
     with ExitStack() as stack:
         if threading.current_thread() is threading.main_thread():
             # A regular expression holds the GIL, but a signal handler lets the timer run. SIGALRM is left to the user.
-            stack.callback(signal.signal, signal.SIGVTALRM, signal.signal(signal.SIGVTALRM, lambda *_: timer.join(1)))
+            previous_handler = signal.signal(signal.SIGVTALRM, lambda *_: timer.join(1))
+            stack.callback(signal.signal, signal.SIGVTALRM, previous_handler)
             stack.callback(signal.setitimer, signal.ITIMER_VIRTUAL, 0)
             signal.setitimer(signal.ITIMER_VIRTUAL, _SLOW_SECONDS, _SLOW_SECONDS)
         stack.callback(timer.cancel)

@@ -18,7 +18,7 @@ class RewardRow:
 
     Attributes:
         prompt: A text, or the messages of a chat. It is the entry of `prompts` for a Python function.
-        references: The reference answers, of which any counts.
+        references: The reference answers. Matching any one of them counts as correct.
         columns: The other cells by the names of their columns, which a Python function gets as keywords.
         location: The row's place for error messages, such as "row 7 of train.jsonl".
     """
@@ -29,7 +29,7 @@ class RewardRow:
     location: str = ""
 
     def with_columns(self, names: Collection[str]) -> RewardRow:
-        """Return the row with None in those of these columns that it lacks."""
+        """Return a copy that has all these columns. Missing cells are None."""
         return replace(self, columns=self.columns | dict.fromkeys(sorted(set(names) - self.columns.keys())))
 
     def to_bytes(self) -> bytes:

@@ -60,10 +60,13 @@ _CLOSING: Final = frozenset((")", "]", "}", r"\}"))
 
 
 def inside_braces(text: str) -> str:
-    """Return the text up to the brace that closes one opened just before it, or "" if there is none."""
+    """Given the text after an opening brace, return the part before the matching closing brace, or "" if it is open."""
     depth = 1
     for match in re.finditer(r"\\.|[{}]", text):
-        depth += (match[0] == "{") - (match[0] == "}")
+        if match[0] == "{":
+            depth += 1
+        elif match[0] == "}":
+            depth -= 1
         if not depth:
             return text[: match.start()]
     return ""
@@ -86,10 +89,14 @@ def are_equivalent(answer: str, reference: str) -> bool:
         if not all(map(optional.search, texts)):
             texts = [optional.sub("", text) for text in texts]
     given, expected = map(_tokenize, texts)
-    if not given or not expected or max(len(given), len(expected)) > _MAX_TOKENS:
-        return bool(given) and given == expected
-    if any(form.fullmatch("".join(expected)) and not form.fullmatch("".join(given)) for form in (_INTEGER, _NUMBER)):
-        return False  # Otherwise a copy of the question, such as "6 * 7" or "84 / 2", would be right.
+    if not given or not expected:
+        return False
+    if max(len(given), len(expected)) > _MAX_TOKENS:
+        return given == expected
+    # A plain number must be answered with a plain number. Otherwise copying a question such as "6 * 7" would score.
+    for form in (_INTEGER, _NUMBER):
+        if form.fullmatch("".join(expected)) and not form.fullmatch("".join(given)):
+            return False
     with localcontext(_ARITHMETIC):
         return _canonical(given) == _canonical(expected)
 
@@ -104,16 +111,20 @@ def _tokenize(text: str) -> list[str]:
 def _canonical(tokens: list[str]) -> str:
     """Return a text that equivalent answers share. Order matters in tuples and intervals, but not in lists and sets."""
     for separator, arrange in ((",", sorted), (r"\cup", sorted), ("=", list), ("&", list)):
-        if len(parts := _split(tokens, separator)) > 1:
+        parts = _split(tokens, separator)
+        if len(parts) > 1:
             return "<" + separator.join(arrange(map(_canonical, parts))) + ">"
     if tokens[:1] == [r"\{"] and tokens[-1] == r"\}":
         return _canonical(tokens[1:-1])
-    if tokens and tokens[0] in _OPENING and tokens[-1] in _CLOSING and len(parts := _split(tokens[1:-1], ",")) > 1:
-        return tokens[0] + ",".join(map(_canonical, parts)) + tokens[-1]
+    if tokens and tokens[0] in _OPENING and tokens[-1] in _CLOSING:
+        parts = _split(tokens[1:-1], ",")
+        if len(parts) > 1:
+            return tokens[0] + ",".join(map(_canonical, parts)) + tokens[-1]
     text = "".join(tokens)
-    if re.fullmatch("[a-zA-Z]{2,}", text):  # A word is no product: "east" is not "seat".
+    if re.fullmatch("[a-zA-Z]{2,}", text):  # A word is not a product of variables: "east" is not "seat".
         return text.lower()
-    if mixed := _MIXED_NUMBER.fullmatch(text):
+    mixed = _MIXED_NUMBER.fullmatch(text)
+    if mixed:
         tokens = _TOKEN.findall(mixed.expand(r"\1(\2+\3)"))
     try:
         return str(_sum(deque([*tokens, ""]), end="").quantize(_PLACES) + 0)  # Adding 0 removes the sign of -0.
@@ -126,7 +137,10 @@ def _split(tokens: list[str], separator: str) -> list[list[str]]:
     parts: list[list[str]] = [[]]
     depth = 0
     for token in tokens:
-        depth += (token in _OPENING) - (token in _CLOSING)
+        if token in _OPENING:
+            depth += 1
+        elif token in _CLOSING:
+            depth -= 1
         if token == separator and not depth:
             parts.append([])
         else:
@@ -162,7 +176,8 @@ def _power(tokens: deque[str]) -> Decimal:
     if tokens[0] != "^":
         return value
     tokens.popleft()
-    if (exponent := _argument(tokens)) % 1:  # Only an integer power is fast.
+    exponent = _argument(tokens)
+    if exponent % 1:  # Only an integer power is fast.
         raise ValueError(exponent)
     return value**exponent
 

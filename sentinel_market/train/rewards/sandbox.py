@@ -28,9 +28,9 @@ SANDBOX_VERSION: Final = f"monty {monty.__version__}"
 _BASE_SECONDS: Final = 2.0
 _SECONDS_PER_COMPLETION: Final = 0.02
 _GRACE_SECONDS: Final = 0.5
-"""The time after which a process is killed that has not noticed its limit, as in one long operation."""
+"""A process is killed this long after its time limit. Monty cannot check its clock during one long operation."""
 _WALL_FACTOR: Final = 10
-"""The limit on wall-clock time, as a multiple of that on CPU time."""
+"""The limit on wall-clock time, as a multiple of the CPU time limit."""
 _TOO_SLOW: Final = "exceeded the sandbox's time limit"
 _MEMORY_BYTES: Final = 128 << 20
 _RECURSION_DEPTH: Final = 500
@@ -40,7 +40,7 @@ _POLICY: Final[monty.OSPolicy] = {
     "random_start": {"seed": 0},
     "sleep": "zero",
 }
-# This follows the source, which can redefine every name, or return first. So its result can be any value.
+# The driver runs after the untrusted source, which can redefine any name or return early. So its result is untrusted.
 _DRIVER: Final = """
 import json as _json
 _scores = {function}(**_json.loads(_keywords), **{{name: lambda *args, **kwargs: None for name in {loggers}}})
@@ -74,13 +74,14 @@ def require_working_sandbox() -> None:
 def _call(source: Source, keywords: Keywords, *, may_retry: bool = True) -> object:
     if not (source.text and source.function.isidentifier()):
         raise CallError("has no source for the sandbox. Define it at the top level of a file", has_row=False)
-    count, start = len(keywords["completions"]), thread_time()
+    count = len(keywords["completions"])
+    start = thread_time()
     code = source.text + "\n" + _DRIVER.format(function=source.function, loggers=LOGGERS)
     with _start_session(count) as session:
         try:
             inputs = {"_keywords": json.dumps(keywords, ensure_ascii=False)}
             result = session.feed_run(code, inputs=inputs, print_callback=lambda *_: None)
-        except (monty.MontyError, ValueError) as error:  # The latter is for text that is not Unicode.
+        except (monty.MontyError, ValueError) as error:  # Invalid Unicode raises ValueError.
             if may_retry and isinstance(error, monty.MontyCrashedError) and not error.timed_out:
                 return _call(source, keywords, may_retry=False)  # The machine may have killed the process.
             raise _explain(error, source, keywords) from None
@@ -117,9 +118,9 @@ def _start_session(num_completions: int) -> Iterator[monty.MontySession]:
                 limits=limits, os_policy=_POLICY, assert_message_annotations=False
             )
             session = stack.enter_context(checkout)
-            session.feed_run("None")  # Up to here, a failure is the machine's.
+            session.feed_run("None")  # No untrusted code has run yet, so a failure here is this machine's fault.
             if psutil.LINUX:
-                # The kernel ends the process even if this one is killed, and lets it open no file or socket.
+                # These kernel limits end the sandbox even if its parent is killed, and deny it files and sockets.
                 process = psutil.Process(session.worker_pid)
                 process.rlimit(resource.RLIMIT_CPU, (math.ceil(seconds) + 1,) * 2)
                 for name in (resource.RLIMIT_NOFILE, resource.RLIMIT_CORE):
@@ -138,15 +139,17 @@ def _explain(error: Exception, source: Source, keywords: Keywords) -> CallError:
     frames = [frame.line for frame in error.traceback() if frame.filename != "<string>"]
     num_lines = source.text.count("\n") + 1
     line = next((line for line in reversed(frames) if line <= num_lines), None)
-    cause, text = error.exception(), shorten(error.display("type-msg"))
+    cause = error.exception()
+    text = shorten(error.display("type-msg"))
     if isinstance(cause, TimeoutError):
         return CallError(_TOO_SLOW)
     if isinstance(cause, MemoryError):
         return CallError(f"exceeded the sandbox's {_MEMORY_BYTES >> 20} MiB of memory", line)
-    if isinstance(error, monty.MontySyntaxError) or (frames and frames[0] <= num_lines):
+    failed_before_driver = frames and frames[0] <= num_lines
+    if isinstance(error, monty.MontySyntaxError) or failed_before_driver:
         return CallError(
             f"cannot be loaded in the sandbox, which has only a part of Python ({text})", line, has_row=False
         )
-    if isinstance(cause, TypeError) and frames == [num_lines + 3]:  # The driver's call.
+    if isinstance(cause, TypeError) and frames == [num_lines + 3]:  # On this line, the driver calls the function.
         return wrong_arguments(text, keywords)
     return CallError(f"raised {text}", line)

@@ -28,7 +28,7 @@ from sentinel_market.utils.text import decode_text
 Row = dict[str, Any]
 
 CHUNK_BYTES = 1 << 26
-"""A longer plain text is several rows."""
+"""Files are read in chunks of about this size. Each chunk of a plain text becomes one row."""
 _JSONL_SUFFIXES = (".jsonl", ".ndjson")
 _JSON_SUFFIXES = (*_JSONL_SUFFIXES, ".json")
 _CSV_SUFFIXES = (".csv", ".tsv")
@@ -129,9 +129,12 @@ def _read_chunks(path: Path, file: BufferedIOBase) -> Iterator[tuple[int, str]]:
     """Yield the number of each chunk's first line, and its text."""
     is_utf16 = _peek(file).startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     has_lines = not is_table(path) or get_format_suffix(path) in _JSONL_SUFFIXES
-    first_line, is_empty = 1, True
-    while data := file.read(CHUNK_BYTES if has_lines and not is_utf16 else -1) + file.readline():
-        if (text := _decode(path, data, first_line)) and not text.isspace():
+    chunk_bytes = CHUNK_BYTES if has_lines and not is_utf16 else -1  # -1 reads the whole file.
+    first_line = 1
+    is_empty = True
+    while data := file.read(chunk_bytes) + file.readline():
+        text = _decode(path, data, first_line)
+        if text and not text.isspace():
             is_empty = False
             yield first_line, text
         first_line += data.count(b"\n")
@@ -192,7 +195,8 @@ def _csv_rows(path: Path, text: str) -> Iterator[Row]:
     rows = filter(None, reader)
     try:
         columns = [name.strip() or f"column_{number}" for number, name in enumerate(next(rows), 1)]
-        if repeated := [name for name, count in Counter(columns).items() if count > 1]:
+        repeated = [name for name, count in Counter(columns).items() if count > 1]
+        if repeated:
             raise ConfigError(f"{path} has the column {repeated[0][:40]!r} twice; rename or remove one of them")
         for cells in rows:
             if any(cells[len(columns) :]):
@@ -216,7 +220,7 @@ def _lines(text: str) -> Iterator[str]:
 def _is_unquoted_tsv(text: str) -> bool:
     """Return whether quotation marks are ordinary characters, as in IANA's TSV. pandas and Excel quote as in CSV.
 
-    They are if each line has all the cells, and if some cell that begins with a quotation mark is not quoted properly.
+    We assume so if all lines have the same number of tabs, and some cell opens a quote without closing it properly.
     """
     tabs = {line.count("\t") for line in _lines(text) if line != "\n"}
     return len(tabs) == 1 and tabs != {0} and bool(_MISQUOTED_CELL.search(text))

@@ -102,7 +102,8 @@ def open_source(data: Data) -> DataSource:
         if path.is_dir():
             return _files_source(name, path, *_walk(path))
         matches = sorted(map(Path, glob.glob(str(path), recursive=True)))  # noqa: PTH207 (the pattern may be absolute)
-        if files := [match for match in matches if match.is_file()]:
+        files = [match for match in matches if match.is_file()]
+        if files:
             left_out = [f"{match} is not a file" for match in matches if not match.is_file() and "**" not in name]
             return _files_source(name, Path(os.path.commonpath([file.parent for file in files])), files, left_out)
         has_file_suffix = is_table(path) or get_format_suffix(path) in (".txt", ".md")
@@ -116,9 +117,12 @@ def open_source(data: Data) -> DataSource:
 
 
 def _by_split(name: str, data_files: list[DataFile], left_out: list[str]) -> DataSource:
-    """Sort the files into splits. One without a split is trained on, unless there are train and held-out files."""
+    """Sort the files into splits.
+
+    A file whose name indicates no split is trained on, unless there are both training and held-out files.
+    """
     if len({data_file.split for data_file in data_files}) == 1:
-        return DataSource(name, data_files, left_out=left_out)  # Test files alone are meant for training.
+        return DataSource(name, data_files, left_out=left_out)  # A lone split is trained on, whatever its name.
     has_train_file = any(data_file.split == "train" for data_file in data_files)
     has_held_out_file = any(data_file.split in ("validation", "test") for data_file in data_files)
     by_split: dict[Split, list[DataFile]] = {"train": [], "validation": [], "test": []}
@@ -196,12 +200,16 @@ def _split_of_path(relative: Path) -> Split | None:
     The first match counts: the last word of the file's name, a folder named exactly like a split, and, for a table,
     any other word of the path.
     """
-    of_last_word = _splits_of_words(Path(relative.name.removesuffix(".gz")).stem)[-1:]
-    of_any_word = map(infer_split, reversed(relative.parts)) if is_table(relative) else ()
-    return next(filter(None, [*of_last_word, _exact_split(relative.parent.parts), *of_any_word]), None)
+    stem = Path(relative.name.removesuffix(".gz")).stem
+    guesses = _splits_of_words(stem)[-1:]
+    guesses.append(_exact_split(relative.parent.parts))
+    if is_table(relative):
+        guesses += map(infer_split, reversed(relative.parts))
+    return next(filter(None, guesses), None)
 
 
 def _exact_split(names: Sequence[str]) -> Split | None:
+    """Return the split of the last name that is exactly a split word, such as `test`."""
     return next(filter(None, (_SPLIT_WORDS.get(name.lower()) for name in reversed(names))), None)
 
 

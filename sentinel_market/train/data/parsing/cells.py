@@ -86,7 +86,7 @@ def read_any_as_text(cell: Any) -> str:
 
 
 def read_lines(cell: Any) -> str:
-    """Like `read_any_as_text`, but a list of texts has one on each line."""
+    """Like `read_any_as_text`, but a list of strings is joined with newlines."""
     if isinstance(cell, list) and all(isinstance(item, str) for item in cell):
         return read_text("\n".join(cell))
     return read_any_as_text(cell)
@@ -140,7 +140,7 @@ def is_boolean(cell: Any) -> bool:
 
 
 def by_lower_name(row: dict[str, Any]) -> dict[str, str]:
-    """Map the lower-case name of each column to its own spelling. Of two such columns, the first one counts."""
+    """Map the lower-case name of each column to its own spelling. If two names differ only in case, the first wins."""
     return {column.lower(): column for column in reversed(row)}
 
 

@@ -69,7 +69,7 @@ _KNOWN_LAYOUTS: Final[tuple[Layout, ...]] = (
     {"instruction": "prompt", "response": "completion"},
     {"text": "text"},
 )
-"""The main columns of each format. A row is read by the first that it has."""
+"""The main columns of each format. If a row matches several formats, the first wins."""
 
 CHAT_COLUMNS: Final = ("messages", "conversations")
 PROMPT_COLUMNS: Final = ("prompt", *CHAT_COLUMNS, "instruction", "question", "problem")
@@ -90,7 +90,7 @@ REJECTED_COLUMNS: Final = (
     *("non_preferred_output", "non_preferred_completion", "response_k"),
 )
 VERDICT_COLUMNS: Final = {"chosen": True, "accepted": True, "rejected": False}
-"""These columns usually hold answers. If one holds true or false, the row is learned only if it has the value here."""
+"""These columns usually hold answers. If a cell is a boolean instead, it must have this value or the row is dropped."""
 _MASKS: Final = ("completion_mask", "assistant_masks", "loss_mask")
 _MASKING_OPTIONS: Final = ("mask", "only_last", "train_on_inputs", "train_on_input", "roles_to_train")
 _COMMON_COMPANIONS: Final[Layout] = {
@@ -125,7 +125,6 @@ _COMPANIONS: Final[dict[Field, Layout]] = {
 _ALPACA_INPUTS: Final[Layout] = {"input": "input", "context": "input"}
 """Alpaca and Dolly define these as the second part of the prompt in `instruction`."""
 
-_PAIR_FIELDS: Final = {"prompt", "chosen", "rejected"}
 _MAPPABLE_COMPANIONS: Final = ("system", "reasoning", "tools", "history", "label")
 _TAKE_SEVERAL_COLUMNS: Final = ("label", "ignore")
 
@@ -184,9 +183,7 @@ class ColumnMap:
         fields = set(main.values())
         if not pairs and fields & {"chosen", "rejected"}:
             raise ConfigError(f"--map {text} selects preference pairs; add --objective dpo")
-        whole_examples = [{"messages"}] if prompts else [{"messages"}, {"text"}, {"segments"}, {"input_ids"}]
-        if not (fields <= _PAIR_FIELDS if pairs else fields <= {"prompt", "completion"} or fields in whole_examples):
-            raise ConfigError(usage)
+        _require_compatible(fields, usage, pairs=pairs, prompts=prompts)
         learned_columns = [column.lower() for column, meaning in main.items() if meaning != "prompt"]
         if not pairs and any(column in REJECTED_COLUMNS for column in learned_columns):
             raise ConfigError(f"--map {text} would train on the rejected answers; map the chosen ones instead")
@@ -239,7 +236,7 @@ class ColumnMap:
 
 
 def find_unseen_context(row: Row, layout: Layout, chat: str) -> list[str]:
-    """Return the context columns that have a value which the text of a chat lacks."""
+    """Return the context columns whose values do not all appear in `chat`, the text that the model sees."""
     prompt = next((row[column] for column, meaning in layout.items() if meaning == "prompt"), None)
     unseen = []
     for column, cell in row.items():
@@ -247,8 +244,10 @@ def find_unseen_context(row: Row, layout: Layout, chat: str) -> list[str]:
         is_copy = column.lower() == "text" and isinstance(prompt, str) and prompt.strip() in str(cell)
         if layout.get(column) == "context" and not is_copy:
             values = (str(value).strip() for value in leaves(parse_stored(cell)) if not is_empty(value))
-            unseen += [] if all(value in chat for value in values) else [column]
-    if any(map(CHOICE_COLUMN.fullmatch, unseen)):  # The other choices are in the question only by chance.
+            if not all(value in chat for value in values):
+                unseen.append(column)
+    if any(map(CHOICE_COLUMN.fullmatch, unseen)):
+        # If one choice is missing, report all choices, because the others appear in the question only by chance.
         context = (column for column, meaning in layout.items() if meaning == "context")
         return [column for column in context if column in unseen or CHOICE_COLUMN.fullmatch(column)]
     return unseen
@@ -257,7 +256,9 @@ def find_unseen_context(row: Row, layout: Layout, chat: str) -> list[str]:
 def propose_prompt(layout: Layout, unseen: Sequence[str]) -> str:
     """Return the `--prompt` option that appends unseen context to the prompt of a layout."""
     lines = [f"{{{column}}}" for name in ("prompt", "input") for column in layout if layout[column] == name]
-    lines += [f"{name[-1].upper()}. {{{name}}}" if CHOICE_COLUMN.fullmatch(name) else f"{{{name}}}" for name in unseen]
+    for column in unseen:
+        label = f"{column[-1].upper()}. " if CHOICE_COLUMN.fullmatch(column) else ""
+        lines.append(f"{label}{{{column}}}")
     return "--prompt " + shlex.quote(r"\n".join(lines))
 
 
@@ -271,6 +272,17 @@ def flatten_openai_input(row: Row) -> Row:
     return row
 
 
+def _require_compatible(fields: set[Field], usage: str, *, pairs: bool, prompts: bool) -> None:
+    """Raise ConfigError with the text `usage`, unless these main fields can form one example."""
+    formats = [{"prompt", "completion"}, {"messages"}]
+    if pairs:
+        formats = [{"prompt", "chosen", "rejected"}]
+    elif not prompts:
+        formats += [{"text"}, {"segments"}, {"input_ids"}]
+    if not any(map(fields.issubset, formats)):
+        raise ConfigError(usage)
+
+
 def _parse_map_items(text: str, usage: str) -> dict[str, str]:
     """Return the keyword of each column that a `--map` names. `usage` is the error for a wrong syntax."""
     keywords: dict[str, str] = {}
@@ -280,10 +292,12 @@ def _parse_map_items(text: str, usage: str) -> dict[str, str]:
         for column in map(str.strip, value.split("+") if takes_several else [value]):
             if not column:
                 raise ConfigError(usage)
-            is_taken = column in keywords or (not takes_several and keyword in keywords.values())
-            if is_taken and keywords.get(column) != keyword:
-                twice = f"the column {column}" if column in keywords else f"{keyword}="
-                raise ConfigError(f"--map {text} has {twice} twice; remove one of them")
+            if keywords.get(column) == keyword:
+                continue
+            if column in keywords:
+                raise ConfigError(f"--map {text} has the column {column} twice; remove one of them")
+            if keyword in keywords.values() and not takes_several:
+                raise ConfigError(f"--map {text} has {keyword}= twice; remove one of them")
             keywords[column] = keyword
     return keywords
 
@@ -305,7 +319,7 @@ def _known_layout(row: Row) -> Layout:
         for layout in _KNOWN_LAYOUTS
         if layout.keys() <= spelling.keys()
     ]
-    # A table with several formats has the columns of all of them, and those of the other formats are empty.
+    # A table may mix formats. Each row then fills the columns of its own format, and leaves the others empty.
     # A column `text` never stands in for a prompt with an empty completion: it is often the same example, formatted.
     partly_filled = [layout for layout in present if not all(is_empty(row[column]) for column in layout)]
     not_text = [layout for layout in partly_filled if "text" not in layout.values()]

@@ -107,7 +107,7 @@ class RowReader:
         """Return the row's example.
 
         Raises:
-            DropRowError: The row is faulty, or is marked as one not to learn.
+            DropRowError: The row is faulty, or is marked as excluded from training.
             RefuseDataError: The row asks for something that training does not support.
         """
         self._check_marks()
@@ -121,10 +121,10 @@ class RowReader:
         return self._read_chat()
 
     def read_prompt(self) -> tuple[ChatExample, Message | None]:
-        """Return the prompt of a row whose completions are sampled. It raises as `read` does.
+        """Return the prompt of a GRPO row, and the chat's final answer if it has one. Raises the errors of `read`.
 
-        The second item is the last answer of a column of messages, which is no part of the prompt. In a column of
-        prompts, such a message stays, because it is a prefill.
+        In a `messages` column, a final assistant message is split off as the answer. In a `prompt` column, it stays
+        in the prompt as a prefill, which the model continues.
         """
         self._check_marks()
         answer = None
@@ -132,14 +132,15 @@ class RowReader:
             messages = self._read_prompt()
         else:
             messages = self._messages.read_messages(self._required_cell("messages"))
-            answer = messages.pop() if messages and messages[-1].role == "assistant" else None
+            if messages and messages[-1].role == "assistant":
+                answer = messages.pop()
         messages = as_context(self._with_system_and_history(messages))
         if all(message.role == "assistant" for message in messages):
             raise DropRowError("the conversation has no prompt")
         return self._make_chat(messages), answer
 
     def read_references(self) -> tuple[str, ...]:
-        """Return the reference answers in a prompt's completion column, or none if they are no text.
+        """Return the reference answers in a prompt's completion column, or () if they cannot be read as text.
 
         A list holds alternatives, unless it has objects, or the column's name says that it is the model's output.
         """
@@ -165,7 +166,7 @@ class RowReader:
         return split
 
     def _filled_columns(self, name: Field) -> list[str]:
-        """Return the columns of a field that are not empty, with those of the user's map last."""
+        """Return the columns of a field that are not empty. Columns named in `--map` come last."""
         return [
             column for column, meaning in self._layout.items() if meaning == name and not is_empty(self._row[column])
         ]
@@ -187,7 +188,8 @@ class RowReader:
 
     def _check_marks(self) -> None:
         """Honour the columns that exclude a row from training, or refuse them."""
-        if unsupported := self._filled_columns("unsupported"):
+        unsupported = self._filled_columns("unsupported")
+        if unsupported:
             raise RefuseDataError(
                 f'has the column {unsupported[0]}, which is not supported; mark messages with "weight": 0 instead, '
                 f"or add --map ignore={unsupported[0]} to train on the answers only"
@@ -197,7 +199,8 @@ class RowReader:
         for column, meaning in self._layout.items():
             if meaning == "label" and is_empty(self._row[column]):
                 self.notes.add(f"the column {column} is empty, so the row is kept")
-        if media := self._filled_columns("media"):
+        media = self._filled_columns("media")
+        if media:
             # An answer depends on its image, but a text can stand alone.
             is_text = "text" in self._layout.values()
             advice = f"; --map ignore={media[0]} trains on the text alone" if is_text else ""
@@ -226,7 +229,8 @@ class RowReader:
                 f"has {column} = {cell!r:.40}, but row weights must be boolean; write true or false, or add --map "
                 f"ignore={column} to train on every row"
             )
-        if flag != (LOSS_FLAGS | VERDICT_COLUMNS).get(column.lower(), True):
+        flag_of_kept_rows = (LOSS_FLAGS | VERDICT_COLUMNS).get(column.lower(), True)
+        if flag != flag_of_kept_rows:
             raise DropRowError(f"the column {column} excludes it from training")
 
     # ---- chats
@@ -295,10 +299,13 @@ class RowReader:
         is_chat = as_message_list(self._row[self._main_column("prompt")]) is not None
         completion = self._row[self._main_column("completion")]
         # After a plain prompt, a string is the answer itself, even if it is a chat in JSON.
-        if raw_answers := as_message_list(completion) if is_chat or not isinstance(completion, str) else None:
+        may_be_messages = is_chat or not isinstance(completion, str)
+        raw_answers = as_message_list(completion) if may_be_messages else None
+        if raw_answers:
             answers = self._read_answers(raw_answers)
             # In some preference data, the completion repeats the prompt.
-            answers = answers[len(context) :] if as_context(answers[: len(context)]) == context else answers
+            if as_context(answers[: len(context)]) == context:
+                answers = answers[len(context) :]
         else:
             answers = [Message("assistant", self._read_completion(may_be_empty=not is_chat), learned=True)]
         if [message.role for message in context[-1:] + answers[:1]] == ["assistant", "assistant"]:
@@ -310,9 +317,11 @@ class RowReader:
 
     def _read_prompt(self) -> list[Message]:
         """Read a prompt that is a list of messages, or a text followed by its Alpaca input."""
-        cell, inputs = self._row[self._main_column("prompt")], self._filled_columns("input")
+        cell = self._row[self._main_column("prompt")]
+        inputs = self._filled_columns("input")
         texts = [read_lines(self._row[column]) for column in inputs]
-        if raw_messages := as_message_list(cell):
+        raw_messages = as_message_list(cell)
+        if raw_messages:
             self.unused_columns.update(inputs)
             return as_context(self._messages.read_messages(raw_messages))
         prompt = [] if inputs and is_empty(cell) else [self._read_plain("prompt")]
@@ -323,7 +332,8 @@ class RowReader:
         column = self._main_column("completion")
         cell = self._row[column]
         is_json = isinstance(cell, list | dict) and not _is_text_parts(cell)
-        if not is_json or not (cell or (may_be_empty and not self._column_map.pairs)):
+        needs_content = self._column_map.pairs or not may_be_empty
+        if not is_json or (needs_content and not cell):
             return self._read_plain("completion")
         kind = "a list" if isinstance(cell, list) else "an object"
         self.notes.add(f"the column {column} contains {kind}, which is learned as JSON; --completion can select a part")
@@ -331,20 +341,23 @@ class RowReader:
 
     def _read_plain(self, name: Field) -> str:
         """Read a main column that holds a text or a list of parts."""
-        column, cell = self._main_column(name), self._required_cell(name)
+        column = self._main_column(name)
+        cell = self._required_cell(name)
         if looks_like_messages(cell):
             raise DropRowError(
                 f"the column {column} contains the Python repr of a list of messages; save the table as JSONL"
             )
         if isinstance(cell, list | dict) and not _is_text_parts(cell):
             raise DropRowError(f"the column {column} holds a {type(cell).__name__}, not a string")
-        if not (text := self._messages.read_content(cell)):
+        text = self._messages.read_content(cell)
+        if not text:
             raise DropRowError(f"the column {column} is empty")
         return text
 
     def _require_context_in(self, messages: list[Message]) -> None:
         """Refuse a row with a context column, such as `passage`, whose text the model would not see."""
-        if unseen := find_unseen_context(self._row, self._layout, "\n".join(message.content for message in messages)):
+        unseen = find_unseen_context(self._row, self._layout, "\n".join(message.content for message in messages))
+        if unseen:
             is_plain = isinstance(self._first_cell("prompt")[1], str)
             way_out = f"add {propose_prompt(self._layout, unseen)}" if is_plain else "put it in a message"
             raise RefuseDataError(
@@ -358,7 +371,8 @@ class RowReader:
         system = messages[:1] if has_system else []
         rest = messages[len(system) :]
         column, cell = self._first_cell("system")
-        if text := self._messages.read_content(cell):
+        text = self._messages.read_content(cell)
+        if text:
             if has_system:
                 self.unused_columns.add(column)
             else:
@@ -371,7 +385,8 @@ class RowReader:
         history = parse_stored(cell)
         if is_empty(history):
             return []
-        if raw_messages := as_message_list(history):
+        raw_messages = as_message_list(history)
+        if raw_messages:
             self.notes.add(f"the messages of the column {column} are masked")
             return as_context(self._messages.read_messages(raw_messages))
         if not isinstance(history, list) or not all(isinstance(pair, list) and len(pair) == 2 for pair in history):
@@ -397,7 +412,7 @@ class RowReader:
         return with_reasoning(answer, text, column)
 
     def _rejected_cell(self) -> Any:
-        """Return the rejected side of a preference pair, or None if the row is no such pair."""
+        """Return the rejected side of a preference pair, or None if the row is not a pair."""
         others = (column for column in self._row if column not in self._layout)
         cells = (self._row[column] for column in others if column.lower() in REJECTED_COLUMNS)
         return next((cell for cell in cells if not is_empty(cell) and not is_boolean(cell)), None)
@@ -437,7 +452,7 @@ class RowReader:
                 )
             learned = [wanted and label != IGNORED for wanted, label in zip(learned, labels, strict=True)]
 
-        # A packed row shows in a mask that numbers its examples, in positions that restart, or in several lengths.
+        # A row is packed if its attention mask numbers its examples, its positions restart, or it has several lengths.
         is_packed = max(attended) > 1
         if "position_ids" in list_columns:
             positions = list(compress(self._read_integers(list_columns["position_ids"], len(ids)), attended))
@@ -451,7 +466,7 @@ class RowReader:
         return TokenizedExample(list(compress(ids, attended)), list(compress(learned, attended)))
 
     def _read_integers(self, column: str, length: int = 0) -> list[int]:
-        """Read a list of integers. A `length` above 0 is the length that it must have."""
+        """Read a list of integers. If `length` is given, the list must have that length."""
         values = parse_stored(self._row[column])
         if not isinstance(values, list) or not values or not all(map(_is_integer, values)):
             raise DropRowError(f"the column {column} is not a list of integers")

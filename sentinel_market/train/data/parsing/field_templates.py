@@ -23,8 +23,8 @@ class FieldTemplate:
     """A parsed template.
 
     Attributes:
-        flag: The option that has given it. The built cell is a column of this name.
-        pieces: Each literal text, with the dotted name that follows it or "", and whether that is written as JSON.
+        flag: `--prompt` or `--completion`. The filled template is added to the row as a column with this name.
+        pieces: Tuples of (literal text, name of the placeholder after it or "", whether to write its value as JSON).
     """
 
     flag: str
@@ -56,7 +56,7 @@ class FieldTemplate:
         return {_split_name(name, row)[0] for _, name, _ in self.pieces if name}
 
     def find_empty(self, row: Row) -> list[str]:
-        """Return the names that have no value in this row. It raises as `fill` does."""
+        """Return the names that have no value in this row. Raises the errors of `fill`."""
         return [name for _, name, _ in self.pieces if name and _is_blank(self._look_up(name, row))]
 
     def fill(self, row: Row) -> Any:
@@ -71,10 +71,11 @@ class FieldTemplate:
         values = [self._look_up(name, row) if name else None for _, name, _ in self.pieces]
         if all(map(_is_blank, values)):
             return ""
-        return "".join(
-            literal + (read_any_as_text if as_json else read_lines)(value)
-            for (literal, _, as_json), value in zip(self.pieces, values, strict=True)
-        )
+        text = ""
+        for (literal, _, as_json), value in zip(self.pieces, values, strict=True):
+            format_value = read_any_as_text if as_json else read_lines
+            text += literal + format_value(value)
+        return text
 
     def _look_up(self, name: str, row: Row) -> Any:
         value: Any = row
@@ -85,6 +86,7 @@ class FieldTemplate:
                 if isinstance(value, list | dict):
                     value = value[int(key)] if isinstance(value, list) else value[key]
                     continue
+            # The lookup failed, so tell the user what is there instead.
             content = "no keys or items"
             if value and isinstance(value, list | dict):
                 content = f"only {len(value)} items, from 0" if isinstance(value, list) else list_columns(value)

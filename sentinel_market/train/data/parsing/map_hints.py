@@ -4,8 +4,8 @@
 *layout* is the meaning of its columns as far as it is known. `tokenization.rows` builds its errors with these
 functions.
 
-People copy a proposal without reading it. So it names a column only if the column's name is telling, or if there
-is no other.
+People copy a proposal without reading it. So a proposal names a column only if its name shows its role, or if it is
+the only candidate.
 """
 
 from __future__ import annotations
@@ -60,7 +60,8 @@ def explain_ambiguous_row(row: Row, layout: Layout) -> str:
     if "input_ids" in fields:
         return ""
     chosen = _first_filled(row, CHOSEN_COLUMNS)
-    if chosen and not is_boolean(row[chosen]) and (rejected := _first_filled(row, REJECTED_COLUMNS)):
+    rejected = _first_filled(row, REJECTED_COLUMNS)
+    if chosen and rejected and not is_boolean(row[chosen]):
         return (
             f"is preference data ({chosen} and {rejected}); to train on the pairs, add --objective dpo, and for SFT "
             f"on the chosen answers, try {_preference_map(row, chosen)}"
@@ -76,7 +77,7 @@ def explain_ambiguous_row(row: Row, layout: Layout) -> str:
         return ""
     if get_role(row) in ROLES:
         return 'has single messages as rows; put each whole chat into one row, as {"messages": [...]}'
-    # A text is often the other columns, formatted. If it lacks one of them, it is only a half of the example.
+    # `text` is often a formatted copy of the other columns. If it lacks the prompt or the answer, it is not a copy.
     answer = answer or _first_filled(row, _CLASS_COLUMNS)
     for other in (answer, _first_filled(row, ("prompt", "instruction", "question"))):
         if other and str(row[other]).strip() not in str(row[main]):
@@ -89,21 +90,25 @@ def explain_ambiguous_row(row: Row, layout: Layout) -> str:
 
 
 def make_columns_error(name: str, row: Row, column_map: ColumnMap) -> ColumnsError:
-    """Return the error for a table in which no row has a layout. `row` is its first one."""
+    """Return the error for a table in which no row has a layout. `row` is the table's first row."""
     if not row:
         return ColumnsError(f"{name} has no rows; put your texts or examples in it")
-    problem, proposal = "matches no known dataset format", _propose_map(row)
+    problem = "matches no known dataset format"
+    proposal = _propose_map(row)
     if column_map.pairs:
         problem = "has no preference pairs, which --objective dpo needs"
         proposal = f"--map prompt={_PLACEHOLDER},chosen={_PLACEHOLDER},rejected={_PLACEHOLDER}"
     elif column_map.prompts:
-        problem, proposal = "has no prompt column", f"--prompt '{{{_PLACEHOLDER}}}'"
+        problem = "has no prompt column"
+        proposal = f"--prompt '{{{_PLACEHOLDER}}}'"
     elif list(column_map.main.values()) in (["prompt"], ["completion"]):
         other = "completion" if "prompt" in column_map.main.values() else "prompt"
-        problem, proposal = f"has no clear {other} column", f"--{other} '{{{_PLACEHOLDER}}}'"
+        problem = f"has no clear {other} column"
+        proposal = f"--{other} '{{{_PLACEHOLDER}}}'"
     elif "prompt" in row and _PLACEHOLDER in proposal:
         problem = "has no clear completion column, which only --objective grpo can do without"
-    if missing := [column for column in column_map.main if column not in row]:
+    missing = [column for column in column_map.main if column not in row]
+    if missing:
         problem = f"has no column {missing[0]}"
     advice = f"name yours in place of {_PLACEHOLDER} in" if _PLACEHOLDER in proposal else "try"
     return ColumnsError(f"{name} {problem} (it has: {list_columns(row)}); {advice} {proposal}")
@@ -111,7 +116,8 @@ def make_columns_error(name: str, row: Row, column_map: ColumnMap) -> ColumnsErr
 
 def _propose_map(row: Row) -> str:
     """Guess a `--map` from a row. It has the placeholder wherever the user must choose the column."""
-    if (chosen := _first_filled(row, CHOSEN_COLUMNS)) and not is_boolean(row[chosen]):
+    chosen = _first_filled(row, CHOSEN_COLUMNS)
+    if chosen and not is_boolean(row[chosen]):
         return _preference_map(row, chosen)
     usable = {column: cell for column, cell in row.items() if column.lower() not in REJECTED_COLUMNS}
     chats = [column for column, cell in usable.items() if as_message_list(cell) and not isinstance(cell, dict)]
@@ -145,13 +151,14 @@ def _preference_map(row: Row, chosen: str) -> str:
 
 
 def _prompt_completion_map(row: Row, answer: str) -> str:
-    # Beside the name of a class, `label` is its number, and does not say whether to learn the row.
+    # If the answer is a class name, `label` holds the class id. It must not be read as a flag that drops rows.
     label = _first_filled(row, ("label",)) if answer.lower() in _CLASS_COLUMNS else ""
     ignored = f",ignore={label}" if label else ""
     prompt = _first_filled(row, _PROMPT_COLUMNS) or _PLACEHOLDER
     if isinstance(row.get(prompt), str) and answer in row:
         layout = ColumnMap().with_companions({prompt: "prompt", answer: "completion"}, row)
-        if context := find_unseen_context(row, layout, f"{row[prompt]}\n{row[answer]}"):
+        context = find_unseen_context(row, layout, f"{row[prompt]}\n{row[answer]}")
+        if context:
             return f"{_map(f'completion={answer}{ignored}')} {propose_prompt(layout, context)}"
     return _map(f"prompt={prompt},completion={answer}{ignored}")
 

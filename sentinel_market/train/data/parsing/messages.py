@@ -65,7 +65,7 @@ class Message:
     role: str
     content: str
     learned: bool = False
-    """Whether the message has a loss. Only the assistant's can have one."""
+    """Whether the message has a loss. This can be true only for assistant messages."""
     reasoning: str = ""
     reasoning_key: str = ""
     """The key or column in which the data has the reasoning."""
@@ -119,7 +119,7 @@ class MessageReader:
         return messages
 
     def read_content(self, cell: Any) -> str:
-        """Read a text that is a string or a list of parts. It raises as `read_messages` does."""
+        """Read a text that is a string or a list of parts. Raises the errors of `read_messages`."""
         if isinstance(cell, dict) and "parts" in cell:
             cell = cell["parts"]
         return self._read_message({"role": "system", "content": cell}).content
@@ -159,7 +159,8 @@ class MessageReader:
 
     def _read_answer(self, unread: dict[str, Any], content: Any, *, is_call: bool) -> Message:
         """Read a message of the assistant, and pop the keys that it uses from `unread`."""
-        if (channel := str(unread.pop("channel", "final"))) != "final":
+        channel = str(unread.pop("channel", "final"))
+        if channel != "final":
             raise RefuseDataError(
                 f"has an answer in the channel {channel[:40]}; "
                 "put reasoning into reasoning_content of the final answer, and calls into tool_calls"
@@ -169,10 +170,12 @@ class MessageReader:
         reasoning = self._read_text_parts(raw_reasoning)
         if is_call and raw_calls is None:
             raw_calls, content = content, None
-            if isinstance(raw_calls, str) and (inline := _INLINE_REASONING.fullmatch(raw_calls)):
+            inline = _INLINE_REASONING.fullmatch(raw_calls) if isinstance(raw_calls, str) else None
+            if inline:
                 raw_calls = inline[2]
                 if "think" not in self._ignored:
-                    reasoning_key, reasoning = "think", read_text(inline[1].strip())
+                    reasoning_key = "think"
+                    reasoning = read_text(inline[1].strip())
         calls = _as_list(raw_calls)
         texts = []
         for kind, value in self._read_parts(content):
@@ -180,7 +183,8 @@ class MessageReader:
                 calls += _as_list(value)
             elif kind in REASONING_KEYS:
                 text = self._read_text_parts(value)
-                reasoning = reasoning if text in reasoning else _join_lines([reasoning, text])
+                if text not in reasoning:
+                    reasoning = _join_lines([reasoning, text])
                 reasoning_key = reasoning_key or kind
             else:
                 texts.append(_text_of_part(kind, value))
@@ -195,19 +199,25 @@ class MessageReader:
         if not isinstance(content, list | dict):
             return [("text", content)]
         parts = []
-        for part in content if isinstance(content, list) else [content]:
-            unread = self._keys_to_read(part) if isinstance(part, dict) else {"text": part}
-            if isinstance(part, dict) and isinstance(text := part.get("text"), str) and text.isspace():
-                unread["text"] = text
+        items = content if isinstance(content, list) else [content]
+        for part in items:
+            if not isinstance(part, dict):
+                parts.append(("text", part))
+                continue
+            unread = self._keys_to_read(part)
+            text = part.get("text")
+            if isinstance(text, str) and text.isspace():
+                unread["text"] = text  # White space counts as empty elsewhere, but here it separates two parts.
             if _pop_loss_flags(unread):
                 raise RefuseDataError(f"has a loss flag in a part of a message; {_WHOLE_MESSAGES}")
             kind = str(unread.pop("type", ""))
-            if isinstance(part, dict) and part.get("thought") is True:  # This is how Gemini marks reasoning.
+            if part.get("thought") is True:  # This is how Gemini marks reasoning.
                 kind = "thought"
                 unread.pop("thought", None)
             value_key, value = _pop_first(unread, ("text", "value", "content", kind))
             # Gemini and Bedrock have no "type". There the key names the kind of part.
-            kind = kind or ("text" if value_key else next(iter(unread), "text"))
+            if not kind:
+                kind = "text" if value_key else next(iter(unread), "text")
             if kind in self._ignored:
                 self.unused_keys.add(kind)
             elif kind == "tool_call" and not value_key:
@@ -262,7 +272,7 @@ def link_tool_results(messages: list[Message]) -> list[Message]:
     oldest open call. Most templates write no ids, so results are put into the order of their calls.
 
     Raises:
-        DropRowError: A result has the id of no call.
+        DropRowError: A result's id or name matches no call.
     """
     linked: list[Message] = []
     # These describe the latest answer: its calls with their original ids, their new ids, and the indices of open calls.
@@ -326,13 +336,16 @@ def _join_lines(texts: list[str]) -> str:
 
 def _pop_first(unread: dict[str, Any], names: tuple[str, ...]) -> tuple[str, Any]:
     """Remove the first of these keys that is there, and return its name and value, or else "" and None."""
-    name = next((name for name in names if name in unread), "")
-    return name, unread.pop(name) if name else None
+    for name in names:
+        if name in unread:
+            return name, unread.pop(name)
+    return "", None
 
 
 def _pop_loss_flags(unread: dict[str, Any]) -> dict[str, bool]:
     """Pop the loss flags of a message or a part. Return for each key whether it leaves the text unmasked."""
-    if unsupported := unread.keys() & _UNSUPPORTED_FLAGS:
+    unsupported = unread.keys() & _UNSUPPORTED_FLAGS
+    if unsupported:
         raise RefuseDataError(f"has the key {min(unsupported)} in a message, which is not supported; {_WHOLE_MESSAGES}")
     flags = {}
     for key in sorted(unread.keys() & LOSS_FLAGS.keys()):
@@ -358,7 +371,7 @@ def _is_parts(content: Any) -> bool:
 
 
 def _as_list(cell: Any) -> list[Any]:
-    """Return the items of a list that may be stored as JSON, in whole or item by item, or be a single item."""
+    """Return a cell as a list. The list or its items may be JSON strings, and a single item is wrapped in a list."""
     if isinstance(cell, str) and "<tool_call>" in cell and not cell.lstrip().startswith(("[", "{")):
         cell = [piece for piece in re.split("</?tool_call>", cell) if piece.strip()]
     cell = parse_stored(cell)

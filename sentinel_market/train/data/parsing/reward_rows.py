@@ -24,9 +24,12 @@ def chat_as_row(prompt: Sequence[Message], answer: Message | None) -> RewardRow:
 
 
 def with_own_cells(parsed: RewardRow, row: Row, layout: Layout, *, stored: Row) -> RewardRow:
-    """Give a result of `chat_as_row` the data's own prompt and columns. The latter may still need `as_json`.
+    """Replace the prompt and columns of `parsed` with the dataset's original cells, as TRL passes them to a reward.
+
+    The returned columns may still need `as_json`.
 
     Args:
+        parsed: The result of `chat_as_row`.
         row: The row that was parsed, with the cells of the templates.
         stored: The row as the dataset stores it, without the ignored columns.
     """
@@ -43,14 +46,17 @@ def with_own_cells(parsed: RewardRow, row: Row, layout: Layout, *, stored: Row) 
     answer = {} if "completion" in main else parsed.columns
     if "--completion" in row:
         answer = {"completion": row["--completion"]}
-    columns = {column: cell for column, cell in stored.items() if not column == main.get("prompt") == "prompt"}
+    columns = dict(stored)
+    if main.get("prompt") == "prompt":
+        columns.pop("prompt", None)  # The function gets this column as `prompts`.
     return replace(parsed, prompt=prompt, columns=answer | columns)
 
 
 def as_json(columns: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the cells in JSON's types, with dates and bytes as text. Those that have no such form are left out."""
+    """Return the cells in JSON's types, with dates and bytes as text. Cells that cannot be converted are left out."""
     converted: dict[str, Any] = {}
     for column, cell in columns.items():
         with suppress(ValueError):
-            converted |= from_json(to_json([{column: cell}]))[0]  # The depth is limited, and a row adds a level.
+            # The parser limits the nesting depth. The list stands in for the level that `RewardRow` adds later.
+            converted |= from_json(to_json([{column: cell}]))[0]
     return converted

@@ -70,10 +70,10 @@ class ChatTemplate:
 
     Attributes:
         special_tokens: The texts of the tokenizer's special tokens.
-        end_of_answer: The token that ends an answer. It need not be the one that ends a text.
+        end_of_answer: The end-of-turn token, which may differ from the EOS token.
         end_tokens: All special tokens that end an answer or a text.
         prompt_suffix: The generation prompt: the text between a question and its answer, stripped of white space.
-        is_raw: Whether it writes nothing there at all, so that an answer continues the text of its prompt.
+        is_raw: Whether the template puts nothing between a question and its answer.
     """
 
     def __init__(self, tokenizer: PreTrainedTokenizerBase) -> None:
@@ -126,11 +126,8 @@ class ChatTemplate:
             prompt, completion = self._split_at_answer(earlier, inference_prompt, answer)
             _require_prompt_kept(earlier, prompt)
             # If the first prompt is the same without the tools, the template ignores them.
-            if (
-                chat.tools
-                and not texts
-                and prompt == self._render(replace(earlier, tools=()), add_generation_prompt=True)
-            ):
+            must_show_tools = chat.tools and not texts
+            if must_show_tools and prompt == self._render(replace(earlier, tools=()), add_generation_prompt=True):
                 raise RefuseDataError(f"has tools, which the model's chat template drops; {_BETTER_MODEL}")
             _require_answer_kept(answer, completion)
             # Start a new text, unless this prompt continues the last one unchanged.
@@ -146,7 +143,7 @@ class ChatTemplate:
         return texts
 
     def with_one_end_token(self, text: str, end_token: str) -> str:
-        """Return a text that ends with exactly one end token: the first of its own, or else `end_token`."""
+        """Make a text end with exactly one end token. Keep its first trailing end token, or else add `end_token`."""
         body, own_token = strip_end_tokens(text, self.end_tokens)
         return body + (own_token or end_token)
 

@@ -39,7 +39,7 @@ class Document:
     question: str = ""
     """The message before the first answer."""
     row: RewardRow = field(default_factory=RewardRow)
-    """Its row of the data, for rewards and metrics. Only a prompt for sampling has the reference answers in it."""
+    """The dataset row, for rewards and metrics. Its `references` are set only for GRPO prompts."""
 
     def __len__(self) -> int:
         return len(self.ids) - 1
@@ -94,13 +94,13 @@ class DocumentGroup:
 
     @classmethod
     def from_pair(cls, documents: list[Document], location: str) -> DocumentGroup:
-        """Make the group of a preference pair or of a prompt. The prompt identifies it, because it may recur."""
+        """Group a preference pair or a GRPO prompt. Only the prompt is hashed, so equal prompts stay in one split."""
         chosen = documents[0]
         prompt = chosen.ids[: chosen.learned.argmax()]
         return cls(documents, (blake3(prompt.tobytes()).digest(),), location)
 
     def with_identity(self, identity: bytes) -> DocumentGroup:
-        """Return a prompt's group such that only groups with the same further bytes count as its copies."""
+        """Hash `identity` into the fingerprint. Equal prompts are then duplicates only if their identities match."""
         return replace(self, fingerprints=(blake3(self.fingerprints[-1] + identity).digest(),))
 
     @property

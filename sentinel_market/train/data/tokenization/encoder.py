@@ -132,9 +132,11 @@ class Encoder:
             # Some templates trim an answer or move its reasoning, so a placeholder is rendered in its place.
             opened = replace(chat, messages=(*earlier, replace(last, content=_PREFILL, learned=True)))
             start = self.template.render_answers(opened)[-1].text.rpartition(_PREFILL)[0]
-            return self.tokenize((_EMPTY_THOUGHT.sub("", start) if "<think>" in last.content else start) + last.content)
-        if len(chat.messages) == 1 and self._is_formatted_prompt(chat.messages[0].content):
-            tokens = self.tokenize(chat.messages[0].content)
+            if "<think>" in last.content:
+                start = _EMPTY_THOUGHT.sub("", start)  # The prefill opens its own think block.
+            return self.tokenize(start + last.content)
+        if not earlier and self._is_formatted_prompt(last.content):
+            tokens = self.tokenize(last.content)
             return tokens if tokens[:1] == self.start_ids else self.start_ids + tokens
         return self.tokenize(self.template.render_chat_prompt(chat))
 
@@ -161,7 +163,8 @@ class Encoder:
         for message in messages:
             if message.learned:
                 self._require_single_turn(message)
-            if special := self._special_token.search(message.content):
+            special = self._special_token.search(message.content)
+            if special:
                 notes.add(f"a message contains {special[0]}, which the model reads as a special token")
             if message.learned and "</think>" in message.content and "<think>" not in message.content:
                 notes.add("an answer has </think> without <think>; a template may take the text before it as reasoning")
@@ -179,7 +182,8 @@ class Encoder:
         answers = [index for index, message in enumerate(messages) if message.learned]
         documents = []
         for text in texts:
-            # A prompt can end in or after the blank line of a think tag, whose tokens depend on the next character.
+            # The tokenizer may merge the newlines after a think tag with the start of the answer. That cannot happen
+            # at inference, so such a prompt and its answer are tokenized separately.
             borders = (text.text[max(0, span.start - 8) : span.start + 1] for span in text.answers)
             is_apart = self.template.is_raw or any("think>\n\n" in border for border in borders)
             tokenize = self._tokenize_per_span if is_apart else self._tokenize_with_mask
@@ -193,11 +197,12 @@ class Encoder:
     def _require_single_turn(self, answer: Message) -> None:
         """Drop an answer with a token that ends or begins a turn, because the model would learn to break off there."""
         text = f"{answer.reasoning} {answer.content} {answer.tool_calls}"
-        if token := next((token for token in self._turn_tokens if token in text), ""):
-            raise DropRowError(
-                f"an answer contains {token}, which the model reads as the border of a turn; remove that token, or "
-                'write the row as "segments" if you mean it'
-            )
+        for token in self._turn_tokens:
+            if token in text:
+                raise DropRowError(
+                    f"an answer contains {token}, which the model reads as the border of a turn; remove that token, or "
+                    'write the row as "segments" if you mean it'
+                )
 
     def _encode_text(self, example: TextExample) -> EncodedExample:
         """Tokenize a text without the chat template. It gets one end token, and the tokenizer's start token if any."""
@@ -215,7 +220,7 @@ class Encoder:
         else:
             # The end token belongs to the last segment.
             borders = [0, *accumulate(map(len, pieces[:-1])), len(ended)]
-            spans = [range(borders[index], borders[index + 1]) for index in range(len(pieces))]
+            spans = [range(start, stop) for start, stop in pairwise(borders)]
             learned_spans = [span for span, (_, is_learned) in zip(spans, example.segments, strict=True) if is_learned]
             ids, learned = self._tokenize_with_mask(ended, learned_spans)
         start = np.array(self.start_ids, np.int32)
@@ -263,7 +268,7 @@ class Encoder:
         return np.array(encoding["input_ids"], np.int32), learned
 
     def _tokenize_per_span(self, text: str, spans: Sequence[range]) -> tuple[NDArray[np.int32], NDArray[np.bool_]]:
-        """Like `_tokenize_with_mask`, but no token joins a prompt to its answer, because none does at inference."""
+        """Like `_tokenize_with_mask`, but tokenize prompts and answers separately, as at inference."""
         ids, learned = self._tokenize_with_mask(text, spans)
         borders = [0, *(border for span in spans for border in (span.start, span.stop))]
         pieces = [self.tokenize(text[start:stop]) for start, stop in pairwise(borders)]
@@ -282,10 +287,10 @@ class Encoder:
             }
         # Mistral's first models learned "[INST]" as text.
         markers = (marker for marker in _KNOWN_MARKERS if marker != "[INST]" and marker in str(template))
-        unknown = next((marker for marker in markers if len(self.tokenize(marker)) > 1), None)
-        return (
-            {f"the chat template writes {unknown}, which this model tokenizes as ordinary text"} if unknown else set()
-        )
+        for marker in markers:
+            if len(self.tokenize(marker)) > 1:
+                return {f"the chat template writes {marker}, which this model tokenizes as ordinary text"}
+        return set()
 
     def _strip_outer_tokens(self, message: Message) -> str:
         """Return a message's text without the start and end tokens that people add. The template adds its own."""
@@ -306,11 +311,12 @@ class Encoder:
         """Return whether a question went through a chat template already: it begins and ends as a template writes."""
         text = text.strip()
         first = self._special_token.match(text)
+        has_several_special = len(self._special_token.findall(text)) > 1
         if not self._tokenizer.chat_template:
             is_plain_format = text.startswith("User:") and text.endswith(self.template.prompt_suffix)
-            return is_plain_format or (bool(first) and len(self._special_token.findall(text)) > 1)
+            return is_plain_format or (bool(first) and has_several_special)
         if first and first[0] in self.template.prompt_suffix:
-            return len(self._special_token.findall(text)) > 1
+            return has_several_special
         return (bool(first) or text.startswith("[INST]")) and self._is_formatted_chat(text)
 
     def _is_formatted_chat(self, text: str) -> bool:
@@ -323,7 +329,8 @@ class Encoder:
         return len(self.tokenize(marker)) == 1 or marker in str(self._tokenizer.chat_template)
 
     def _foreign_marker_notes(self, texts: Iterable[str]) -> set[str]:
-        markers = (marker for text in texts for marker in self._foreign_markers if marker in text)
-        if marker := next(markers, None):
-            return {f"{marker} belongs to another model's format; this model tokenizes it as ordinary text"}
+        for text in texts:
+            for marker in self._foreign_markers:
+                if marker in text:
+                    return {f"{marker} belongs to another model's format; this model tokenizes it as ordinary text"}
         return set()

@@ -35,10 +35,10 @@ _SAME_ANSWERS: Final = "the chosen and the rejected answer are the same"
 
 
 def pair_layout(row: Row, column_map: ColumnMap) -> Layout:
-    """Return the columns of the two sides, and of the prompt if it has one. Return {} if the row is no pair."""
+    """Find the chosen, rejected and (optional) prompt columns. Return {} if the row is not a pair."""
     if not column_map.main.keys() <= row.keys():
         return {}
-    # A chat that ends with an answer is no prompt. In the data of ms-swift it is the chosen side.
+    # A chat that ends with an answer is not a prompt. In the data of ms-swift it is the chosen side.
     spelled = by_lower_name(row)
     answered = [name for name in CHAT_COLUMNS if name in spelled and _roles(row[spelled[name]])[-1:] == ["assistant"]]
     usual_names: dict[Field, Sequence[str]] = {
@@ -51,9 +51,10 @@ def pair_layout(row: Row, column_map: ColumnMap) -> Layout:
         present = [spelled[name] for name in names if name in spelled]
         free = [column for column in present if column not in layout and column not in column_map.companions]
         if free and meaning not in layout.values():
-            layout[next((column for column in free if not is_empty(row[column])), free[0])] = meaning
+            filled = (column for column in free if not is_empty(row[column]))
+            layout[next(filled, free[0])] = meaning
     sides = [column for column, meaning in layout.items() if meaning != "prompt"]
-    # A column such as "chosen" that holds true or false rates a single answer, so the row is no pair.
+    # A column such as "chosen" that holds true or false rates a single answer, so the row is not a pair.
     are_verdicts = any(isinstance(row[column], bool) for column in sides)
     return layout if len(sides) == 2 and not are_verdicts else {}
 
@@ -69,7 +70,7 @@ def encode_pair(row: Row, layout: Layout, readers: Sequence[RowReader], encoder:
     """Tokenize a row with its `side_readers`. The common prefix of the two sides is masked.
 
     Raises:
-        DropRowError: The row is faulty, or its sides are no two different answers to one prompt.
+        DropRowError: The row is faulty, or its sides are not two different answers to one prompt.
         RefuseDataError: The row asks for something that training does not support.
     """
     chosen, rejected = (reader.read() for reader in readers)
@@ -83,7 +84,8 @@ def encode_pair(row: Row, layout: Layout, readers: Sequence[RowReader], encoder:
 
 def _side_reader(row: Row, columns: dict[Field, str], side: Field, *, column_map: ColumnMap) -> RowReader:
     """Return a reader of the row as it would be with only this side."""
-    column, prompt = columns[side], columns.get("prompt")
+    column = columns[side]
+    prompt = columns.get("prompt")
     side_row = {name: cell for name, cell in row.items() if name not in columns.values()} | {column: row[column]}
     has_own_prompt = _begins_with_prompt(row[column])
     main: Layout
@@ -101,7 +103,7 @@ def _side_reader(row: Row, columns: dict[Field, str], side: Field, *, column_map
     else:
         main = {column: "text"}
     layout = column_map.with_companions(main, side_row)
-    # Nothing says to which of the two answers a column of reasoning belongs.
+    # A reasoning column is ignored, because it could belong to either answer.
     return RowReader(side_row, {name: field for name, field in layout.items() if field != "reasoning"}, column_map)
 
 

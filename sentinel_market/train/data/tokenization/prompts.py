@@ -34,7 +34,8 @@ def prompt_layout(row: Row, column_map: ColumnMap) -> Layout:
     prompt = mapped.get("prompt") or mapped.get("messages") or find(PROMPT_COLUMNS)
     is_chat = "messages" in mapped or (prompt.lower() in CHAT_COLUMNS and as_message_list(row.get(prompt)))
     main: Layout = {prompt: "messages" if is_chat else "prompt"}
-    if reference := mapped.get("completion") or find(_REFERENCE_COLUMNS):
+    reference = mapped.get("completion") or find(_REFERENCE_COLUMNS)
+    if reference:
         main[reference] = "completion"
     if not main.keys() <= row.keys():
         return {}
@@ -48,7 +49,7 @@ def prompt_layout(row: Row, column_map: ColumnMap) -> Layout:
 
 
 def encode_prompt(reader: RowReader, encoder: Encoder) -> EncodedExample:
-    """Return one document of the prompt and an end token, which has the reference answers as text.
+    """Return one document: the prompt's tokens and an end token. Its `row` holds the reference answers.
 
     Raises:
         DropRowError: The row is faulty, or the chat template refuses it.
@@ -69,5 +70,6 @@ def encode_prompt(reader: RowReader, encoder: Encoder) -> EncodedExample:
         question=next(message.content for message in reversed(chat.messages) if message.role != "assistant"),
         row=replace(chat_as_row(chat.messages, answer), references=references),
     )
-    notes = {"the prompt ends with an assistant message, which the model continues"}
-    return EncodedExample([document], notes if last.role == "assistant" else set())
+    if last.role == "assistant":
+        return EncodedExample([document], {"the prompt ends with an assistant message, which the model continues"})
+    return EncodedExample([document])

@@ -45,7 +45,7 @@ class EncodedRow:
 def encode_files(
     name: str, files: Sequence[DataFile], *, column_map: ColumnMap, encoder: Encoder, report: DataReport
 ) -> Iterator[EncodedRow]:
-    """Tokenize the rows of these files, and update the report after the last. `name` is the dataset's name in errors.
+    """Yield the tokenized rows of these files, and then update the report. `name` is the dataset's name in errors.
 
     Raises:
         NoDataError: No row can be used. The report is unchanged then.
@@ -60,18 +60,23 @@ def encode_files(
             # Beside tables of examples, a plain file is usually a note or a script. Tables are sorted to come first.
             left_out.append(NoDataError(f"{file.name} is a text file next to tables of examples"))
             continue
-        file_report, rows_before, texts_before = DataReport(files=1), num_rows, num_texts
+        file_report = DataReport(files=1)
+        rows_before = num_rows
+        texts_before = num_texts
         try:
             for row in _encode_file(file, column_map, encoder, report=file_report):
                 num_rows += 1
-                num_texts += row.is_text
-                num_plain_texts += row.is_text and not row.group.documents[0].is_chat
+                if row.is_text:
+                    num_texts += 1
+                    if not row.group.documents[0].is_chat:
+                        num_plain_texts += 1
                 yield row
         except NoDataError as error:
             left_out.append(error)
             continue
         own_report.add(file_report)
-        has_only_texts = num_rows - rows_before == num_texts - texts_before > 0
+        rows_in_file = num_rows - rows_before
+        has_only_texts = rows_in_file > 0 and rows_in_file == num_texts - texts_before
         if not file.is_plain_file and not has_only_texts:
             has_examples = True
     if not num_rows and own_report.dropped:
@@ -89,11 +94,11 @@ def encode_files(
 def _encode_file(
     file: DataFile, column_map: ColumnMap, encoder: Encoder, *, report: DataReport
 ) -> Iterator[EncodedRow]:
-    """Yield the usable rows of one file. NoDataError comes before any row, and means that it is no file of examples."""
+    """Yield the usable rows of one file. If it holds no examples, raise NoDataError before yielding any row."""
     first_row: Row = {}
     has_layout = False
     template_problem = ""
-    # A folder's name would be uploaded, and would change the data's digest.
+    # Row locations are uploaded with the data. Leave out the folder, which is private and would change the digest.
     public_name = Path(file.name).name if Path(file.name).is_file() else file.name
     may_be_ambiguous = not (column_map.main or column_map.pairs or column_map.prompts)
     for number, file_row in enumerate(file.rows, 1):
@@ -108,7 +113,8 @@ def _encode_file(
             continue
         first_row = first_row or row
         layout = _find_layout(row, column_map)
-        if may_be_ambiguous and (problem := explain_ambiguous_row(row, layout)):
+        problem = explain_ambiguous_row(row, layout) if may_be_ambiguous else ""
+        if problem:
             if has_layout:  # After good rows the file cannot be left out any more.
                 raise ConfigError(f"{location} {problem}")
             raise ColumnsError(f"{file.name} {problem}")
@@ -176,7 +182,10 @@ def _encode_row(
 def _with_reward_rows(
     group: DocumentGroup, row: Row, layout: Layout, *, source: RewardRow, column_map: ColumnMap, report: DataReport
 ) -> DocumentGroup:
-    """Give each document the cells of `source` for rewards and metrics. With a Python reward, they identify it too."""
+    """Attach the cells of `source` to each document, for rewards and metrics.
+
+    A Python reward can read any cell, so rows then count as duplicates only if all their cells are equal.
+    """
     if "input_ids" in layout.values():  # As Python lists, its cells would take many times the memory of the tokens.
         return group
     stored = {column: cell for column, cell in source.columns.items() if column not in column_map.ignored}

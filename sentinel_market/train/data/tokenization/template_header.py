@@ -1,7 +1,7 @@
 """The first lines of a result's chat template, which set the system message, the arguments and the date of training.
 
-With them, every program that runs the template writes the prompts of training. Each line names the variable that it
-sets, so that a later run can replace it.
+This header makes any program that runs the template format prompts as training did. Each line names the variable that
+it sets, so that a later run can replace the line.
 """
 
 from __future__ import annotations
@@ -37,18 +37,22 @@ def with_header(template: str, chats: Sequence[Document]) -> str:
     The lines of an earlier run stay, unless these chats have their own value.
     """
     statements = {}
-    if system := _majority([chat.system for chat in chats]):
+    system = _majority([chat.system for chat in chats])
+    if system:
         statements["messages"] = (
             "{% if not messages or messages[0].role not in ['system', 'developer'] %}"
             f"{{% set messages = [{_literal({'role': 'system', 'content': system})}] + messages %}}{{% endif %}}"
         )
     inherited = _LINE.findall(template)
-    for name in sorted({*_SERVER_ARGUMENTS, *(str(name) for chat in chats for name in chat.template_kwargs)}):
+    given_names = {str(name) for chat in chats for name in chat.template_kwargs}
+    for name in sorted(given_names.union(_SERVER_ARGUMENTS)):
         if not reads_variable(template, name):
             continue
         values = [_literal(chat.template_kwargs[name]) if name in chat.template_kwargs else "" for chat in chats]
+        # If all chats agree on a server argument, override the server's value, even if training left it unset.
         is_fixed = name in _SERVER_ARGUMENTS and len(set(values)) <= 1
-        if (value := _majority(values)) or (is_fixed and name not in inherited):
+        value = _majority(values)
+        if value or (is_fixed and name not in inherited):
             statements[name] = _set_variable(name, value or "unset", is_fixed=is_fixed)
     if reads_variable(template, "strftime_now") and "strftime_now" not in inherited:
         statements["strftime_now"] = FIXED_DATE
@@ -71,6 +75,7 @@ def _with_lines(template: str, statements: Mapping[str, str]) -> str:
 
 
 def _majority(values: Sequence[str]) -> str:
+    """Return the value that makes up more than half of the list, or "" if there is none."""
     return next((value for value, count in Counter(values).items() if 2 * count > len(values)), "")
 
 

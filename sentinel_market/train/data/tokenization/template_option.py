@@ -39,7 +39,7 @@ def read_template_option(option: str, tokenizer: PreTrainedTokenizerBase, inheri
     """Return the template that `none`, `fold-system`, `NAME=VALUE` or a file stands for, or "" for an empty option.
 
     Args:
-        inherited: The template of the adapter from which the run starts. `NAME=VALUE` then changes that one.
+        inherited: The template of the adapter from which the run starts. If given, `NAME=VALUE` applies to it.
 
     Raises:
         ConfigError: The file holds no chat template, or the model's template does not suit the option.
@@ -52,7 +52,8 @@ def read_template_option(option: str, tokenizer: PreTrainedTokenizerBase, inheri
         if not tokenizer.chat_template:
             raise ConfigError("the model has no chat template, so fold-system is not needed; remove --chat-template")
         return _FOLD_SYSTEM + str(tokenizer.get_chat_template())
-    if argument := _ARGUMENT.fullmatch(option):
+    argument = _ARGUMENT.fullmatch(option)
+    if argument:
         name, value = argument.groups()
         source = inherited or tokenizer.chat_template or ""
         template = source["default"] if isinstance(source, dict) else source
