@@ -28,7 +28,7 @@ from sentinel_market.train.engine.stage import Stage
 from sentinel_market.train.engine.step import compute_update
 from sentinel_market.train.estimates.memory import RESIDENT, choose_memory_plan, streamed_bytes_per_step
 from sentinel_market.utils.errors import ConfigError, DeviceError, ProcessFailedError, RecoverableError, StoppedError
-from sentinel_market.utils.isolation import run_isolated
+from sentinel_market.utils.isolation import ChildProcess, call_all, run_isolated
 from sentinel_market.verification.claims import digest_update
 from tests.support import hostile_code
 from tests.support.models import chats, cpu_class, make_job_spec
@@ -118,6 +118,15 @@ def test_a_stopping_program_does_not_wait_for_its_child(lora: ModelSection) -> N
     with JobProcess(make_job_spec(lora), [0], Devices(), stopping=stopping) as process, pytest.raises(StoppedError):
         threading.Timer(0.3, stopping.set).start()
         process.call(hostile_code.hang)
+
+
+def test_after_a_failure_all_children_of_a_call_are_gone() -> None:
+    children = [ChildProcess(builds_models=False) for _ in range(2)]
+    processes = [psutil.Process(pid) for pid in call_all(children, os.getpid, timeout=60)]
+    with pytest.raises(ProcessFailedError, match="ValueError"):
+        call_all(children, int, "no number", timeout=60)
+    _, alive = psutil.wait_procs(processes, timeout=10)
+    assert alive == []
 
 
 def test_a_child_sees_no_secret_and_survives_its_launcher(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -158,6 +158,27 @@ def test_a_hostile_name_is_neither_run_nor_shown_raw():
     assert len(str(caught.value)) < 500
 
 
+def test_an_expression_in_place_of_the_name_is_refused():
+    source = Source("rewards.py", "[1] or f", "f = 1")
+    with pytest.raises(RewardError, match="no source"):
+        call_in_sandbox(source, [RewardRow()], [Completion(text="", answer="")])
+
+
+def test_the_memory_limit_is_the_one_that_the_error_names(monkeypatch):
+    monkeypatch.setattr(sandbox, "_MEMORY_BYTES", 16 << 20)
+    assert run("return [len('a' * (4 << 20))]") == [4 << 20]
+    with pytest.raises(RewardError, match="16 MiB"):
+        run("return [len('a' * (17 << 20))]")
+
+
+@pytest.mark.skipif(not psutil.LINUX, reason="only Linux can limit another process")
+def test_the_kernel_limits_the_time_and_the_files_of_the_process():
+    with sandbox._start_session(1) as session:
+        process = psutil.Process(session.worker_pid)
+        assert process.rlimit(psutil.RLIMIT_CPU) == (4, 4)
+        assert process.rlimit(psutil.RLIMIT_NOFILE) == (0, 0)
+
+
 def test_calls_repeat_and_share_nothing_in_any_thread():
     body = """import random, time, json
 def depth():
@@ -210,12 +231,10 @@ with sandbox._start_session(1) as session:
     with subprocess.Popen([sys.executable, "-c", script], stdout=subprocess.PIPE) as parent:
         process = psutil.Process(int(parent.stdout.readline()))
         environment = process.environ()
-        limits = [process.rlimit(name) for name in (psutil.RLIMIT_CPU, psutil.RLIMIT_NOFILE)]
         while sum(process.cpu_times()[:2]) < 0.1:
             time.sleep(0.01)
         parent.kill()
     assert environment == {}
-    assert limits == [(2, 2), (0, 0)]  # They also end an operation in which Monty does not look at its clock.
     with suppress(psutil.NoSuchProcess):
         while process.status() != psutil.STATUS_ZOMBIE:
             time.sleep(0.05)
