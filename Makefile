@@ -38,7 +38,7 @@ help: ## list the targets
 
 # Programs in a virtual environment know its path, so that of a moved or copied checkout is made again.
 ifneq ($(shell cat $(VENV)/.made 2>/dev/null),$(CURDIR))
-$(shell rm -f $(VENV)/.made $(VENV)/.runtime $(VENV)/.torch $(VENV)/.package $(VENV)/.dev $(VENV)/.docs)
+$(shell rm -f $(VENV)/.made $(VENV)/.runtime $(VENV)/.torch $(VENV)/.package $(VENV)/.bytecode $(VENV)/.dev $(VENV)/.docs)
 endif
 
 # Complete only with its stamp, which names this folder. One that was interrupted while it was made is made again.
@@ -56,21 +56,24 @@ $(VENV)/.runtime: $(VENV)/.made requirements/runtime.lock
 	@$(PIP) --no-compile --no-deps -r requirements/runtime.lock
 	@touch $@
 
-# A step of its own, so that npm can start before it. compileall writes the bytecode of all libraries, because pip would
-# use one core for that. Some files fail there: they are for other versions of Python.
+# A step of its own, so that npm can start before it.
 $(VENV)/.torch: $(VENV)/.runtime requirements/torch.lock
 	@echo "Installing torch: 200 MB. Where the package index offers it with CUDA only, several GB: see docs/troubleshooting.md."
 	@$(PIP) --no-compile -r requirements/torch.lock
+	@touch $@
+
+# pip would compile the libraries on one core. Some files fail to compile, because they are for other versions of Python.
+$(VENV)/.bytecode: $(VENV)/.torch | $(VENV)/.package
 	@$(BIN)/python -W ignore -m compileall -qq -j0 $(VENV)/lib || true
 	@touch $@
 
 # The command `sentinel`, run from this checkout.
 $(VENV)/.package: $(VENV)/.torch pyproject.toml
-	@$(PIP) --no-deps --editable .
+	@$(PIP) --no-deps --no-build-isolation --editable .
 	@touch $@
 
-# After .package: two pips must not write to the environment at once.
-$(VENV)/.dev: $(VENV)/.runtime requirements/services.lock requirements/dev.lock | $(VENV)/.package
+# This comes after the other steps, because two of them must not write to the environment at once.
+$(VENV)/.dev: $(VENV)/.runtime requirements/services.lock requirements/dev.lock | $(VENV)/.bytecode
 	@echo "Installing the pinned test tools into $(VENV): about 200 MB to download."
 	@$(PIP) --no-deps -r requirements/services.lock -r requirements/dev.lock
 	@touch $@
@@ -106,7 +109,8 @@ $(VENDOR)/uPlot.iife.min.js: node_modules/.installed
 	@mkdir -p $(VENDOR)
 	@cp node_modules/uplot/{LICENSE,dist/uPlot.min.css,dist/uPlot.iife.min.js} $(VENDOR)
 
-INSTALLED := $(VENV)/.package $(VENDOR)/uPlot.iife.min.js artifacts/.compiled
+RUNNABLE := $(VENV)/.package $(VENDOR)/uPlot.iife.min.js
+INSTALLED := $(RUNNABLE) $(VENV)/.bytecode artifacts/.compiled
 # Where PYTHONDONTWRITEBYTECODE is set, each process would compile our sources again.
 COMPILE_SOURCES := $(BIN)/python -m compileall -q sentinel_market worker verifier lab
 
@@ -138,8 +142,11 @@ wheel: setup ## a wheel in dist/, from which a worker installs without Node and 
 
 # ---- use
 
-demo: setup ## fine-tune a small public model on this machine while workers cheat; options in ARGS, e.g. ARGS='--offline'
-	@$(BIN)/sentinel-lab demo $(ARGS)
+# The demo needs less than `make setup`. It deploys the contracts' checked-in bytecode, and it imports only a small part
+# of the libraries, which Python compiles and caches on first use.
+demo: ## fine-tune a small public model on this machine while workers cheat; options in ARGS, e.g. ARGS='--offline'
+	@$(MAKE) --silent --jobs=2 IN_SETUP=1 $(RUNNABLE)
+	@env -u PYTHONDONTWRITEBYTECODE $(BIN)/sentinel-lab demo $(ARGS)
 
 bench: setup ## demos over several seeds and their figures; options in ARGS, e.g. make bench ARGS='--seeds 0-9'
 	@$(BIN)/python -m lab.bench.seeds $(ARGS)
