@@ -23,8 +23,7 @@ class KilledProcess:
 class Outage:
     """Kills the verifier, and the worker once a round has closed without that verifier. Then both start again.
 
-    A program measures the machine at each start. The job waits for the worker meanwhile, so it cannot end before the
-    verifier is back.
+    The job waits while the worker restarts, which gives the verifier time to come back before the job ends.
     """
 
     def __init__(self, network: LabNetwork, worker: str, verifier: str) -> None:
@@ -33,13 +32,21 @@ class Outage:
         self._verifier = verifier
         self._down: set[str] = set()
         self._newest_step: dict[str, int] = {}
+        self._steps_with_verifier = 0
 
     def advance(self, history: JobHistory, *, is_due: bool) -> list[str]:
-        """Kill or restart the processes whose time has come, and return messages for the user."""
+        """Kill or restart the processes whose time has come, and return messages for the user.
+
+        Args:
+            is_due: Whether the outage may begin.
+        """
         worker, verifier = self._worker, self._verifier
-        if is_due and not self._newest_step:
-            return [self._kill(history, verifier)]
-        if verifier in self._down and history.job.recorded_steps > self._newest_step[verifier]:
+        has_begun = bool(self._newest_step)
+        if is_due and not has_begun:
+            sentence = self._kill(history, verifier)
+            self._steps_with_verifier = max(history.job.recorded_steps, self._newest_step[verifier])
+            return [sentence]
+        if verifier in self._down and history.job.recorded_steps > self._steps_with_verifier:
             return ["Two verifiers have closed a round alone.", self._kill(history, worker), self._restart(verifier)]
         if worker in self._down:
             return [self._restart(worker)]

@@ -30,7 +30,7 @@ class WorkerPlan:
 
 @dataclass(frozen=True, kw_only=True)
 class DemoPlan:
-    """The cheats get the slots first. The honest workers wait until those are vacant.
+    """The cheats get the slots first. Each honest worker waits until its slot is vacant.
 
     Attributes:
         victims: The honest worker and the verifier that are killed.
@@ -53,8 +53,8 @@ def plan_demo(seed: int) -> DemoPlan:
     the first record can only draw a false step. worker-1 scales its activations once the screen is past its warm-up,
     and is flagged before its round ends.
 
-    Each cheat voids one round, which also costs the worker of the other stage its unrecorded steps. A worker bears
-    that once, and no worker meets both cheats as its neighbours.
+    Each cheat voids one round, so the worker of the other stage loses its unpaid steps too. A worker tolerates that
+    once. In this plan, no worker shares the pipeline with both cheats.
     """
     generator = random.Random(seed)
     cheats = (
@@ -68,7 +68,7 @@ def plan_demo(seed: int) -> DemoPlan:
 
 def job_options(seed: int, verifiers: tuple[str, ...]) -> Options:
     """Return the options of a job that ends in minutes, though all its parties share one machine."""
-    steps = 32
+    steps = 24
     return Options(
         seed=seed,
         held_out=str(DATA / "held_out.jsonl"),
@@ -77,12 +77,14 @@ def job_options(seed: int, verifiers: tuple[str, ...]) -> Options:
         steps=steps,
         batch_size=4,
         microbatch_size=4,  # With one microbatch in a step, the warm-up of the screen outlasts the first round.
-        lora_rank=8,
+        lora_rank=4,  # Every party decodes and applies every update, so a small adapter saves time everywhere.
+        lora_alpha=16,
         learning_rate=0.003,  # This is three times the default, because the job is so short.
+        min_learning_rate=0.001,
         round_steps=4,
-        num_audits=0,  # This leaves the last audit of each round.
+        num_audits=0,  # Each verifier still audits one random step before it signs a round.
         eval_steps=steps,
-        eval_sequences=12,
+        eval_sequences=4,
         # The quote would choose these three from measured speeds, so that runs with one seed could differ.
         compute_class="native",
         bits=8,

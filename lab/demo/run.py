@@ -86,7 +86,8 @@ def run_demo(context: CommandContext, folder: Path, *, seed: int, offline: bool,
         record = client.result(number, model_folder)
         write_report(history, folder / "report.html")
         names = get_party_names(network)
-        if figure := read_figure(history, names):
+        figure = read_figure(history, names)
+        if figure:
             write_atomically(figure_file or folder / "figure.svg", draw_figure(figure))
         with network.connect_as_owner() as coordinator:
             for slash in find_slashes(history).values():
@@ -135,7 +136,7 @@ def _run_job(
         for worker in [worker for worker in waiting if history.job.slots[worker.slot].newest is not None]:
             network.start_worker(worker.name, options=["--slot", str(worker.slot)])
             waiting.remove(worker)
-        for sentence in outage.advance(history, is_due=_have_all_been_paid(network, history, plan.honest_workers)):
+        for sentence in outage.advance(history, is_due=_have_all_joined(network, history, plan.honest_workers)):
             terminal.print(sentence)
 
     deadline = time.monotonic() + _RULING_SECONDS
@@ -149,18 +150,19 @@ def _run_job(
 
 
 def _require_alive(network: LabNetwork, history: JobHistory) -> None:
-    """Raise FatalError if a program has failed. That of a reported cheat may, because it ends when it is banned."""
+    """Raise FatalError if a program has failed. A reported cheat is exempt, because it exits when it is banned."""
     names = get_party_names(network)
     network.require_alive(except_for=[names[history.leases[case.report.accused].worker] for case in history.cases])
 
 
-def _have_all_been_paid(network: LabNetwork, history: JobHistory, workers: Iterable[WorkerPlan]) -> bool:
-    paid = {history.leases[work.worker].worker for record in history.records for work in record.work}
-    return {worker.name for worker in workers} <= {get_party_names(network)[account] for account in paid}
+def _have_all_joined(network: LabNetwork, history: JobHistory, workers: Iterable[WorkerPlan]) -> bool:
+    names = get_party_names(network)
+    joined = {names[lease.worker] for lease in history.leases.values()}
+    return all(worker.name in joined for worker in workers)
 
 
 def _describe_progress(network: LabNetwork, history: JobHistory, progress: JobProgress) -> JobProgress:
-    """Return the progress with the demo's events, and with recorded steps only, because a cheat's are rolled back."""
+    """Add the demo's events to the progress. Count only recorded steps, because a cheat's steps are rolled back."""
     notes = describe_events(history, get_party_names(network))
     step = history.job.recorded_steps
     loss = history.losses.get(step - 1)
