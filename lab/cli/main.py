@@ -29,4 +29,5 @@ def main() -> NoReturn:
     repeat_lost_interrupts()
     speed_up_imports()
     os.environ.setdefault("TORCH_COMPILE_DISABLE", "1")  # Compiling would take longer than the lab's jobs.
+    os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # Waiting threads must not spin on shared cores.
     cli.main()
