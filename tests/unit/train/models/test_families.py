@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -69,6 +70,11 @@ CASES = [
     *(pytest.param(name, "tokens", marks=pytest.mark.soak) for name in ("ministral-3", "gemma-4-e2b", "qwen3.5")),
 ]
 every_case = pytest.mark.parametrize(("family", "variant"), CASES, scope="module")
+
+
+def mark_families(names: Iterable[str]) -> list[Any]:
+    """Return the families as parameters. Only those in `QUICK` run outside `make soak`."""
+    return [pytest.param(name, marks=[] if name in QUICK else [pytest.mark.soak]) for name in names]
 
 
 def max_stages(model: ModelSection) -> int:
@@ -219,7 +225,7 @@ def test_an_adapter_generates_the_same_here_and_in_a_pipeline(model: ModelSectio
 
 
 @pytest.mark.parametrize("variant", ["lora"], scope="module")
-@pytest.mark.parametrize("family", ALL_CONFIGS, scope="module")
+@pytest.mark.parametrize("family", mark_families(ALL_CONFIGS), scope="module")
 def test_packed_documents_leak_only_in_recurrent_families(model: ModelSection) -> None:
     changed = PACKED.clone()
     changed[0, :SECOND_DOCUMENT] = TARGETS[0, :SECOND_DOCUMENT]
@@ -232,7 +238,9 @@ def test_packed_documents_leak_only_in_recurrent_families(model: ModelSection) -
 
 @pytest.mark.parametrize("variant", ["full"], scope="module")
 @pytest.mark.parametrize(
-    "family", [name for name in ALL_CONFIGS if name not in {*ONLY_ADAPTERS, *IMAGE_ENCODERS}], scope="module"
+    "family",
+    mark_families(name for name in ALL_CONFIGS if name not in {*ONLY_ADAPTERS, *IMAGE_ENCODERS}),
+    scope="module",
 )
 def test_random_weights_have_the_norms_and_biases_of_transformers(base: Path, model: ModelSection) -> None:
     model = replace(model, digest="")

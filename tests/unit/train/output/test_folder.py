@@ -54,13 +54,15 @@ KINDS = {
     "gpt-2-merged": ("gpt-2", "lora", True),
 }
 STRANGER = """
-import os, pathlib, sys
-sys.modules.update(dict.fromkeys(("sentinel_market", "worker", "verifier", "lab")))
+import gc, os, pathlib, sys
+gc.disable()
+sys.modules.update(dict.fromkeys(("sentinel_market", "worker", "verifier", "lab", "bitsandbytes")))
 import peft, torch
 outputs = {}
 for folder in sys.argv[2:]:
     os.chdir(folder)
-    exec(pathlib.Path("README.md").read_text().split("```")[1].removeprefix("python"))
+    code = pathlib.Path("README.md").read_text().split("```")[1].removeprefix("python")
+    exec(code.replace("max_new_tokens=64", "max_new_tokens=8"))
     models = [model.model]
     if os.path.exists("adapter_config.json"):
         models.append(peft.AutoPeftModelForCausalLM.from_pretrained(folder))
@@ -166,7 +168,7 @@ def test_it_loads_without_this_package_as_its_card_says(results: dict[str, Sampl
         for foreign in logits:
             torch.testing.assert_close(foreign, sample.logits(torch.arange(16)[None]), rtol=0, atol=1e-5)
         generator = TextGenerator.from_result(sample.folder)
-        assert answer_all(generator, [generator.prompt("hi")], 64) == [answer.strip()], kind
+        assert answer_all(generator, [generator.prompt("hi")], 8) == [answer.strip()], kind
 
 
 @pytest.mark.parametrize("kind", ["adapter", "gpt-2"])

@@ -22,6 +22,7 @@ from tests.support.models import CONFIGS, write_peft_adapter
 from tests.support.thinking import MODES, QUESTION, SYSTEM, make_rows, make_tokenizer, read_template
 
 OFF, ON = {"enable_thinking": False}, {"enable_thinking": True}
+QUICK_MODES = ("qwen3 off", "qwen3.5 on", "qwen3.5 off by default", "gpt-oss high")
 GRPO = {"objective": "grpo", "rewards": ["exact"], "group_size": 2, "batch_size": 2}
 
 
@@ -64,7 +65,9 @@ def is_trained_after(planned: LocalPlan, prompt: list[int]) -> bool:
     return token_ids(read_corpus(planned.spec, planned.data).train.tokens[0])[: len(prompt)].tolist() == prompt
 
 
-@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize(
+    "mode", [pytest.param(mode, marks=[] if mode in QUICK_MODES else [pytest.mark.soak]) for mode in MODES]
+)
 def test_every_program_sees_the_prompt_of_training(mode: str) -> None:
     template, arguments, reasoning = MODES[mode]
     tokenizer = write_base(template)
