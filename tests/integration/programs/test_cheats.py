@@ -55,9 +55,7 @@ def test_a_cheat_is_reported_slashed_and_replaced_and_anybody_can_replay_the_cas
     market: Market, model: ModelSection, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     trainer = lying_trainer("gradient", torch.neg, steps=range(3, 4))
-    cheat, records = run_with_faulty_worker(
-        market, make_spec(model, steps=6, audit="all"), verifiers=2, trainer=trainer
-    )
+    cheat, records = run_with_faulty_worker(market, make_spec(model, audit="all"), verifiers=2, trainer=trainer)
 
     job_id, folder = records[0].job, tmp_path / "evidence"
     assert_slashed(market, job_id, cheat)
