@@ -360,6 +360,6 @@ def run_with_liar(start_job: StartJob, seed: int) -> Counter[str]:
 
 
 @pytest.mark.usefixtures("replay_in_this_process")
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 40))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 40))])
 def test_generated_lies_change_nothing(start_job: StartJob, seed: int, record_property: Any) -> None:
     record_property("sent", dict(run_with_liar(start_job, seed)))
