@@ -24,7 +24,7 @@ from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import (
     ClaimDigests,
-    QualificationMessage,
+    QualifyingStepMessage,
     Reason,
     Signed,
     StepEvidence,
@@ -75,7 +75,7 @@ class QualifyingSteps:
         write_atomically(self._tensors_file(digest), tensors)
         return digest
 
-    def add_stored(self, signed: Signed[UpdateMessage | TensorMessage | QualificationMessage], tensors: str) -> None:
+    def add_stored(self, signed: Signed[UpdateMessage | TensorMessage | QualifyingStepMessage], tensors: str) -> None:
         """Record a signed message as its worker's qualifying step. `tensors` is the digest that `store` returned."""
         evidence = StepEvidence(message=signed.envelope, tensors=tensors)
         write_atomically(self._index_file(signed.message.worker), evidence.to_bytes())
@@ -177,7 +177,7 @@ class Newcomers:
             except NonFiniteError:
                 self.failure = Reason(cause=Cause.DIVERGED)
                 break
-            signed = self._session.feed.find_worker_message(QualificationMessage, snapshot.leases[worker])
+            signed = self._session.feed.find_worker_message(QualifyingStepMessage, snapshot.leases[worker])
             if signed is None:
                 continue
             if signed.message.claim != replay.digests:

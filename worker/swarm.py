@@ -15,7 +15,7 @@ from sentinel_market.network.retry import WarningLog
 from sentinel_market.node.catch_up import CachedState, CheckpointSource
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.messages import (
-    QualificationMessage,
+    QualifyingStepMessage,
 )
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.inputs import training_config
@@ -112,7 +112,7 @@ class SwarmMember:
             raise RunEndedError
 
     @cached_property
-    def _qualifying_step(self) -> QualificationMessage | None:
+    def _qualifying_step(self) -> QualifyingStepMessage | None:
         """The message of the qualifying step, or None after NaN or Inf. The verifiers then end the job."""
         spec, model = self._session.spec, self._context.trainer
         model.cursor = None
@@ -122,6 +122,6 @@ class SwarmMember:
             log.warning("Job %d: the qualifying step has failed: %s.", self._session.snapshot.job.number, error)
             return None
         digests = digest_claim(model, claim, training_config(spec), class_id=model.process.compute_class.id)
-        return QualificationMessage(
+        return QualifyingStepMessage(
             job=self._session.job_id, worker=self._context.lease_manager.lease.id, claim=digests
         )

@@ -2,7 +2,7 @@
 
 Messages hold no tensors, only the digests of their blobs.
 
-    workers send:      UpdateMessage, TensorMessage, DivergedMessage, QualificationMessage
+    workers send:      UpdateMessage, TensorMessage, DivergedMessage, QualifyingStepMessage
     verifiers send:    CutMessage, PassMessage, VoteMessage, FindingMessage, ReportMessage, HeldOutLossMessage
     any other admitted verifier answers a report with a RulingMessage
 
@@ -128,10 +128,10 @@ class WorkerMessage(_JobMessage):
     worker: LeaseId
 
 
-class QualificationMessage(WorkerMessage):
+class QualifyingStepMessage(WorkerMessage):
     """A swarm's newcomer has caught up. `claim` has the digests of the step of `verification.qualifying`."""
 
-    kind: Literal["qualification"] = "qualification"
+    kind: Literal["qualifying_step"] = "qualifying_step"
     claim: ClaimDigests
 
 
@@ -386,7 +386,7 @@ Message = (
     UpdateMessage
     | TensorMessage
     | DivergedMessage
-    | QualificationMessage
+    | QualifyingStepMessage
     | CutMessage
     | PassMessage
     | VoteMessage
@@ -403,7 +403,7 @@ M_co = TypeVar("M_co", bound=Message, covariant=True)
 VERDICTS_TOPIC: Final = "verdicts"
 """The topic of cuts, passes, votes, findings and held-out losses."""
 NEWCOMERS_TOPIC: Final = "newcomers"
-"""The topic of qualifications."""
+"""The topic of qualifying steps."""
 CASES_TOPIC: Final = "cases"
 """The topic of reports and rulings."""
 EMPTY_TOPIC: Final = "none"
@@ -427,7 +427,7 @@ def find_topic(message: Message, num_stages: int) -> str:
         if isinstance(message, TensorMessage):
             stage += 1 if message.direction == "forward" else -1
         return stage_topic(message.run, stage)
-    if isinstance(message, QualificationMessage):
+    if isinstance(message, QualifyingStepMessage):
         return NEWCOMERS_TOPIC
     return CASES_TOPIC if isinstance(message, ReportMessage | RulingMessage) else VERDICTS_TOPIC
 

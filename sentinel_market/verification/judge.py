@@ -19,7 +19,7 @@ from sentinel_market.protocol.messages import (
     MAX_INDEX_BYTES,
     ClaimDigests,
     EvidenceIndex,
-    QualificationMessage,
+    QualifyingStepMessage,
     StepEvidence,
     TensorMessage,
     UpdateMessage,
@@ -100,7 +100,7 @@ def judge_evidence(folder: Path, open_stage: Callable[[JobSpec, int], AbstractCo
 
 def _open_messages(
     index: EvidenceIndex, report: Report
-) -> tuple[UpdateMessage | QualificationMessage, UpdateMessage | TensorMessage]:
+) -> tuple[UpdateMessage | QualifyingStepMessage, UpdateMessage | TensorMessage]:
     """Return the messages of the qualifying step and of the reported one.
 
     Raises:
@@ -110,12 +110,12 @@ def _open_messages(
     qualifying, reported = earlier.message, later.message
     if not isinstance(reported, UpdateMessage | TensorMessage) or later.digest != report.violation:
         raise MalformedError("the evidence is not about the message that the report names")
-    if not isinstance(qualifying, UpdateMessage | QualificationMessage):
+    if not isinstance(qualifying, UpdateMessage | QualifyingStepMessage):
         raise MalformedError("the qualifying step is not an update")
     for signer, message in ((earlier.signer, qualifying), (later.signer, reported)):
         if (signer, message.job, message.worker) != (report.key, report.job, report.accused):
             raise MalformedError("the accused worker has not signed the message in this slot of this job")
-    if isinstance(qualifying, QualificationMessage):  # It comes before all steps of its lease.
+    if isinstance(qualifying, QualifyingStepMessage):  # It comes before all steps of its lease.
         return qualifying, reported
     if qualifying.run == reported.run and qualifying.cursor >= reported.cursor:
         raise MalformedError("the qualifying step does not come before the reported one")

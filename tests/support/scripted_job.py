@@ -34,7 +34,7 @@ from sentinel_market.protocol.messages import (
     DivergedMessage,
     FindingMessage,
     Message,
-    QualificationMessage,
+    QualifyingStepMessage,
     ReportMessage,
     Signed,
     TensorMessage,
@@ -375,7 +375,7 @@ class ScriptedJob:
         stage.lie = lie
         claim = compute_qualifying_claim(stage, spec, self.corpus)
         digests = digest_claim(stage, claim, training_config(spec), class_id=spec.compute_class.id)
-        self.post(self.workers[lease], QualificationMessage(job=JOB, worker=lease, claim=digests))
+        self.post(self.workers[lease], QualifyingStepMessage(job=JOB, worker=lease, claim=digests))
 
     def leave(self, lease: LeaseId = FIRST) -> None:
         """Let a worker leave its slot, however short its hold was."""

@@ -9,7 +9,7 @@ import pytest
 
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import CutMessage, QualificationMessage, open_envelope
+from sentinel_market.protocol.messages import CutMessage, QualifyingStepMessage, open_envelope
 from sentinel_market.protocol.rounds import ReplicaResult, build_record, build_roster, plan_round
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.utils.blobs import digest_blob
@@ -87,7 +87,7 @@ def test_a_record_delivers_the_merged_update_and_one_update_of_each_paid_worker(
 ) -> None:
     swarm = Swarm(parties, server, keep_history=True)
     job, submitter, newcomer = swarm.job, parties.submitter, parties.workers[2]
-    server.post(newcomer, QualificationMessage(job=job.id, worker=swarm.leases[2], claim=CLAIM))
+    server.post(newcomer, QualifyingStepMessage(job=job.id, worker=swarm.leases[2], claim=CLAIM))
     cut = CutMessage(job=job.id, parent=swarm.plan.parent, steps=0, feed="f" * 32)
     assert [get_status(server.post, party, cut) for party in (swarm.verifier, newcomer)] == [200, 403]
     late = swarm.send(1)
