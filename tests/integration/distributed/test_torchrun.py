@@ -115,7 +115,7 @@ def test_fsdp2_ends_exactly_after_kill_9_of_a_rank_the_verifier_and_the_coordina
 ) -> None:
     network.start_verifiers()
     with torchrun(network) as launcher:
-        spec = make_audited_spec(model, steps=16)
+        spec = make_audited_spec(model, steps=24)
         job = post(network, spec)
         wait_until(network, lambda: job().recorded_steps >= 2)
         _, second_rank = find_ranks(launcher)
@@ -135,7 +135,7 @@ def test_fsdp2_ends_exactly_after_kill_9_of_a_rank_the_verifier_and_the_coordina
         launcher.wait(120)
         _, alive = psutil.wait_procs(processes, timeout=10)
     assert all(process.status() == psutil.STATUS_ZOMBIE for process in alive)
-    assert paid_steps(network, job()) == 16
+    assert paid_steps(network, job()) == 24
     assert paid_steps(network, unsharded()) == 2
     assert not dropped(network, job()) + dropped(network, unsharded())
     assert_exact(network, spec, job())
