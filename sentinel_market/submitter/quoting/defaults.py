@@ -58,7 +58,8 @@ def plan_job_training(
         workload, request.shape, options, upload_seconds=min_step_seconds, evaluation_speed=evaluation_speed
     )
     widths: tuple[GradientBits, ...] = (8, 4)
-    bits = options.bits or next((width for width in widths if can_send(training.batch_size, width)), 2)
+    widest: GradientBits = next((width for width in widths if can_send(training.batch_size, width)), 2)
+    bits = options.bits or widest
     activation_bits = options.activation_bits or _choose_activation_bits(workload, training.batch_size, bits)
     return replace(training, bits=bits, activation_bits=activation_bits)
 

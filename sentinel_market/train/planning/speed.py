@@ -57,7 +57,8 @@ def measure_portable_flops(device: str) -> int:
     Raises:
         ConfigError: The device cannot train.
     """
-    if (implementation := run_self_test(device).implementation) is None:
+    implementation = run_self_test(device).implementation
+    if implementation is None:
         return 0
     return measure_in_child(device, _measure_portable_flops, device, implementation)
 
