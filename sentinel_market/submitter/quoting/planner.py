@@ -120,9 +120,11 @@ def _plan_in_class(request: JobRequest, compute_class: ComputeClass, eligible: S
     try:
         return staff(workers)
     except ConfigError:
-        # A false speed can lead to steps that no verifier can audit. One listing must not block every quote.
-        with suppress(ConfigError):
-            return staff(replace(workers, listings=workers.listings[1:]))
+        # A false speed can lead to steps that no verifier can audit. A minority of false listings must not block
+        # every quote, so try again without the best worker, and then without the better half.
+        for num_skipped in (1, len(workers.listings) // 2):
+            with suppress(ConfigError):
+                return staff(replace(workers, listings=workers.listings[num_skipped:]))
         raise
 
 

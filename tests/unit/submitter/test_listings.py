@@ -131,7 +131,7 @@ def test_a_very_slow_worker_is_not_chosen_even_if_it_is_free() -> None:
     assert quote(listing(1, 0, fp32_flops=10**7), listing(2)).plan.workers == (listing(2),)
 
 
-def test_one_false_speed_does_not_block_the_quote() -> None:
+def test_a_few_false_speeds_do_not_block_the_quote() -> None:
     """The liar's speed calls for steps that are too large for the verifier to audit."""
     request = make_mixed_request()
     verifier, honest, *_ = request.rules.online
@@ -139,3 +139,8 @@ def test_one_false_speed_does_not_block_the_quote() -> None:
     with pytest.raises(ConfigError, match="for an audit"):
         plan_job(replace(request, rules=online_rules(verifier, liar)))
     assert plan_job(replace(request, rules=online_rules(verifier, liar, honest))).workers == (honest,)
+
+    second_liar = liar.model_copy(update={"account": listing(51).account})
+    second_honest = honest.model_copy(update={"account": listing(52).account})
+    plan = plan_job(replace(request, rules=online_rules(verifier, liar, second_liar, honest, second_honest)))
+    assert plan.workers[0].machine == honest.machine
