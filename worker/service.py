@@ -111,16 +111,18 @@ def _serve_jobs(worker: Worker, participant: Participant, heartbeat: ListingHear
     interval = participant.maintenance_seconds
     while not participant.stopping.is_set():
         try:
-            is_maintenance_due = participant.clock.now() >= next_maintenance
-            has_worked = worker.resume_slots() if is_maintenance_due else worker.serve_best_job()
-            if has_worked:  # Late pay or a slash may follow a job, so the interval starts short and then doubles.
-                interval = participant.idle_seconds
-            if has_worked or is_maintenance_due:
+            if participant.clock.now() >= next_maintenance:
+                if worker.resume_slots():
+                    interval = participant.idle_seconds
                 _run_maintenance(participant, heartbeat)
                 next_maintenance = participant.clock.now() + interval
                 interval = min(2 * interval, participant.maintenance_seconds)
-            else:
-                participant.stopping.wait(_WAKE_SECONDS)
+            if worker.serve_best_job():
+                # Late pay or a slash may follow a job, so the interval starts short again, and then doubles.
+                interval = participant.idle_seconds
+                _run_maintenance(participant, heartbeat)
+                next_maintenance = participant.clock.now() + interval
+            participant.stopping.wait(_WAKE_SECONDS)
         except (RecoverableError, TransactionRejectedError) as error:
             warnings.warn(error)
             worker.rest_if_unavailable()
