@@ -25,7 +25,7 @@ from sentinel_market.protocol.rounds import (
 
 _FAULTS: Final = (Cause.FAULT, Cause.QUALIFYING_STEP)
 _REFUSALS: Final = (*_FAULTS, Cause.REWARD_MISMATCH)
-"""All honest verifiers find these causes alike. The other causes are timeouts, which depend on a verifier's clock."""
+"""The causes on which all honest verifiers agree. The other causes are timeouts, which depend on a verifier's clock."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,9 +38,9 @@ class RoundState:
         eligible: The holders of slots that may be on the next roster. See `verifier.qualifying`.
         expected: The workers from which steps can still come. A worker that has left may be finishing the round.
         compute_ms: The milliseconds that each worker states for its newest step. The roster groups similar speeds.
-        failure: The job's own failure: training diverges, or its steps fail or are too slow here. Or None.
+        failure: The reason to end the job early, if any: training diverges, or its steps fail or are too slow here.
         seconds: The time that the round has lasted.
-        is_cut: Whether a swarm's round has its cut. See `verifier.cuts`.
+        is_cut: Whether a swarm's round has passed its deadline for updates, the *cut*. See `verifier.cuts`.
         late: The workers whose update has missed that cut.
     """
 
@@ -141,7 +141,8 @@ def _end_if_due(spec: JobSpec, plan: RoundPlan, job: Job, *, state: RoundState, 
         last = True
     else:
         # A closed job waits only for half of its grace period, as its submitter may hold a slot and withhold a step.
-        has_waited = all_finished or state.is_cut or job.time - job.closes_at >= job.ends_at - job.time
+        is_grace_half_over = job.time - job.closes_at >= job.ends_at - job.time
+        has_waited = all_finished or state.is_cut or is_grace_half_over
         last = job.is_closed and has_waited and not runs_ahead
 
     outlook = Outlook(

@@ -4,8 +4,8 @@ A worker is dropped because one of its steps is refused, or because it is overdu
 
 1. It has all its inputs but has not sent its output, so it is *awaited* (`find_wait`).
 2. The loop adds each second of waiting to the worker's clock. After its `Deadline`, the worker is *overdue*.
-3. The verifier rules out that the coordinator (`check_storage`), the job or another stage (`check_overdue_step`) is
-   what holds the worker up.
+3. The verifier checks for other causes of the delay: the coordinator (`check_storage`), or the job itself or another
+   stage (`check_overdue_step`).
 4. `find_drops` names the worker, and the verifier votes for a record that drops it.
 5. Once enough verifiers have signed that record, the contract frees the slot. It burns the deposit if the worker has
    no pay yet.
@@ -31,7 +31,7 @@ class Wait:
     """The wait for the worker that holds up a replica, or for a swarm's newcomer.
 
     Attributes:
-        message: A value that changes with each message of the worker that arrives. It is None for a newcomer.
+        message: A key that identifies the awaited message. It is None for a newcomer.
         can_blame: Whether the worker is dropped at the deadline. Otherwise the verifier only stops waiting.
     """
 
@@ -50,7 +50,7 @@ class DropCheck:
     """Finds the workers that one round waits for, and the workers that its record drops.
 
     Attributes:
-        late: The workers whose update has missed this round's cut. Only a swarm has cuts.
+        late: The workers whose update has missed this round's cut, which is a swarm's deadline for updates.
         late_before: The workers whose update has missed the previous round's cut.
     """
 
@@ -76,8 +76,9 @@ class DropCheck:
             if tracker.fault is not None:
                 worker = tracker.members[tracker.fault.stage]
                 drop = tracker.fault.to_drop()
-                # A faulty worker is dropped at once. A reward mismatch must not cost the deposit, which the contract
-                # burns if a dropped worker has no pay. So such a worker gets time to leave by itself.
+                # A faulty worker is dropped at once. A reward mismatch must not cost the deposit, but the contract
+                # burns the deposit of a dropped worker that has no pay. So an unpaid worker with a mismatch gets time
+                # to leave.
                 if drop.cause is Cause.FAULT or _has_pay(snapshot.job, worker, result):
                     drops[worker] = drop
                     continue
@@ -90,7 +91,7 @@ class DropCheck:
                 drops[worker] = Reason(cause=Cause.STAYED)
             elif awaited.is_overdue and not self._may_be_job_fault(tracker, awaited):
                 drops[worker] = Reason(cause=awaited.deadline.cause)
-            # Of a pipeline that misses two cuts, only the slowest stage is blamed, as it has used up the others' time.
+            # If a pipeline is late in two rounds in a row, blame only its slowest stage, which delayed the rest.
             elif worker in self.late & self.late_before and self._clocks.is_slowest(worker, result.plan.members):
                 drops[worker] = Reason(cause=Cause.LATE_TWICE)
 
@@ -133,6 +134,7 @@ class DropCheck:
         state, snapshot = self._state, self._state.snapshot
         waits = [wait for wait in self.list_waits() if wait.can_blame]
         keys = {snapshot.leases[wait.worker].key for wait in waits}
+        # An awaited worker reports an obstacle by giving a reason in its status.
         is_reported = any(seen.key in keys and seen.status.reason for seen in self._context.presence.statuses)
         overdue = {wait.worker for wait in waits if wait.is_overdue} | (self.late & self.late_before)
 
@@ -188,8 +190,8 @@ class DropCheck:
 def find_droppable(members: Sequence[Lease], job: Job, witnessed: Collection[LeaseId]) -> set[LeaseId]:
     """Return the members of a replica that can be dropped for keeping it waiting.
 
-    A worker that leaves must still finish the round. That holds only if this verifier has seen it in its slot during
-    the round, and no other member of its replica has left before it.
+    A worker that leaves must still finish the round. It is blamed for not finishing only if it was the first of its
+    replica to leave, and this verifier saw every departed member in its slot during the round.
 
     Args:
         witnessed: The workers that the verifier has seen in their slots in this round, and watched since.
@@ -207,6 +209,6 @@ def find_droppable(members: Sequence[Lease], job: Job, witnessed: Collection[Lea
 
 
 def _has_pay(job: Job, worker: LeaseId, result: ReplicaResult) -> bool:
-    """Return whether a worker holds its slot, and has earned anything once this result of its replica is paid."""
+    """Return whether a worker holds its slot, and will have earned something after `result` is paid."""
     lease = job.holders.get(worker)
     return lease is not None and lease.earned + lease.price * result.steps > 0

@@ -114,7 +114,8 @@ class JobVerifier:
         # Evaluations normally wait until there is no step to check, but they must not pile up.
         if evaluator.is_behind:
             evaluator.evaluate_part(snapshot)
-            if isinstance(current, SwarmRound):  # It accepts many steps in one iteration, so one part is not enough.
+            # A swarm's round accepts many steps at once, so the evaluation must catch up first.
+            if isinstance(current, SwarmRound):
                 return True
 
         # Check the steps that have arrived, and vote if the round can end.
@@ -226,6 +227,7 @@ class JobVerifier:
             return
         self._state.peers.add_wait(seconds)
         # While the verifiers owe a record, a worker may be waiting for that record, so its clock stands still.
+        # A record with timeouts does not stop the clocks, because the other verifiers may never agree to it.
         if current.held_back or any(not record.has_timeouts for record in current.due):
             return
         for wait in current.drops.list_waits():

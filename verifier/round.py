@@ -1,7 +1,7 @@
 """The steps that both kinds of round are made of. Read `verifier.solo` or `verifier.swarm` first, for their order.
 
 A `RoundEnd` is a record that still lacks its checkpoint. `plan.parent` is the digest of the previous record, and so
-identifies the round.
+identifies the round. A *pass* is a verifier's message that its audits of the round are over (see `verifier.peers`).
 """
 
 from __future__ import annotations
@@ -140,7 +140,8 @@ class Round(ABC, Generic[TrackerT]):
         members = tracker.members
         if status is StepStatus.ACCEPTED:
             self._state.clocks.excuse(members, self._session.spec.update_seconds)
-            self._find_accusations(tracker)  # This refutes the step's accusers before they cause further audits.
+            # Called for its side effect: it notes who accused this step wrongly, before they cause more audits.
+            self._find_accusations(tracker)
         elif status is StepStatus.REFUSED:
             self._publish_fault(tracker)
         elif status is StepStatus.FAILED:
@@ -204,11 +205,12 @@ class Round(ABC, Generic[TrackerT]):
         snapshot = self._state.snapshot
         results = []
         compute_ms: dict[LeaseId, int] = {}
-        expected = set(snapshot.job.holders)
+        expected = set(snapshot.job.holders)  # The workers from which steps can still come.
         for tracker in self.trackers:
             result = tracker.result()
             results.append(result if self._is_payable(tracker) else replace(result, steps=0))
-            # Some verifiers accept a step before they find its fault. Its stated time would make their rosters differ.
+            # Some verifiers accept a step before they find its fault. So the times of a faulty replica are ignored, or
+            # the verifiers would build different rosters.
             if tracker.fault is None:
                 compute_ms |= tracker.compute_ms
             if self.drops.find_wait(tracker) is not None:
@@ -248,7 +250,7 @@ class Round(ABC, Generic[TrackerT]):
     # Vote.
 
     def _exchange_passes(self, ends: Sequence[RoundEnd]) -> bool:
-        """Tell the other verifiers that the audits have passed here. Return whether none of them is awaited."""
+        """Tell the other verifiers that the audits have passed here. Return whether the vote can go ahead."""
         state = self._state
         watched = self._clock.now() - state.clocks.outage_at
         state.peers.exchange_passes(state.snapshot, ends[0].results if ends else (), watched=watched)

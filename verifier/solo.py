@@ -31,7 +31,7 @@ class SoloRound(Round["SoloTracker"]):
         super().__init__(state, [stage.weights for stage in self._checkpoint])
 
     def advance(self) -> bool:
-        # 1. Screen the next step, audit it if it is flagged or drawn, and apply its gradient.
+        # 1. Screen the next step, audit it if it is flagged or picked at random, and apply its gradient.
         if self._check_steps():
             return True
 
@@ -44,7 +44,7 @@ class SoloRound(Round["SoloTracker"]):
             if self._check_steps() or not self._passes_last_audit():
                 return True
 
-        # 4. Wait for the other verifiers' audits, because each of them has drawn other steps.
+        # 4. Announce that the audits here are over (a *pass*). Wait for the peers' passes, as they audit other steps.
         if not self._exchange_passes(ends):
             return False
 

@@ -2,6 +2,8 @@
 
 An overdue worker loses its slot, and its deposit if it has no pay yet. So time counts only while the verifier is
 *watching*: it is connected, and enough verifiers are working to sign a record.
+
+The *contact period* (`contact_seconds`) is how long the network lets an awaited worker go without a sign of life.
 """
 
 from __future__ import annotations
@@ -128,5 +130,5 @@ class WorkerClocks:
         )
 
     def is_long_past(self, deadline: Deadline) -> bool:
-        """Return whether a deadline has passed so long ago that the other verifiers cannot have seen the same."""
+        """Return whether a deadline passed so long ago that the other verifiers evidently do not agree with it."""
         return deadline.seconds_left < -_PERIODS_TO_AGREE * self._contact_seconds

@@ -36,7 +36,7 @@ from worker.trainer import StageTrainer
 
 log = logging.getLogger(__name__)
 
-# This many downloads run at a time in each direction, so that one uses the link while another waits for a round trip.
+# The concurrent downloads in each direction. With two, data keeps flowing while one request waits for a round trip.
 _DOWNLOADS: Final = 2
 
 
@@ -102,7 +102,8 @@ class StepLink(PipelineLink):
     def send(self, direction: Direction, index: int, output: MicrobatchOutput) -> None:
         inputs = self._coded_inputs(index)
         if direction == "forward":
-            inputs = replace(inputs, output_gradient=None)  # A neighbour can send its gradient before it is due.
+            # The claim of a forward pass has no output gradient, even if the next stage has sent it early.
+            inputs = replace(inputs, output_gradient=None)
         self._sent.append(self._sender.submit(self._publish, direction, index, inputs, output))
 
     def wait(self) -> None:
@@ -138,8 +139,8 @@ class StepLink(PipelineLink):
     def _publish(self, direction: Direction, index: int, inputs: Microbatch, output: MicrobatchOutput) -> None:
         """Encode the output of a pass, sign it, and queue its upload.
 
-        A tensor that is in the feed from before a restart is never reused. It may come from other weights, and a worker
-        must sign only what it has computed from the weights that it signs.
+        A tensor that is in the feed from before a restart is never reused. It may come from other weights than the
+        weights named in this claim, which would make the claim false.
         """
         sent = encode_output(output, self._config)
         if direction == "forward":

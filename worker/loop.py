@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 
 
 def train_lease(session: JobSession, lease_manager: LeaseManager, trainer: StageTrainer, *, policy: JobPolicy) -> None:
-    """Train in each run that a record gives to this lease, and wait between the runs, until the lease is over.
+    """Train whenever the roster includes this lease, and wait otherwise, until the lease is over.
 
     Raises:
         ConfigError, MalformedError: The job's data or checkpoint cannot be used.
@@ -76,7 +76,7 @@ def _download_corpus(session: JobSession) -> Corpus:
     """Return the job's tokenized data. Its shards, if it has any, are downloaded when a batch needs them."""
     spec = session.spec
     data = session.require_blob(spec.data.digest, "the data", max_bytes=spec.data.size)
-    # The verifiers have called `require_valid_reference` on these bytes before they accepted the job.
+    # `require_valid_reference` is skipped here, because the verifiers ran it on this data before accepting the job.
     fetch_shard = partial(session.fetch_blob, max_bytes=shard_bytes(spec.model.seq_len))
     corpus = read_corpus(spec, data, fetch_shard)
     require_true_lengths(spec, corpus)

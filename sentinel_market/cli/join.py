@@ -107,8 +107,8 @@ def _join(
         return
 
     policy = None
-    if admission is None:  # A verifier that waits is measured after its admission.
-        # A participant catches Ctrl-C. Close it before the question, so that the user can still interrupt there.
+    if admission is None:  # A verifier that is not admitted yet is measured later, once it is admitted.
+        # A running participant catches Ctrl-C, so it must be closed before the confirmation prompt.
         with running_participant(context, identity.name, options.devices) as participant:
             policy = measure_job_policy(participant, options)
     hourly_price = options.min_pay if policy is None else policy.hourly_price

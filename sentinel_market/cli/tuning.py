@@ -1,4 +1,4 @@
-"""The dialogue of a local run: it shows the plan, asks, and calls `train.tune`. `posting.py` shares its parts."""
+"""Show a local run's plan, ask for confirmation, and call `train.tune`. `posting.py` reuses the helpers here."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from sentinel_market.utils.interrupts import interruptible
 
 
 def open_terminal(context: CommandContext) -> Terminal:
-    """Return the screen. With `--json`, the standard output is kept for the result."""
+    """Return the terminal for progress output. With `--json` it uses stderr, which leaves stdout for the result."""
     return Terminal(use_stderr=context.as_json)
 
 

@@ -50,10 +50,10 @@ class StakePlan:
 
 
 def find_shortfalls(chain: ChainClient, account: str, *, money: int, hot_key: str | None = None) -> list[str]:
-    """Describe the top-ups that give the account `money` in its wallet, and both keys gas.
+    """Describe the transfers needed for the account to hold `money`, and for both of its keys to have enough gas.
 
-    A key lacks gas if it has less than half of `gas_reserve`, and the shortfall then fills the whole reserve. So a user
-    who has sent that amount is not asked again after a few transactions.
+    A key lacks gas if it has less than half of `gas_reserve`. The user is then asked to fill the whole reserve, so that
+    the request does not come back after a few transactions.
     """
     reserve = gas_reserve(chain)
     shortfalls = []
@@ -153,7 +153,7 @@ def prepare_stake(chain: ChainClient, identity: Identity, *, role: ListedRole, w
     if deposit == 0 and account.hot_key == identity.hot:
         return StakePlan(deposit=0, needs_transaction=False, risks_own_money=False)
 
-    # An operator can offer a faucet although the money is real. So only an empty account risks nothing.
+    # A network with a faucet may still use real money. So the stake counts as a gift only if the account was empty.
     owns_nothing = not chain.token.balance_of(identity.account) and not chain.gas_balance(identity.account)
     is_gift = chain.network.faucet and owns_nothing
     try:

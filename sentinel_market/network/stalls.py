@@ -1,4 +1,4 @@
-"""The clocks from which `protocol.waits` finds a stall. They go on when the chain or the coordinator stands still."""
+"""Local timers for detecting stalls (`protocol.waits`). They keep running when the chain or the coordinator halts."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class BlockClock:
         self._seen_at = now()
 
     def measure_halt(self, block_time: int) -> int:
-        """Take the newest block's timestamp. Return the seconds since that block, or 0 if the gap is normal."""
+        """Return the seconds since the newest block, whose timestamp is `block_time`, or 0 if the gap is normal."""
         if block_time != self._block_time:
             is_first_block = self._block_time == 0
             age = max(0, self._wall_time() - block_time) if is_first_block else 0

@@ -92,7 +92,7 @@ class JobPolicy:
             )
 
     def require_named_workers(self, model: ModelSection, allowed_workers: Sequence[str]) -> None:
-        """Check that no stranger can claim a slot, and so read a model that is not public from the checkpoints.
+        """Check that a job with a non-public model names its workers, because a worker can read the weights.
 
         Raises:
             ConfigError: Any worker may take the job, and the model is neither public nor served to everybody.
@@ -145,7 +145,7 @@ def require_public_model(model: ModelSection) -> None:
     if not model.is_pretrained:
         return
     published = with_config(ModelSection(name=model.name, method="full"), download_small_files(model, ["config.json"]))
-    # Both sides pass through this machine's transformers, which may have other defaults than the submitter's.
+    # Normalize both configurations with the local transformers, whose defaults may differ from the submitter's.
     if with_architecture(model, json.loads(model.architecture)).architecture != published.architecture:
         raise ConfigError(f"it gives {model.name} other settings than its config.json on the Hub has")
 

@@ -50,7 +50,7 @@ class Round:
     """The summary of a round record. `number` is 0 for the acceptance.
 
     Attributes:
-        updates: The digest of each paid replica's newest update in its last stage, which states the loss.
+        updates: For each paid replica, the digest of its last stage's newest update. That update states the loss.
     """
 
     number: int
@@ -101,7 +101,7 @@ class Leader:
 
 
 class Drop(JsonModel):
-    """A worker's drop from the job with this number.
+    """A worker's drop from a job. `job` is the job's number.
 
     Attributes:
         reason: A verifier's sentence, or "" if its vote is no longer stored.

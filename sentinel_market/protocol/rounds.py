@@ -21,12 +21,12 @@ from sentinel_market.utils.errors import MalformedError
 MAX_UNRECORDED_SECONDS: Final = 15 * 60
 """A worker stops when it has computed this long without a record that pays it, unless the job has long rounds."""
 _UNRECORDED_ROUNDS: Final = 3
-"""A worker computes a round while a verifier checks the previous round. The third round is a margin."""
+"""The unpaid rounds that a worker allows: the round being checked, the round being computed, and one as a margin."""
 _MIN_UNRECORDED_STEPS: Final = 16
 _AWAITED_AUDITS: Final = 8
 """Time limits allow for this many extra audits in a round, because the draw and the screen make their number vary."""
 _UNKNOWN_COMPUTE_MS: Final = 2**32
-"""This is slower than any time that a worker can report."""
+"""The step time assumed for a worker that has reported none. It exceeds any time that a worker can report."""
 
 
 def max_unrecorded_steps(spec: JobSpec) -> int:
@@ -66,7 +66,7 @@ def max_record_seconds(spec: JobSpec, contact_seconds: int) -> int:
 
 
 def max_pass_wait_seconds(spec: JobSpec) -> int:
-    """Return how long a verifier waits in a round for the audits of a peer, which may have begun it later."""
+    """Return how long a verifier waits in a round for the audits of a peer, which may be running behind."""
     audits = _AWAITED_AUDITS * spec.parallelism.stages * spec.rounds.audit_seconds + spec.rounds.record_seconds
     return min(spec.rounds.seconds + spec.rounds.timeout_seconds + audits, max_stall_seconds(spec) // 2)
 
@@ -174,6 +174,7 @@ def choose_replicas(spec: JobSpec, roster: Sequence[LeaseId], cursors: Sequence[
     read its share of the batches rests. Otherwise it could read past the job's data while another is held back.
     """
     steps = spec.training.steps
+    # A replica's share is `steps / len(cursors)`. The comparison is multiplied out to stay in integers.
     unfinished = [index for index in list_staffed_replicas(spec, roster) if cursors[index] * len(cursors) < steps]
     num_updates = (steps - sum(cursors)) // spec.training.local_steps
     unfinished.sort(key=cursors.__getitem__)
@@ -239,12 +240,12 @@ def build_roster(
     """Return a roster in which workers of similar speed share a pipeline, as in SWARM (arXiv 2301.11913).
 
     The fastest pipeline becomes the replica that has read the fewest batches. So a batch that was not merged is read in
-    the next round, and the cursors stay level however many replicas are staffed.
+    the next round, and the cursors stay close together even if some replicas have no workers.
 
     Args:
         cursors: The cursor of each replica in the record.
         compute_ms: The milliseconds that each worker takes for an update. Unlisted workers count as the slowest.
-        late: The workers that were awaited at the cut. They come last.
+        late: The workers whose update has missed a swarm's deadline for this round. They come last.
     """
     num_stages = spec.parallelism.stages
 
@@ -299,7 +300,7 @@ def build_record(
 
 
 def audit_rate(spec: JobSpec) -> float:
-    """Return the probability that a verifier draws an update."""
+    """Return the probability that a verifier picks a given update for a random audit."""
     if spec.audits_every_step:
         return 1.0
     round_steps = spec.parallelism.replicas * spec.training.local_steps

@@ -1,4 +1,4 @@
-"""The version of the package, which follows from those of the protocol and of the arithmetic."""
+"""The package's version, which is built from the protocol version and the numerics version."""
 
 from __future__ import annotations
 

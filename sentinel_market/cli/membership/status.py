@@ -26,7 +26,7 @@ class AccountStatus:
         time: The block's timestamp.
         wallet: The account's own ERC-20 balance, outside the contracts.
         vault: Its pay, stake and hot key in the StakeVault contract.
-        slots: The job and the number of each slot that it holds, in order. Each reserves its job's stake.
+        slots: The slots that it holds, as sorted pairs of job and slot number. Each slot reserves some of its stake.
         is_verifier: Whether it is an admitted verifier.
         gas: The native token balance, in wei, of the account and of its registered hot key.
         low_on_gas: The addresses in `gas` that can pay for only a few more transactions.

@@ -50,7 +50,7 @@ class DatabaseEngine:
             self._sqlite_connection = self._engine.connect()
             with self.begin() as connection:
                 connection.exec_driver_sql("PRAGMA journal_mode=WAL")
-                # Otherwise a power loss could undo a commit, and readers would see two messages at one position.
+                # Sync each commit. If a power loss undid a commit, a second message would reuse its feed position.
                 connection.exec_driver_sql("PRAGMA synchronous=FULL")
                 # The driver begins no transaction for DDL, so a failed migration would stay half done.
                 connection.exec_driver_sql("BEGIN IMMEDIATE")

@@ -1,7 +1,7 @@
 """The ASGI middleware that applies per-IP limits to every request, and records its metrics.
 
-Each request costs 1 against the rate limit of its address. Its traffic and a 4xx status cost more afterwards, unless
-the sender was authorized as a party of a job. `gateway.py` holds the rate limiters.
+Each request costs 1 against the rate limit of its address. After the response, its traffic and any 4xx status are
+charged as well, unless the sender was authorized as a party of a job. `gateway.py` holds the rate limiters.
 """
 
 from __future__ import annotations
@@ -98,7 +98,8 @@ class GatewayMiddleware:
         # A request goes on when its client hangs up, so the limit on connections does not bound the requests.
         if self._active_requests[client.ip] >= self._settings.max_address_connections:
             return "address_requests"
-        if self._gateway.address_limiter.acquire(client.ip, 1, now=time.monotonic()) > 0:
+        retry_seconds = self._gateway.address_limiter.acquire(client.ip, 1, now=time.monotonic())
+        if retry_seconds > 0:
             return "address_rate"
         return None
 

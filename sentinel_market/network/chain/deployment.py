@@ -36,12 +36,12 @@ class Deployment:
 
     Attributes:
         min_stake: The least stake that a job may ask for a slot.
-        min_deposit: The deposit of a claim. The contract allows a job to ask for more, but workers refuse that.
+        min_deposit: The deposit for claiming a slot. A job may ask for more, but workers then refuse the job.
         countersignatures: How many admitted verifiers must sign a report besides the reporter.
         acceptance_period: A job ends if its verifiers do not accept it within this time.
         min_hold_period: A worker cannot leave an open job for this long after its claim.
         grace_period: How long finished steps can still be paid after a job is closed.
-        slashable_period: How long a lease can still be slashed after its end. Unbonding takes as long.
+        slashable_period: How long a lease can still be slashed after its end. It is also the unbonding time.
         coordinator: The account that receives the coordinator's fee.
         coordinator_fee_bps: The fee in basis points, on top of all pay.
     """

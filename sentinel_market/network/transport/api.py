@@ -24,7 +24,7 @@ TOKEN_SECONDS: Final = 15 * 60
 MAX_WAIT_SECONDS: Final = 50.0
 """The maximum duration of a long poll."""
 KEEP_ALIVE_SECONDS: Final = 75
-"""An idle connection outlasts the minute between two renewals of a listing, which saves a TLS handshake."""
+"""How long an idle connection stays open. Listings are renewed every minute, so a renewal needs no TLS handshake."""
 MAX_SPEED_TEST_BYTES: Final = 4 << 20
 MIN_BYTES_PER_SECOND: Final = 16 * 1024
 """The minimum average throughput, below which both sides abort a transfer."""

@@ -1,6 +1,6 @@
 """The minimum fees of a job. The quote offers them, and the other parties check them.
 
-Amounts are in base units. `gas_price` is the worth of a million gas, and `storage_price` the price of a gigabyte for
+Amounts are in base units. `gas_price` is the price of a million gas, and `storage_price` the price of a gigabyte for
 a day, as in the network's manifest. All functions are pure, and need no torch.
 """
 
@@ -27,7 +27,7 @@ _SLOT_GAS: Final = 40_000
 _UNPAID_SLOT_GAS: Final = 3_000
 _VERIFIER_GAS: Final = 30_000
 _UNPAID_RECORDS: Final = 3
-"""The acceptance, the first roster and the last record may pay for no step."""
+"""The records of a job that may pay for no step: the acceptance, the first roster and the last record."""
 _SETUP_SECONDS: Final = 10
 _SETUP_BYTES_PER_SECOND: Final = 50_000_000
 _KEPT_CHECKPOINTS: Final = 3

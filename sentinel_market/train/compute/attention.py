@@ -6,8 +6,8 @@ on their own, so neither a later token nor another document changes a bit of a t
 over the queries of a tile, so its tiles have at most `MAX_TERMS` queries. The forward pass takes twice as many, to save
 calls.
 
-In shapes, N counts the key heads of all sequences, and R the queries of each: all query heads that share that key head,
-token by token. K counts the keys, and D is the width of a head.
+In shapes, N is the batch size times the key heads. R is the query tokens times the query heads that share one key head,
+ordered by token. K counts the keys, and D is the width of a head.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class CausalMask:
 
     Attributes:
         document_starts: The index of the first key of each key's document: int64, shape [B, K], on the CPU.
-        first_keys: The first key that each query sees: int64, shape [B, Q], on the CPU. It never falls along a row.
+        first_keys: The first key that each query sees: int64, shape [B, Q], on the CPU. Each row is non-decreasing.
         selected: If given, a query sees only these of its keys: bool, shape [B, Q, K], on the device.
     """
 
@@ -70,15 +70,15 @@ def attend(
         value: Like `key`.
         scaling: The factor of the scores.
         softcap: If given, a score s becomes `softcap * tanh(s / softcap)`.
-        sinks: One more score for each head, which takes probability and has no value: fp32, shape [H].
+        sinks: An extra logit for each head, which enters only the softmax's denominator: fp32, shape [H].
     """
     batch_size, num_heads, num_queries, width = query.shape
     assert width <= MAX_TERMS  # `engine.checks` refuses a model with wider heads.
     num_key_heads = key.shape[1]
     query = torch.unflatten(query, 1, (num_key_heads, -1)).transpose(2, 3) * scaling  # [B, key heads, Q, group, D]
 
-    # Some models add a large bias to all keys, which would take most of their digits. Subtracting a document's first
-    # key lowers all scores of a query by the same offset. That matters only to a cap and to a sink.
+    # Some models add a large bias to all keys, which would use up most of their precision. Subtracting a document's
+    # first key lowers all scores of a query by the same offset. That matters only to a cap and to a sink.
     anchors = key.detach().gather(2, _to_device(mask.document_starts, key)[:, None, :, None].expand_as(key))
     offsets = None
     if softcap is not None or sinks is not None:

@@ -18,7 +18,7 @@ from sentinel_market.train.config.rewards import MAX_ROW_BYTES, MAX_TOKEN_BYTES,
 SPECIAL: Final = b"\xff"
 """The prefix of a special token in a vocabulary. No text in UTF-8 has this byte."""
 WORD_START: Final = SPECIAL + b" "
-"""This replaces a token's leading space if the tokenizer drops that at the start of a text, as SentencePiece does."""
+"""The marker for a token's leading space, in tokenizers like SentencePiece that drop the first space of a text."""
 
 
 @dataclass(frozen=True)
@@ -64,7 +64,7 @@ class Texts:
         pieces: list[bytes] = []
         for piece in filter(None, self.take(indices)):
             if piece.startswith(WORD_START):
-                pieces.append(piece.removeprefix(SPECIAL if pieces else WORD_START))
+                pieces.append(piece.removeprefix(SPECIAL if pieces else WORD_START))  # The first word loses its space.
             elif piece == SPECIAL or not piece.startswith(SPECIAL):  # A lone 0xFF is an ordinary byte token.
                 pieces.append(piece)
             elif keep_special:

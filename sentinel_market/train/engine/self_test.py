@@ -190,7 +190,10 @@ def _read_result(path: Path) -> SelfTest | None:
 def _choose_implementation(
     device: str, candidates: Sequence[Implementation], path: Path, *, stopping: threading.Event | None, niceness: int
 ) -> SelfTest:
-    """Return the first candidate that passes. The outcome is stored, unless a child has failed, as on a busy GPU."""
+    """Return the first candidate that passes.
+
+    Store the outcome, unless a test process has crashed: a crash may have a temporary cause, such as a busy GPU.
+    """
     if not candidates:
         return SelfTest(None, ("the device flushes subnormal numbers to zero",))
     chosen = None
@@ -276,7 +279,7 @@ def _check_products(device: str, implementation: Implementation) -> str | None:
         exact = (codes @ codes.T).float()
         everything = torch.arange(len(codes)).repeat(_COPIES_OF_CODES)
         single = everything[: len(codes), None]
-        # Each pair selects the rows of `codes` for the two operands. Its shapes are [batch, rows].
+        # Each pair selects the rows of `codes` for the two operands. Both index tensors are [batch, rows].
         matrix_by_matrix = (everything[None], everything[None])
         vector_by_matrix = (single, single.T.expand(len(codes), -1))
         vector_by_vector = (single, single)
@@ -292,8 +295,8 @@ def _check_products(device: str, implementation: Implementation) -> str | None:
 def worst_case_codes(length: int) -> Tensor:
     """Return rows of codes at the limits of the portable class: int64, shape [n, length].
 
-    Each row's product with itself is 2^24 - 1, and with its neighbours large terms cancel. The odd codes above 256
-    do not fit bf16, and an accumulator with too few bits loses the 1s that follow the largest codes.
+    Each row has the squared norm 2^24 - 1. In the dot product of two neighbouring rows, large terms cancel. The odd
+    codes above 256 do not fit bf16, and an accumulator with too few bits loses the 1s that follow the largest codes.
     """
     free = length - _FILLING_CODES
     largest = min(_MAX_CODE, math.isqrt(_MAX_SQUARED_NORM // free))

@@ -14,7 +14,7 @@ from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.utils.errors import ConfigError
 
 EXPERTS: Final = "experts"
-"""The module that holds the stacked matrices of a layer's experts. It is also their name among the target modules."""
+"""The module that holds the stacked matrices of a layer's experts. `target_modules` uses the same name."""
 EXPERT_MATRICES: Final = ("gate_up_proj", "down_proj")
 TOKEN_ROWS: Final = "lora_tokens"
 """The parameter [n, D] of the embedding, and of the head, that replaces the rows of the n trainable tokens."""
@@ -74,7 +74,8 @@ def _list_projections(layers: nn.ModuleList) -> list[str]:
 def _add_token_rows(transformer: Any, tokens: list[int]) -> dict[str, list[int]]:
     """Add `TOKEN_ROWS` to the embedding and the head. Return the matching `trainable_token_indices` for `peft`.
 
-    The layer of `peft` copies the whole table in each pass, so `engine.tokens` computes with these rows instead.
+    The trainable-tokens layer in `peft` copies the whole embedding table in each pass. So `engine.tokens` uses these
+    rows instead.
     """
     embedding = transformer.get_input_embeddings()
     head = transformer.get_output_embeddings()

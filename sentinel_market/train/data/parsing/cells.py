@@ -21,7 +21,7 @@ LOSS_FLAGS: Final = {
     **dict.fromkeys(("loss_mask", "train", "training", "trainable", "label"), True),
     "masked": False,
 }
-"""The keys that mask a row, a message or a part from the loss, each with the value that keeps it unmasked."""
+"""The keys that can exclude a row, a message or a part from the loss. Each maps to the value that means "train"."""
 REASONING_KEYS: Final = ("reasoning_content", "reasoning", "thinking", "thought")
 MEDIA_KEYS: Final = ("image", "images", "image_url", "video", "videos", "audio", "audios", "pixel_values")
 
@@ -145,7 +145,7 @@ def by_lower_name(row: dict[str, Any]) -> dict[str, str]:
 
 
 def list_columns(row: dict[str, Any]) -> str:
-    """Return the first names of a row's columns, for an error message."""
+    """Return the names of a row's first 20 columns, for an error message."""
     return ", ".join(column[:40] for column in list(row)[:20])
 
 

@@ -30,24 +30,24 @@ def with_own_cells(parsed: RewardRow, row: Row, layout: Layout, *, stored: Row) 
 
     Args:
         parsed: The result of `chat_as_row`.
-        row: The row that was parsed, with the cells of the templates.
+        row: The row that was parsed, including the cells that templates such as `--completion` have added.
         stored: The row as the dataset stores it, without the ignored columns.
     """
-    main = {meaning: column for column, meaning in layout.items()}
+    column_by_field = {meaning: column for column, meaning in layout.items()}
     prompt = parsed.prompt
-    if "prompt" in main:
-        cell = row[main["prompt"]]
+    if "prompt" in column_by_field:
+        cell = row[column_by_field["prompt"]]
         messages = as_message_list(cell)
         if messages is None:
             prompt = str(prompt[-1]["content"] if isinstance(prompt, list) and prompt else cell)
         elif all(isinstance(message, dict) and {"role", "content"} <= message.keys() for message in messages):
             prompt = as_json({"prompt": messages}).get("prompt", prompt)
-    # An answer that has no column of its own gets the usual name.
-    answer = {} if "completion" in main else parsed.columns
+    # An answer that has no column of its own is passed as the column `completion`.
+    answer = {} if "completion" in column_by_field else parsed.columns
     if "--completion" in row:
         answer = {"completion": row["--completion"]}
     columns = dict(stored)
-    if main.get("prompt") == "prompt":
+    if column_by_field.get("prompt") == "prompt":
         columns.pop("prompt", None)  # The function gets this column as `prompts`.
     return replace(parsed, prompt=prompt, columns=answer | columns)
 

@@ -1,4 +1,4 @@
-"""The first lines of a result's chat template, which set the system message, the arguments and the date of training.
+"""A header for a trained model's chat template. It sets the system message, arguments and date that training used.
 
 This header makes any program that runs the template format prompts as training did. Each line names the variable that
 it sets, so that a later run can replace the line.
@@ -34,7 +34,7 @@ def without_lines(template: str, names: Collection[str]) -> str:
 def with_header(template: str, chats: Sequence[Document]) -> str:
     """Return a template whose defaults are the system message and the arguments that over half of the chats have.
 
-    The lines of an earlier run stay, unless these chats have their own value.
+    A header line that an earlier run has written is kept, unless these chats give its variable a new value.
     """
     statements = {}
     system = _majority([chat.system for chat in chats])
@@ -53,6 +53,7 @@ def with_header(template: str, chats: Sequence[Document]) -> str:
         is_fixed = name in _SERVER_ARGUMENTS and len(set(values)) <= 1
         value = _majority(values)
         if value or (is_fixed and name not in inherited):
+            # In Jinja, `unset` is an unknown name, so assigning it makes the variable undefined.
             statements[name] = _set_variable(name, value or "unset", is_fixed=is_fixed)
     if reads_variable(template, "strftime_now") and "strftime_now" not in inherited:
         statements["strftime_now"] = FIXED_DATE
@@ -65,7 +66,8 @@ def with_argument(template: str, name: str, value: Any) -> str:
 
 
 def _set_variable(name: str, literal: str, *, is_fixed: bool) -> str:
-    test = "false" if is_fixed else "defined"  # A caller can always turn thinking off.
+    # A fixed value overrides the caller's value unless that is `false`, so a caller can still turn thinking off.
+    test = "false" if is_fixed else "defined"
     return f"{{% if {name} is not {test} %}}{{% set {name} = {literal} %}}{{% endif %}}"
 
 

@@ -23,7 +23,7 @@ from sentinel_market.train.engine.objectives.losses import (
 from sentinel_market.utils.errors import MalformedError
 
 _TIE_NATS = 1e-6
-"""The loss of a tie is ln 2, up to the rounding of fp32."""
+"""A pair counts as a tie if its loss is this close to ln 2. The tolerance covers rounding in fp32."""
 
 
 class Dpo(TrainingObjective):
