@@ -149,7 +149,7 @@ class StepChecker:
 
         must_audit = set(must_audit)
         for claim in (*step.tensors, *step.updates):
-            if (self._folder / claim.signed.digest).exists():  # Its audit has begun before, and has not passed.
+            if (self._folder / claim.signed.digest).exists():  # An earlier audit of this claim began but never passed.
                 must_audit.add(claim.signed.message.worker)
         triggers = {}
         for update in step.updates:
@@ -240,7 +240,7 @@ class StepChecker:
         return self._make_fault(first_false, Trigger.FOLLOW_UP, "a later stage could not go on")
 
     def get_screen_log(self, replica: int, cursors: range) -> ScreenLog:
-        """Return the screen's metrics of these steps of a replica, as far as they are still logged."""
+        """Return the screen's metrics of these steps of a replica. Steps that are no longer logged are skipped."""
         return {cursor: entry for cursor, entry in self._screen_logs[replica].items() if cursor in cursors}
 
     def is_drawn(self, message: StepMessage) -> bool:

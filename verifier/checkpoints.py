@@ -119,11 +119,11 @@ class CheckpointManager:
         return digest
 
     def read_blobs(self, checkpoint: str) -> Iterator[bytes]:
-        """Yield the blobs of a checkpoint with its manifest last, as far as they are on the disk."""
+        """Yield the blobs of a checkpoint with its manifest last. Blobs that are not on the disk are skipped."""
         return self._read(self._list_files(checkpoint))
 
     def read_updates(self, manifest: bytes) -> Iterator[bytes]:
-        """Yield the merged updates that a manifest names, as far as they are on the disk."""
+        """Yield the merged updates that a manifest names. Updates that are not on the disk are skipped."""
         return self._read(CheckpointManifest.from_bytes(manifest).updates)
 
     def load(self, snapshot: JobSnapshot) -> Iterator[Checkpoint]:

@@ -116,7 +116,7 @@ class StepSource:
 
 
 class StepCollector:
-    """One step, as far as it has arrived. Each step claim is built from the verifier's own weights and batch.
+    """The received parts of one step. Each step claim is built from the verifier's own weights and batch.
 
     Args:
         weights: The trained weights of each stage before this step.

@@ -1,7 +1,8 @@
-"""The cut, with which a swarm's round ends without its stragglers.
+"""The *cut* is a swarm's deadline for updates. It lets a round end without its stragglers.
 
-Each verifier posts a cut when the round has lasted `rounds.seconds`. Only the messages that precede the threshold's cut
-in the feed count. All verifiers read the feed in the same order, so they merge the same replicas whatever their clocks.
+Each verifier posts a cut message when the round has lasted `rounds.seconds`. Once a threshold of verifiers has posted,
+later messages in the feed do not count. All verifiers read the feed in the same order, so they merge the same replicas
+even if their clocks differ.
 """
 
 from __future__ import annotations

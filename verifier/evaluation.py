@@ -90,7 +90,7 @@ class HeldOutEvaluator:
         return None if best is None else best.checkpoint
 
     def list_candidates(self) -> list[str | None]:
-        """Return the checkpoints that may end as the best one."""
+        """Return the checkpoints that may still turn out to be the best."""
         return [self.best, *(pending.checkpoint for pending in self._pending)]
 
     def schedule(self, snapshot: JobSnapshot, weights: Sequence[Tensor]) -> None:
@@ -135,7 +135,7 @@ class HeldOutEvaluator:
             session.publish(message, label="held-out losses")
 
     def _score_part(self, pending: _PendingEvaluation) -> HeldOutLossMessage | None:
-        """Score the next part, and return the loss if it was the last one."""
+        """Score the next part, and return the loss once all parts are scored."""
         spec, corpus = self._session.spec, self._context.corpus
         config, size = training_config(spec), evaluation_part_size(spec)
         start = len(pending.measurements) * size

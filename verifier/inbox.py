@@ -1,4 +1,4 @@
-"""Download the blobs of a swarm's replica to the disk, as far as their messages precede the cut.
+"""Download the blobs of a swarm's replica to the disk. Messages after the cut (`verifier.cuts`) are ignored.
 
 The blobs are decoded only for a check, an audit or the merge. So a verifier holds the tensors of one replica at a time,
 however many replicas there are.
@@ -74,7 +74,7 @@ class Inbox(StepSource):
             CoordinatorUnavailableError: The coordinator does not answer.
         """
         found = {expected: StepSource.find(self, expected) for expected in self.missing}
-        # The cut is read afterwards, so it is known if it precedes any of those messages.
+        # Look up the cut after the messages. In the other order, a cut that arrives in between would be missed.
         cut_rank = self._find_cut_rank()
         posted = {expected: signed for expected, signed in found.items() if signed and self._rank(signed) < cut_rank}
         if posted:

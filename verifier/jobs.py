@@ -380,7 +380,8 @@ class JobTable:
             for job_id, entry in entries.items():
                 status = entry.status
                 sent_status, renew_at = sent.get(job_id, (None, 0.0))
-                if entry.task == "verify" or (status == sent_status and self._clock.now() < renew_at):
+                is_up_to_date = status == sent_status and self._clock.now() < renew_at
+                if entry.task == "verify" or is_up_to_date:
                     continue
                 is_final = send_status(self._participant, job_id, "verifier", *status) and status[0] == "refused"
                 sent[job_id] = status, float("inf") if is_final else self._clock.now() + interval

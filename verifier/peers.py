@@ -1,6 +1,6 @@
 """The passes and findings of a job's other verifiers. None of them is trusted.
 
-Each verifier audits other steps, so a majority could pay for a step that only the last one refutes. A verifier
+Verifiers audit different steps, so a majority could pay for a false step that only one of them finds. A verifier
 therefore publishes a *pass* when its audits of a round are over, and votes only once it has the passes of the others.
 A finding proves nothing. It accuses a step that this verifier then audits itself.
 """
@@ -26,7 +26,7 @@ M = TypeVar("M", PassMessage, FindingMessage)
 
 
 class Peers:
-    """One verifier's experience with the others in one job.
+    """Tracks which of a job's other verifiers are awaited, and whose findings have proved false.
 
     Attributes:
         awaited: The accounts whose passes were missing in the last call of `exchange_passes`.

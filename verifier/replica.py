@@ -130,7 +130,7 @@ class ReplicaTracker(ABC):
 
     @property
     def awaited_worker(self) -> LeaseId | None:
-        """The worker that holds up the next step: it has all its inputs, and its output has not arrived. Or None."""
+        """The worker, if any, that holds up the next step: it has all its inputs, but its output has not arrived."""
         stage = self._source.choose_awaited(self._missing) if self.is_open else None
         return None if stage is None else self.members[stage]
 
@@ -249,7 +249,7 @@ class ReplicaTracker(ABC):
 
     @property
     def _step(self) -> StepCollector:
-        """The next step, as far as it is decoded."""
+        """The collector of the next step, which may still be incomplete."""
         if self._collector is None:
             self._collector = self._make_collector(self._newest_updates)
         return self._collector

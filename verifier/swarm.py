@@ -61,7 +61,7 @@ class SwarmRound(Round["SwarmTracker"]):
             if self._check_steps() or not self._passes_agreement_audits():
                 return True
 
-        # 4. Wait for the other verifiers' audits, because each of them has drawn other updates.
+        # 4. Wait for the other verifiers' audits, because each of them audits different updates.
         if not self._exchange_passes(ends):
             return False
 

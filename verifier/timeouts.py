@@ -44,9 +44,9 @@ def find_deadline(
     """Return the earliest deadline of an awaited worker.
 
     Args:
-        status: The newest status of its key, if there is one.
+        status: The worker's newest status, if there is one.
         waited: The seconds for which its next message has been awaited.
-        delay: The seconds for which the worker has been awaited in total, less `step_seconds` for each accepted step.
+        delay: The worker's total awaited seconds, minus `JobSpec.update_seconds` for each accepted update.
         has_left: Whether any member of its replica has left, or the job is closed.
     """
     until_too_slow = rounds.step_seconds + max(rounds.timeout_seconds, contact_seconds) - delay

@@ -170,7 +170,8 @@ def find_standstill(job: Job, plan: RoundPlan, own: Lease, statuses: Sequence[Se
     counts = workers_by_stage(job)
     stages, num_complete = len(counts), min(counts)
     stage = own.id.slot % stages
-    # A worker is spare if its stage has more workers than there are complete replicas, and it is in none of those.
+    # A worker is spare if its stage has more workers than there are complete replicas, and the worker is not part of a
+    # complete replica.
     if counts[stage] == num_complete:
         is_spare = False
     elif replica is not None:
@@ -194,7 +195,7 @@ def find_standstill(job: Job, plan: RoundPlan, own: Lease, statuses: Sequence[Se
 def should_switch(own: Standstill, other: Opening, *, max_wait_seconds: int, has_left_before: bool) -> bool:
     """Return whether a worker that cannot train leaves its slot for another job.
 
-    Jobs are ordered by the workers that they lack, and then by their number. Of two workers that could each complete
+    Jobs are ordered by how many workers they lack, and then by their number. Of two workers that could each complete
     the other's replica, only the one in the later job moves, so they do not swap places.
 
     Args:

@@ -48,7 +48,7 @@ class LeaseManager:
         presence: It must stay open for as long as the slot is held.
         availability: The worker leaves when its owner pauses it, or its working hours end.
         abandoning: When this is set, the worker gives up at once, whatever that costs.
-        find_other_work: Returns the number of a job for which to leave this one, or None.
+        find_other_work: Returns the number of another job to switch to, or None.
 
     Attributes:
         reason: The reason for leaving, or None while the worker stays.

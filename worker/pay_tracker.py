@@ -166,7 +166,7 @@ class PayTracker:
             steps_in_time = int(max_unrecorded_seconds(self._spec) * self._settled_steps / self._settled_seconds)
             limit = min(limit, 1 + steps_in_time)
         unpaid = self._settled_steps - self._paid_steps
-        # A swarm's cuts discard honest updates for as long as it runs, so no fixed limit would do.
+        # An honest update can miss a swarm's deadline in any round, so the allowance grows with the paid steps.
         missed = self._paid_steps * self._spec.rules.missed_percent // 100
         # Tolerate `limit` unpaid steps, and one more for every two paid steps, up to twice the limit.
         if unpaid - missed > limit + min(limit, self._paid_steps // 2):

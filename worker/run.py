@@ -110,7 +110,7 @@ class TrainingRun:
             self._session.wait()
 
     def read_batch(self) -> Batch:
-        """Return the current step's batch. It follows from the job and the cursor, so verifiers build the same."""
+        """Return the current step's batch. Verifiers derive the same batch from the job and the cursor."""
         corpus = replace(self._corpus, read_shard=self._await_shard)
         return train_batch(self._session.spec, corpus, self._replica.replica, self.cursor)
 

@@ -339,7 +339,7 @@ class Worker:
                 mismatch = self._work_and_leave(lease_manager, presence)
         finally:
             self._heartbeat.set_busy(False)
-        # After a stop, the record that pays the last steps is still to come. So those do not count as unpaid.
+        # After a stop, the record that pays the last steps is still to come. So those steps do not count as unpaid.
         is_stopped = isinstance(lease_manager.reason, StoppedError)
         with suppress(RecoverableError):
             self._explain_once(job, lease, mismatch, num_steps=0 if is_stopped else lease_manager.num_steps)

@@ -117,7 +117,7 @@ def main() -> NoReturn:
 def main_under_torchrun(role: str) -> NoReturn:
     """Run `sentinel run ROLE` once, with a device for each process that torchrun has started.
 
-    The program starts its own ranks for each job, because torchrun would end the program when a job crashes one.
+    The program starts its own ranks for each job, because torchrun would end the program when a rank crashes.
     """
     if os.environ.get("RANK", "0") != "0":
         sys.exit(0)

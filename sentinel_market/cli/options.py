@@ -55,7 +55,7 @@ class TrainCommand(click.Command):
     """Whether the command continues a run, and so has no flags for the options that cannot change."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse a command line. The market's flags are slow to import, so they are loaded only if it may use them."""
+        """Parse a command line. The market's flags are slow to import, so they are loaded only if a flag is unknown."""
         known = {name for flag in (*self.params, *self._trainer_flags) for name in flag.opts}
         ctx.meta["is_trainer_only"] = all(word.partition("=")[0] in known for word in args if word.startswith("-"))
         return super().parse_args(ctx, args)

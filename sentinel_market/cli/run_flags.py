@@ -19,7 +19,7 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 
 _PATH: Final = click.Path(path_type=Path)
 _NOT_REPEATED: Final = ("steps", "epochs", "verifiers")
-"""A resumed run trains the remaining steps, and may have to replace its verifiers."""
+"""The options left out of a resume command. A resumed run trains the remaining steps, and may need new verifiers."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -117,7 +117,7 @@ async def _handle_error(_: Request, error: Exception) -> Response:
         return PlainTextResponse(f"the parameter `{problem['loc'][-1]}` is not valid: {problem['msg']}", 422)
     if isinstance(error, StorageLimitError):
         return PlainTextResponse(str(error), 413)
-    if isinstance(error, ChainUnavailableError):  # Its text may name the RPC endpoint, whose URL can hold a secret.
+    if isinstance(error, ChainUnavailableError):  # The error may name the RPC endpoint, whose URL can hold a secret.
         return PlainTextResponse("the coordinator cannot read the chain", 503)
     log.error("The storage has failed: %s", getattr(error, "orig", error))
     return PlainTextResponse("the coordinator's storage has failed", 507)

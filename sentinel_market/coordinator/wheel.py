@@ -2,7 +2,7 @@
 
 A checkout, an installation and the Docker image hold the same files, so they give the same bytes, without a build
 backend or a network. The folder `project` links to pyproject.toml and the license, so that the package has them.
-The format is that of PEP 427.
+The format follows PEP 427.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Wheel:
 
 @cache
 def build_wheel(root: Path = _ROOT) -> Wheel:
-    """Return the wheel of the packages in a folder, by default of those that run. Raises ConfigError or OSError."""
+    """Return the wheel of the packages in a folder, by default of the running code. Raises ConfigError or OSError."""
     settings = tomllib.loads((root / _PROJECT_FOLDER / "project.toml").read_text(encoding="utf-8"))
     files = _read_sources(root, settings["tool"]["setuptools"]["package-data"]["sentinel_market"])
     # pip would drop the leading zeros of a label that has only digits.

@@ -34,7 +34,7 @@ if TYPE_CHECKING:  # Downloading evidence needs no torch.
 
 
 def pull_evidence(chain: ChainClient, coordinator: CoordinatorClient, report: Report, folder: Path) -> None:
-    """Download a report's evidence into a folder. Evidence that is malformed is written as far as it can be read.
+    """Download a report's evidence into a folder. If it is malformed, the readable parts are still written.
 
     Raises:
         RecoverableError: A part is missing or too large, or a server does not answer.

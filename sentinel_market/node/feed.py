@@ -2,7 +2,7 @@
 
 `Feed.poll` downloads new messages, and the other methods look them up in memory. A step is identified by its cursor and
 its *run*, an unbroken series of steps by the same workers. If a worker signs two messages about the same part of a
-step, the first message counts. Once it has reported that a step diverged, its later messages about it are ignored.
+step, the first message counts. After a worker reports a step as diverged, its later messages on that step are ignored.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ class Feed:
 
     def announce_block(self, block: int) -> None:
         """Tell the coordinator that a verifier has changed the job in this block, so that it wakes all parties."""
-        with suppress(CoordinatorUnavailableError):  # Its next poll of the chain finds the block anyway.
+        with suppress(CoordinatorUnavailableError):  # The coordinator's next poll finds the block anyway.
             self._coordinator.read_feed(self._job_id, after=self._position, changed_block=block)
 
     def find_step_message(

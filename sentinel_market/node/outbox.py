@@ -54,7 +54,7 @@ def store_blob(directory: Path, blob: bytes) -> str:
             partial.write_bytes(blob)
             partial.replace(directory / digest)
         finally:
-            partial.unlink(missing_ok=True)  # It would keep a full disk full.
+            partial.unlink(missing_ok=True)  # Free the space, because the disk may be full.
     return digest
 
 
@@ -175,7 +175,7 @@ class Outbox:
                 self._lock.notify_all()
 
     def yield_uplink(self, *, only_to_urgent: bool = False) -> None:
-        """Wait a few seconds at most while an upload is on its way. Call it between the chunks of a less urgent one."""
+        """Wait up to a few seconds while an upload is running. A less urgent transfer calls this between its chunks."""
 
         def is_free() -> bool:
             return not any(upload.is_active and (upload.is_urgent or not only_to_urgent) for upload in self._uploads)

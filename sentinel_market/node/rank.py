@@ -47,7 +47,7 @@ from sentinel_market.utils.logs import start_logging
 from sentinel_market.utils.memory import free_memory, reuse_freed_memory
 
 Role = Literal["worker", "verifier"]
-"""A worker trains one stage, and a verifier audits all, one at a time."""
+"""A worker trains one stage, and a verifier audits all stages, one at a time."""
 
 # The state of this child.
 _device = "cpu"

@@ -105,7 +105,10 @@ class JobSession:
         return self._chain_is_current and self.feed.is_current
 
     def follow(self, topic: str) -> None:
-        """Read the messages of a topic so far, and from now on only those. Raises CoordinatorUnavailableError."""
+        """Read the messages of a topic so far, and ignore other topics from now on.
+
+        Raises CoordinatorUnavailableError.
+        """
         if topic == self.feed.topic:
             self.feed.poll()
         else:
@@ -232,7 +235,7 @@ class JobSession:
         is_quiet = self.is_connected and not has_news
         self._quiet_polls += 1
         # A verifier (which has no topic) reads the whole job now and then. Workers are many, so they mostly read only
-        # the chain's time. The more slots a job has, the larger it is, and the less often they read it.
+        # the chain's time. A job with more slots costs more to read, so workers read it less often.
         max_quiet_polls = _QUIET_POLLS if self.feed.topic is None else max(3 * _QUIET_POLLS, len(job.slots))
         if is_quiet and self._quiet_polls < max_quiet_polls:
             if self._quiet_polls % _QUIET_POLLS:

@@ -16,7 +16,7 @@ MAX_AUDIT_SECONDS: Final = 3600
 MAX_RECORD_SECONDS: Final = 3600
 """The longest time that a swarm may plan for the download, the merge and the record of a round's updates."""
 MAX_ROUND_SECONDS: Final = 1800
-"""A worker that leaves must finish its round, and one that stays is paid only afterwards. So a round is bounded."""
+"""The longest round. It bounds how long a leaving worker must stay, and how long any worker waits for its pay."""
 STOP_SECONDS: Final = MAX_ROUND_SECONDS + 600
 """A worker that is stopped spends at most this long on finishing its round, after the network's minimum hold."""
 REPLAY_SHARE: Final = 1 / 8

@@ -68,7 +68,7 @@ class Machine(Hardware):
     def _drop_class_without_speed(
         cls, classes: tuple[ComputeClass, ...], info: ValidationInfo
     ) -> tuple[ComputeClass, ...]:
-        """Ignore a portable class that has no speed, because every estimate divides by that."""
+        """Ignore a portable class that has no speed, because every estimate divides by the speed."""
         has_speed = info.data.get("portable_flops", 0) >= MIN_RATE
         return tuple(item for item in classes if has_speed or item.kind != "portable")
 

@@ -340,7 +340,7 @@ class HeldOutLossMessage(_JobMessage):
 
 
 def find_agreed_points(reports: Iterable[tuple[str, HeldOutLossMessage]], threshold: int) -> list[HeldOutPoint]:
-    """Return the evaluations that at least `threshold` verifiers have reported alike, in the order of their steps.
+    """Return the evaluations that at least `threshold` verifiers agree on, in the order of their steps.
 
     Honest verifiers of one compute class measure the same bits. Each report has the account of its verifier.
     """

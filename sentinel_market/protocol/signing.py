@@ -87,8 +87,8 @@ def recover(digest: bytes, signature: bytes) -> str:
     """Return the checksummed address that signed a digest. It is cached, because a message is checked several times.
 
     Raises:
-        MalformedError: The signature is not canonical. Otherwise anybody could turn a signature into a second valid
-            one, and replay the message as a new one.
+        MalformedError: The signature is not canonical. Without this check, anybody could derive a second valid
+            signature, and replay the message as if it were new.
     """
     if len(signature) != 65:
         raise MalformedError(f"a signature has 65 bytes, got {len(signature)}")

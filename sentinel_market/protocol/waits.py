@@ -32,7 +32,7 @@ _SLOW_STEP_FACTOR: Final = 3
 
 
 class Wait(NamedTuple):
-    """A job's status line, which is None while it trains and after its end, and whether it is stalled."""
+    """A job's status line, and whether the job is stalled. The line is None during training and after the end."""
 
     text: str | None = None
     is_stalled: bool = False
@@ -271,7 +271,7 @@ def _describe_unready(unready: Sequence[SeenStatus]) -> str:
 def _describe_awaited(
     job: Job, awaited: Awaited, statuses: Sequence[SeenStatus], contact_seconds: int, step_seconds: float
 ) -> str | None:
-    """Return a line about a worker that a verifier waits for, or None if the wait is that of a normal step."""
+    """Return a line about a worker that a verifier waits for, or None if a normal step takes this long."""
     slot = awaited.worker.slot
     lease = job.slots[slot].newest if slot < len(job.slots) else None
     if lease is None or lease.id != awaited.worker:

@@ -1,4 +1,4 @@
-"""The options of a job on a network: those of the trainer, and those of the market."""
+"""The options of a job on a network: the trainer's options and the market's options."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ Amount = Annotated[
     Field(pattern=r"^[0-9]{1,39}(\.[0-9]{1,39})?$", description="an amount such as 12.5"),
     BeforeValidator(_format_number),
 ]
-"""A decimal string in the network's currency. A number is converted to one."""
+"""A decimal string in the network's currency. A number is converted to a string."""
 _Addresses = Annotated[
     Sequence[Annotated[str, Field(pattern=r"^0x[0-9a-fA-F]{40}$")]],
     Field(description="a list of addresses, each of 0x and 40 hex digits"),

@@ -1,4 +1,4 @@
-"""The submitter's copies of the jobs that it has posted, from which it uploads them again if they get lost."""
+"""Local copies of the submitter's posted jobs, so that they can be uploaded again if the coordinator loses them."""
 
 from __future__ import annotations
 

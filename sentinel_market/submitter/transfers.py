@@ -59,7 +59,7 @@ def upload_with_retries(
 
 
 class ShardUpload:
-    """Uploads the shards of an accepted job while it trains, in the order in which it reads them.
+    """Uploads the shards of an accepted job during training, in the order in which the job needs them.
 
     Args:
         data: The file of the job's corpus.

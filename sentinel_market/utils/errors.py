@@ -64,7 +64,7 @@ class InsufficientMemoryError(ConfigError):
 
 
 class RewardError(ConfigError):
-    """A reward function has failed. The message names its file, its line and the row, as far as they are known."""
+    """A reward function has failed. The message names its file, its line and the row, where known."""
 
 
 class SpecError(UserError):
@@ -133,7 +133,7 @@ class FatalError(SentinelError):
 
 
 class DivergedError(FatalError):
-    """Training gave NaN or Inf. With the same settings it would do so again."""
+    """Training gave NaN or Inf. With the same settings it would diverge again."""
 
 
 class ProtocolMismatchError(FatalError):

@@ -134,7 +134,7 @@ def lock_file(
         refusal: Builds the error for a lock that is taken, from the holder's process id. Without it, the call waits.
         stopping: Cancels the wait with StoppedError when set.
     """
-    from filelock import FileLock, Timeout  # It would slow down `sentinel --help`.
+    from filelock import FileLock, Timeout  # A top-level import would slow down `sentinel --help`.
 
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     lock = FileLock(path, mode=0o600, thread_local=False, preserve_lock_file=True)

@@ -107,7 +107,8 @@ class ForkedServer(ForkServer):
 
 def _serve(requests: Connection) -> None:
     """Serve requests until the owner is gone, and then exit. Only children return, at the end of their function."""
-    # A service manager sends SIGTERM to all processes at once, and the owner needs the server to stop the others.
+    # A service manager sends SIGTERM to all processes at once. The server must survive it, because the owner stops the
+    # children through the server.
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
     wakeup, alarm = socket.socketpair()
     alarm.setblocking(False)

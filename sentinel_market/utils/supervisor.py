@@ -151,7 +151,7 @@ class Supervisor:
 
 def _exec(program: Program, _connection: socket.socket) -> None:
     program.enter()
-    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores it, and the command would inherit that.
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # The command must not inherit Python's SIG_IGN.
     os.execvp(program.command[0], list(program.command))
 
 

@@ -1,8 +1,8 @@
-"""The screen's metric for swarms: how well an update agrees with the other replicas' from the same weights.
+"""The screen's metric for swarms: how well an update agrees with the other updates from the same weights.
 
-The *agreement* of an update is the median of its cosines with the others, so a minority cannot lower an honest one's.
-It falls as the model learns, so an update is compared with the median agreement of its own round. The lower fence lies
-a multiple of the recent interquartile range below that. Like any flag of `screen`, this one only causes an audit.
+The *agreement* of an update is the median of its cosines with the other updates, so a minority cannot lower it.
+Agreement falls as the model learns, so an update is compared with the median agreement of its own round. The lower
+fence lies a multiple of the recent interquartile range below that median. As in `screen`, a flag only causes an audit.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from sentinel_market.verification.screen import adapt_fence, sample_blocks
 FALSE_ALARMS_PER_ROUND: Final = 0.05
 """The target rate for this metric. All other metrics share the same rate, so one round in ten has a false alarm."""
 _MIN_REPLICAS: Final = 3
-"""Two updates agree equally well with each other."""
+"""The fewest updates among which an outlier can be found. With two, both have the same agreement."""
 _MAX_BLOCKS: Final = 256
 _WINDOW_SIZE: Final = 256
 _WARMUP_VALUES: Final = 8
@@ -37,7 +37,7 @@ def sample_direction(update: QuantizedGradient, offset: int) -> Tensor:
 
 
 def measure_shortfalls(directions: Mapping[int, Tensor]) -> dict[int, float]:
-    """Return how far each replica's agreement is below the median one. A zero update agrees with no other."""
+    """Return how far each replica's agreement is below the median. A zero update agrees with no other."""
     if len(directions) < _MIN_REPLICAS:
         return {}
     rows = torch.stack(list(directions.values()))

@@ -46,8 +46,8 @@ def collect_cases(messages: Iterable[Signed[Message]], slashes: Iterable[Slash],
     """Return the cases in a job's feed and on the chain, oldest first.
 
     A report or a countersignature that the message's own key has not signed is ignored. Whether that key may act for
-    the account is not checked here. Several verifiers can report the same lease, and once one of them has led
-    to a slash, the others are left out unless they were refused.
+    the account is not checked here. Several verifiers can report the same lease, and once one report has led
+    to a slash, the other reports are left out unless they were refused.
     """
     reports: dict[str, tuple[Report, str | None]] = {}
     rulings: dict[str, dict[str, RulingMessage]] = defaultdict(dict)

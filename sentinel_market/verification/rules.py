@@ -180,7 +180,8 @@ def require_valid_batch(model: Stage, batch: Batch, config: TrainingConfig) -> N
 
 def _require_valid_local_steps(model: Stage, steps: LocalSteps, config: TrainingConfig) -> None:
     num_steps = steps.tokens.numel() // (config.batch_size * model.section.seq_len)
-    if not (1 <= num_steps <= config.local_steps and 0 <= steps.position <= config.steps * config.replicas):
+    is_in_schedule = 0 <= steps.position <= config.steps * config.replicas
+    if not (1 <= num_steps <= config.local_steps and is_in_schedule):
         raise MalformedError(f"an update has 1 to {config.local_steps} local steps, within the job's schedule")
     shape = num_steps * config.batch_size, model.section.seq_len
     require_tensor(steps.tokens, "the tokens", shape, dtype=torch.int32)

@@ -147,7 +147,7 @@ def screen_step(
         baselines: Start with an empty mapping. The replicas of a job may share it.
         updates: The update of each stage, in the order of the stages.
         offset: Only every n-th row of a large tensor is read, starting at row `offset % n`. A verifier draws a large
-            number in secret. It must keep that number as long as the baselines, which are averages of those rows.
+            number in secret. The number must not change, because the baselines average the rows that it selects.
         decode: Returns the values of an output from its kind, its microbatch and its codes, if those are not floats.
     """
     flags = []
@@ -239,7 +239,7 @@ def _tensors_in_causal_order(
             scores = update.completions.scores.nan_to_num().clamp(-1e6, 1e6)  # Their squares must stay finite.
             yield TensorStream(stage, "rewards"), None, scores.mean(dim=1)
             yield TensorStream(stage, "lengths"), None, update.completions.lengths()
-        # Equal rewards give a gradient of zero, which `rules` checks. It would spoil the thresholds.
+        # Skip the zero gradient that equal rewards give in GRPO. It would spoil the thresholds, and `rules` checks it.
         if update.gradient is not None and (update.completions is None or not update.gradient.is_zero()):
             yield TensorStream(stage, "gradient"), None, sample_blocks(update.gradient, offset)
 

@@ -27,7 +27,7 @@ _INHERITED: Final = re.compile(
 )
 """The environment variables that are copied to the service, with the values that they have at the installation."""
 _INHERITED_BY_NETWORK: Final = re.compile(r"AWS_\w+|PG\w+|PATH")
-"""A network also needs the keys of its storage, and may find Anvil on the PATH."""
+"""The extra variables that a network's service inherits: its storage credentials, and the PATH to find Anvil."""
 _EXIT_SECONDS: Final = 180
 """The time for the last uploads and the last transaction of a program that has given up its round."""
 _UNIT: Final = """\

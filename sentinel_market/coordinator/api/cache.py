@@ -87,5 +87,5 @@ def _build_response(build: Callable[[], object]) -> Response:
         return Response(to_json(build()), media_type="application/json")
     except HTTPException as error:
         return PlainTextResponse(error.detail, error.status_code)
-    except ChainUnavailableError:  # Its text may name the RPC endpoint, whose URL can hold a secret.
+    except ChainUnavailableError:  # The error may name the RPC endpoint, whose URL can hold a secret.
         return PlainTextResponse("the coordinator cannot read the chain", 503)

@@ -1,7 +1,7 @@
 """FastAPI dependencies and parameter types that the routes share.
 
-Every dependency is a coroutine, because FastAPI would send a plain function to a thread for each request. Resolving one
-still costs CPU time, so those that authorize a sender call the getters themselves.
+Every dependency is a coroutine, because FastAPI would send a plain function to a thread for each request. Each
+dependency still costs CPU time, so the authorization dependencies call the getters directly.
 """
 
 from __future__ import annotations

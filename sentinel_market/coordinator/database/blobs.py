@@ -96,7 +96,7 @@ class BlobRepository:
         return bool(self._engine.fetch(_SELECT_UPLOAD, {"job": job_id, "digest": digest, "party": party.address}))
 
     def list_digests(self, job_id: str, *, stored_before: int | None = None) -> list[str]:
-        """Return the digests of a job's blobs, or of those that were uploaded before a time of the chain."""
+        """Return the digests of a job's blobs, optionally only the blobs uploaded before a block time."""
         query = select(BLOBS.c.digest).where(BLOBS.c.job == job_id)
         if stored_before is not None:
             query = query.where(BLOBS.c.stored_at < stored_before)

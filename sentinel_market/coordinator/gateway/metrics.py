@@ -24,7 +24,7 @@ class PrometheusMetrics:
         self.faucet_payouts_left = Gauge(
             "sentinel_faucet_payouts_left", "New members that the faucet's gas can fund today.", registry=registry
         )
-        self.faucet_payouts_left.set(math.nan)  # It stays so without a faucet.
+        self.faucet_payouts_left.set(math.nan)  # Without a faucet, the gauge stays NaN.
         self.refusals = Counter(
             "sentinel_refusals", "Connections and requests that a limit has ended.", ["reason"], registry=registry
         )

@@ -18,14 +18,14 @@ from pydantic import BaseModel, Field
 from sentinel_market.network.chain.transactor import MAX_TRANSACTION_GAS
 
 MAX_TRANSACTION_BYTES: Final = 128 * 1024
-"""Ethereum's nodes take no larger transaction."""
+"""The size of the largest transaction that Ethereum's nodes accept."""
 MAX_REQUEST_BYTES: Final = 2 * MAX_TRANSACTION_BYTES + 1024
 MAX_LOG_BLOCKS: Final = 100
 
 UNKNOWN_METHOD: Final = -32601
 INVALID_PARAMETERS: Final = -32602
 REVERTED: Final = 3
-"""A forbidden call gets the code of a revert, because clients do not try those again."""
+"""The JSON-RPC error code of a revert. A forbidden call gets it too, because clients do not retry a revert."""
 
 _FAUCET_SELECTOR: Final = function_signature_to_4byte_selector("faucet(address,uint256)")
 _MAX_LIST_LENGTH: Final = 4

@@ -89,7 +89,7 @@ class History:
     def list_running(self) -> list[tuple[Job, JobSpec | None]]:
         """Return each job that was claimed and has not ended, with its spec."""
         is_claimed = exists().where(INDEX_EVENTS.c.job == INDEX_JOBS.c.job, INDEX_EVENTS.c.kind == "claimed")
-        is_running = INDEX_JOBS.c.stale_at >= 0  # It is NULL once the job has ended.
+        is_running = INDEX_JOBS.c.stale_at >= 0  # `stale_at` is NULL once the job has ended.
         query = (
             select(INDEX_JOBS.c.state, JOBS.c.file)
             .outerjoin_from(INDEX_JOBS, JOBS, JOBS.c.job == INDEX_JOBS.c.job)
@@ -123,7 +123,7 @@ class History:
             return read_rounds(connection, job_id, limit)
 
     def sample_rounds(self, job_id: str, *, limit: int) -> list[Round]:
-        """Return up to `limit` evenly spaced rounds of a job, with the newest one."""
+        """Return up to `limit` evenly spaced rounds of a job, always including the newest."""
         ids = self._engine.fetch_column(select(INDEX_EVENTS.c.id).filter_by(job=job_id, kind="round"))
         sampled = sorted(ids, reverse=True)[:: len(ids) // limit + 1]
         query = select(INDEX_EVENTS.c.details).where(INDEX_EVENTS.c.id.in_(sampled)).order_by(INDEX_EVENTS.c.id.desc())

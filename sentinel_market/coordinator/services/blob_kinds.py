@@ -34,13 +34,13 @@ def may_be_shard(prefix: bytes) -> bool:
 
 
 def is_microbatch(prefix: bytes) -> bool:
-    """Return whether a blob's header is that of a microbatch's outputs."""
+    """Return whether a blob's header describes a microbatch's outputs."""
     names = _read_tensor_names(prefix)
     return bool(names) and names <= _MICROBATCH_TENSORS
 
 
 def is_update(prefix: bytes) -> bool:
-    """Return whether a blob's header is that of a worker's update."""
+    """Return whether a blob's header describes a worker's update."""
     names = {name for name in _read_tensor_names(prefix) if not name.startswith(("losses.", "completions."))}
     return bool(names) and names <= _GRADIENT_TENSORS
 
@@ -94,7 +94,7 @@ def list_shards(coordinator: Coordinator, job: Job, spec: JobSpec) -> set[str]:
 
 
 def expand_indexes(coordinator: Coordinator, job_id: str, indexes: Iterable[str]) -> set[str]:
-    """Return the digests of checkpoint manifests or evidence indexes, with those of the blobs that they name."""
+    """Return the digests of checkpoint manifests or evidence indexes, and of all blobs that they name."""
     digests = set()
     for index in indexes:
         digests.add(index)

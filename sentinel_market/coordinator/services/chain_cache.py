@@ -57,7 +57,7 @@ class _CacheEntry:
 
 @dataclass
 class _CachePartition:
-    """An LRU cache with its own threads. Accounts have a separate one, so invented accounts never slow a job down."""
+    """An LRU cache with its own threads. Accounts have a separate cache, so fake accounts never slow a job down."""
 
     threads: ThreadPoolExecutor
     entries: LRUCache[Hashable, _CacheEntry] = field(default_factory=lambda: LRUCache(_MAX_ENTRIES))

@@ -134,7 +134,7 @@ def _add_checkpoints(coordinator: Coordinator, job: Job, paid: PaidBlobs, checkp
 
 
 def _list_paid_updates(coordinator: Coordinator, job: Job, record: RoundRecord) -> list[str]:
-    """Return the blobs of the updates that a record pays, as far as they are stored.
+    """Return the blobs of the updates that a record pays. Updates that are not stored are skipped.
 
     In a swarm that is one update of each worker, however many steps it has. Its `previous` leads to nothing paid.
     """

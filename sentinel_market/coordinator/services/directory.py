@@ -145,7 +145,10 @@ class DirectoryService:
 
 
 def select_listed(job_ids: list[str], *, turn: int) -> list[str]:
-    """Return at most MAX_OPEN_JOBS of these jobs, oldest first. The newest fill half, and the others take turns."""
+    """Return at most MAX_OPEN_JOBS of these jobs, oldest first.
+
+    If there are too many, the newest jobs fill half of the list, and the older jobs rotate through the other half.
+    """
     if len(job_ids) <= MAX_OPEN_JOBS:
         return job_ids
     half = MAX_OPEN_JOBS // 2

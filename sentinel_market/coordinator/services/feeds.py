@@ -46,7 +46,7 @@ class _FeedHead:
     Attributes:
         feed_id: Its id, or None until a page has been read from the database.
         end: The position of its newest message. A shared database may be ahead for a moment.
-        events: Long polls wait for the event of their topic. It is dropped with the last of them.
+        events: For each topic, the event on which its long polls wait. An event is removed when its last poll ends.
     """
 
     feed_id: str | None = None
@@ -108,9 +108,10 @@ class FeedService:
     async def _may_name_blob(self, job_id: str, digest: str, author: Party) -> bool:
         if await self._blobs.get_size(job_id, digest) is None:
             return False
-        if author.role is Role.VERIFIER:  # It may download every blob anyway.
+        if author.role is Role.VERIFIER:  # A verifier may download every blob anyway.
             return True
-        # Otherwise a worker could sign its predecessor's unpaid updates again, be paid, and so have them released.
+        # The author must have uploaded the blob. Otherwise a worker could sign its predecessor's unpaid updates as its
+        # own, and the pay would unlock their download.
         return await asyncio.to_thread(self._database.blobs.has_uploaded, job_id, digest, author)
 
     def note_message(self, message: NewMessage) -> None:

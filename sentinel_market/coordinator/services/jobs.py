@@ -186,7 +186,7 @@ class JobService:
         )
 
     async def put_file(self, access: JobAccess, data: bytes) -> None:
-        """Store the file that a job's terms name. An invalid file is stored too, so that all parties can see that.
+        """Store the file that a job's terms name. An invalid file is stored too, so that all parties can reject it.
 
         Raises:
             HTTPException: The terms name another file (422), or their storage fee does not pay for its plan (402).
@@ -203,7 +203,7 @@ class JobService:
                 excess = find_storage_excess(spec, len(job.terms.verifiers), self._settings.caps)
                 if excess:
                     raise StorageLimitError("; ".join(excess))
-                # Some blobs arrive before the file. Refuse it if they exceed the plan that its fee pays for.
+                # Some blobs arrive before the file. Refuse the file if they exceed the storage that the job pays for.
                 max_bytes = plan_storage(spec).submitter.size
         await asyncio.to_thread(self._database.jobs.put_file, job.id, data, max_submitter_bytes=max_bytes)
         access.state.set_file(data, job.terms)

@@ -6,10 +6,10 @@
   it are deleted. A merged update counts as a part of the checkpoint to which it leads. The best checkpoint stays.
 - If the job pays for `keep_history`, neither rule deletes an update or a checkpoint.
 - The blobs of a job that ends without being accepted are deleted at once, and the rest of it after a day.
-- Other updates and checkpoints, and evidence, are deleted a day after the job's end, but not while they can slash.
+- Other updates and checkpoints, and evidence, are deleted a day after the job's end, unless a slash may need them.
 - The data and the starting checkpoint are deleted after 7 days.
 - The last and the best checkpoint, the feed and the statuses are deleted after 30 days. If the last checkpoint has
-  never arrived, the updates that lead to it stay as long.
+  never arrived, the updates that lead to it are kept for those 30 days.
 
 All times are block times. Coordinators that share storage all run this task. A deletion may safely happen twice, so
 they need no leader. Only `evict_former_worker` deletes to make space.

@@ -1,6 +1,6 @@
 """Watch the chain for all jobs at once, so that their parties need not read each job in every block.
 
-The result is only a hint. A party reads the job itself when the hint changes, and now and then without one.
+The result is only a hint. A party reads the job itself when the hint changes, and also periodically.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 _ALL_JOBS: Final = ""
 _TIME_JUMP_SECONDS: Final = 60
-"""After such a gap between two blocks, any job may have passed a deadline."""
+"""If two blocks are this far apart, any job may have passed a deadline between them."""
 
 
 class ChainWatcher:

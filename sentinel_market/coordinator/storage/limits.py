@@ -114,7 +114,7 @@ def compute_storage_limits(
         num_shares = count_worker_shares(terms.stages * terms.replicas)
         share = _cap(plan.worker, half, num_shares)
         limit = share * num_slots
-        # Messages cannot be deleted to make room, so the plan does not bound those of all workers together.
+        # Messages cannot be deleted to make room, so only the operator's cap limits the messages of all workers.
         role_limit = Usage(share.size * num_shares, half.messages)
     elif role is Role.VERIFIER:
         limit = _cap(plan.verifier + plan.takeover * num_takeovers, half, 1 + len(terms.verifiers))

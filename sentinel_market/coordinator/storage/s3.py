@@ -137,7 +137,7 @@ class S3BlobStore(BlobStore):
 
 
 class _SpooledWriter(BlobWriter):
-    """Spools a blob to memory or a temporary file, and uploads it on commit. `keep` caches a small one."""
+    """Spools a blob to memory or a temporary file, and uploads it on commit. `keep` caches a small blob."""
 
     def __init__(
         self, client: Any, location: dict[str, Any], directory: Path, *, keep: Callable[[bytes], None]
@@ -183,7 +183,7 @@ class _ObjectReader:
 
 @contextlib.contextmanager
 def _as_os_error() -> Iterator[None]:
-    """Turn the errors of boto3 into OSError, and those for an absent object into FileNotFoundError."""
+    """Turn the errors of boto3 into OSError, or into FileNotFoundError if the object is absent."""
     try:
         yield
     except _S3_ERRORS as error:

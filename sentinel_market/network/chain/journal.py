@@ -26,7 +26,7 @@ State = Literal["prepared", "mined", "reverted", "dropped"]
 """A `prepared` transaction is signed and has no receipt yet. A `dropped` one was refused, or lost its nonce."""
 
 KEPT_TRANSACTIONS: Final = 1000
-"""Older finished transactions are deleted. No reorganization reaches that far back."""
+"""The number of finished transactions that the journal keeps. No reorganization reaches that far back."""
 _MEMORY: Final = Path(":memory:")
 _SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS tx (

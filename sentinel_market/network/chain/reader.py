@@ -56,7 +56,8 @@ class ChainReader:
     def resolve_block(self, block: int | None) -> int:
         """Return `block`, or the number of the newest block for None.
 
-        Reads name their block, so that a lagging node refuses them. For "latest", it would return stale state.
+        Each read names a block number, which a lagging node refuses. Given "latest", that node would return stale
+        state.
         """
         return self.block_number() if block is None else block
 

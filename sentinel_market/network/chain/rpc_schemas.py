@@ -32,7 +32,7 @@ class Log(TypedDict):
 
 
 Logs = Annotated[list[Log], FailFast()]
-"""Without FailFast, a hostile list would make pydantic collect millions of errors."""
+"""A list of logs. Without FailFast, a hostile list would make pydantic collect millions of errors."""
 
 
 class BlockHeader(TypedDict):

@@ -66,7 +66,10 @@ def require_submitter(job: Job, identity: Identity) -> None:
 
 
 def close_and_refund(sender: ChainClient, job: Job) -> Job:
-    """Close a job, collect its refund if it is over then, and return its new state. `sender` signs as the submitter."""
+    """Close a job, and return its new state.
+
+    If closing ends the job, the refund is collected too. `sender` signs as the submitter.
+    """
     if not job.is_closed:
         sender.market.close_job(job.id)
         job = sender.market.get_job(job.id)

@@ -40,7 +40,7 @@ GAS_MARGIN_PERCENT: Final = 130
 GAS_EXTRA: Final = 60_000
 """A constant amount of gas on top of the margin."""
 MAX_TRANSACTION_GAS: Final = 2**24
-"""Ethereum refuses a higher limit (EIP-7825), so the margin stops here."""
+"""The highest gas limit that Ethereum accepts (EIP-7825). The safety margin never raises a limit above it."""
 RECEIPT_TIMEOUT_SECONDS: Final = 60.0
 RESEND_SECONDS: Final = 5.0
 _MIN_TRANSACTION_GAS: Final = 21_000
@@ -134,7 +134,7 @@ class Transactor:
                 this method returns or, with a plan, until the plan is acknowledged.
 
         Raises:
-            TransactionRejectedError: The contract refuses the call. If the simulation shows that, it costs no gas.
+            TransactionRejectedError: The contract refuses the call. A refusal in the simulation costs no gas.
             ChainUnavailableError: The node fails, or the transaction is not mined in time. The call may be repeated.
                 It then waits for the transaction that is pending.
         """

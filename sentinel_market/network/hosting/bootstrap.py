@@ -36,7 +36,7 @@ _DEPLOYMENT_GAS: Final = 18_000_000
 _ACCOUNT_GAS: Final = 1_000_000
 """The gas for an account's own few transactions, such as the registration of its hot key."""
 _HOT_KEY_GAS: Final = 20_000_000
-"""A verifier's gas pays for about a hundred round records."""
+"""The gas that a verifier's hot key starts with. It pays for about a hundred round records."""
 
 
 def list_own_verifiers(options: ShareOptions) -> tuple[str, ...]:

@@ -1,6 +1,6 @@
 """Tie the network of `sentinel network up` to a home directory, which runs one network at a time.
 
-While it runs, the home's network file points to it, so other commands use it.
+While the network runs, the home's network file points to it, so other commands use this network.
 """
 
 from __future__ import annotations

@@ -48,7 +48,7 @@ _TEST_TOKEN_DEFAULTS: Final = {"min_stake": "0.1", "grace_minutes": 20, "slashab
 
 
 class ShareOptions(BaseModel):
-    """The options of `sentinel network up`, under their own names. The defaults are those for real money.
+    """The options of `sentinel network up`, under their own names. The defaults assume real money.
 
     Attributes:
         rpc: The endpoints of the chain. Without any, the network has a test chain of its own.
@@ -181,7 +181,7 @@ def _choose_defaults(given: dict[str, Any]) -> dict[str, Any]:
     defaults = dict(_TEST_TOKEN_DEFAULTS) if is_test_money else {}
     if "rpc" not in given:
         defaults["confirmations"] = 0  # The network's own test chain never reorganizes.
-        defaults["faucet_cap"] = "10000"  # Its coin is free.
+        defaults["faucet_cap"] = "10000"  # A test chain's coin is free.
     return defaults
 
 

@@ -107,7 +107,7 @@ class Anvil:
         self._log_file = log_file
         self._provider = FallbackProvider([self.node_url], timeout=_TIMEOUT_SECONDS, pauses=())
         self._http = HttpClient(self.node_url, timeout=_TIMEOUT_SECONDS)
-        self._lock = threading.RLock()  # It keeps requests from seeing a change that is not saved yet.
+        self._lock = threading.RLock()  # No request may see a change before it is saved.
         self._child: ServerProcess | None = None
         self._save_failure = ""  # The message of the last save, if that has failed.
         self._loaded_height = 0  # The block number at the end of the last `start`.
@@ -225,7 +225,7 @@ class Anvil:
             raise ChainUnavailableError(f"cannot dump the test chain's state ({error!r})") from None
 
     def _post(self, request: bytes) -> bytes:
-        """Return the node's answer as it is. The provider would parse it, and limit its size."""
+        """Return the node's raw answer. This bypasses the provider, which would parse it and limit its size."""
         headers = {"Content-Type": "application/json"}
         try:
             return self._http.send("POST", "/", headers=headers, body=request, max_bytes=sys.maxsize).body or b""

@@ -52,7 +52,7 @@ class ServerProcess:
         return "\n".join(read_tail(self.log_file, lines))
 
     def stop(self) -> None:
-        """End it and its group, and wait until it is gone."""
+        """End the process and its process group, and wait until the process is gone."""
         self._is_stopped = True
         self._supervisor.close()
 

@@ -26,7 +26,7 @@ class Release:
     """A wheel of this package.
 
     Attributes:
-        version: `0.PROTOCOL.NUMERICS`. All programs of a network must have the same.
+        version: `0.PROTOCOL.NUMERICS`. All programs of a network must have the same version.
         build: A digest of the source files. pip skips a wheel whose version is installed, so a fix must change this.
         sha256: The digest of the wheel, in hex.
     """

@@ -36,7 +36,7 @@ CUT_MARGIN: Final = 1.5
 UNLIMITED_LINK: Final = {"uplink": MAX_RATE, "max_downlink": None, "round_trip_ms": 0}
 """The fields of a `Machine` whose transfers take no time."""
 MIN_STEP_SECONDS: Final = 0.1
-"""However small the model is, each step has to be signed, sent and recorded."""
+"""The shortest time of a step. However small the model is, each step has to be signed, sent and recorded."""
 
 
 def memory_plans(spec: TrainSpec, machine: Machine, role: ListedRole) -> tuple[MemoryPlan, ...]:
@@ -137,7 +137,8 @@ def is_fast_enough(spec: JobSpec, machine: Machine) -> bool:
 def find_missed_round(workload: JobWorkload, spec: JobSpec, *, grace_period: int) -> Obstacle | None:
     """Return an obstacle if the workload's worker could miss a swarm's cuts, or the last record of a closed job.
 
-    Two missed cuts burn an unpaid deposit. A closed job waits for updates during half of the grace period.
+    An unpaid worker that misses two cuts (round deadlines) loses its deposit. A closed job waits for updates during
+    half of the grace period.
     """
     if not spec.is_swarm:
         return None

@@ -27,7 +27,10 @@ _MERGE_VECTORS: Final = 10
 
 @lru_cache(maxsize=256)  # Each estimate of a job's time needs the plans, to tell whether a machine streams.
 def list_memory_plans(spec: TrainSpec, *, on_gpu: bool, is_verifier: bool) -> tuple[MemoryPlan, ...]:
-    """Return the ways to hold a job, the fastest first. A verifier holds all stages, and a worker or a judge one."""
+    """Return the ways to hold a job, the fastest first.
+
+    A verifier holds all stages, while a worker or a judge holds only one stage.
+    """
     if is_verifier:
         state = _swarm_verifier_state(spec) if spec.is_swarm else pipeline_state(spec)
         return list_pipeline_plans(spec, state, on_gpu=on_gpu)
@@ -40,7 +43,7 @@ def _swarm_verifier_state(spec: TrainSpec) -> PipelineState:
     """Return the state for checking one replica. The checkpoints and the other replicas' tensors are on the disk."""
     sizes = vector_sizes(spec)
     vectors = _SWARM_VERIFIER_VECTORS * sum(sizes) + decoded_update_bytes(spec) + _MERGE_VECTORS * max(sizes)
-    # It keeps the boundary tensors of one step, while an audit computes one stage's tensors again.
+    # The verifier keeps the boundary tensors of one step, while an audit computes one stage's tensors again.
     boundaries = (len(sizes) + 1) * step_boundary_bytes(spec)
     # The GPU has the weights of all stages, and two gradients of the audited stage.
     return PipelineState(vectors + boundaries, sum(sizes) + 2 * max(sizes))

@@ -26,15 +26,15 @@ _ROUND_TRIPS_PER_RECORD: Final = 10
 _PARALLEL_DOWNLOADS: Final = 4
 # These times of a swarm are measured on one CPU thread.
 _FOLLOW_SECONDS_PER_PARAMETER: Final = 3.5e-8
-"""A worker decodes the merged update, takes the optimizer step, and digests its state."""
+"""A worker's time to decode the merged update, take the optimizer step, and digest its state."""
 _STATE_SECONDS_PER_PARAMETER: Final = 7.5e-8
-"""A verifier also reads the state from its disk, quantizes the mean, and writes and reloads the new state."""
+"""A verifier's time, which includes reading the state, quantizing the mean, and saving and reloading the new state."""
 _GRADIENT_SECONDS_PER_PARAMETER: Final = 1.2e-8
-"""A verifier decodes, screens and adds each gradient."""
+"""A verifier's time to decode, screen and add one gradient."""
 _CHANGE_SECONDS_PER_PARAMETER: Final = 2.1e-8
 """The update of local steps takes longer, because the verifier also computes its norm."""
 _SPOOL_SECONDS_PER_BYTE: Final = 3e-9
-"""Each blob is written, read, and digested several times."""
+"""The time to spool a blob, which is written, read, and digested several times."""
 
 
 class SwarmWorkload(JobWorkload):
@@ -100,7 +100,7 @@ class SwarmWorkload(JobWorkload):
         return self.record_seconds(training.batch_size, training.bits) + auditing + self.held_out_seconds(spec)
 
     def max_checkpoint_seconds(self, spec: JobSpec) -> float:
-        # The last round and the upload of its checkpoint may together take as long as the workers wait.
+        # The last round and the upload of its checkpoint must together fit within the workers' stall timeout.
         return max_stall_seconds(spec) - self.round_checking_seconds(spec)
 
     def working_seconds(self, spec: JobSpec) -> float:

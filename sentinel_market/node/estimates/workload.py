@@ -37,7 +37,7 @@ _FLAGGED_SHARE: Final = 0.03
 _BRIEF_SECONDS: Final = 30
 """A vote may wait this long for a part of an evaluation, however short the steps are."""
 _ROUND_TRIPS_PER_HOP: Final = 3
-"""A tensor is uploaded, announced and downloaded."""
+"""The round trips to pass a tensor on: its upload, its announcement and its download."""
 
 
 @dataclass(frozen=True, kw_only=True)

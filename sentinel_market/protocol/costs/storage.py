@@ -37,7 +37,7 @@ PLANNED_DROPS: Final = 4
 _MESSAGES_PER_ROUND: Final = 16
 """A verifier's passes, votes, cut, findings, reports and held-out losses in one round."""
 _SWARM_WINDOW: Final = 2
-"""A swarm's worker has the blobs of its current round, and of a round whose record awaits confirmation."""
+"""The rounds of blobs that a swarm's worker stores: the current round, and a round whose record is unconfirmed."""
 _VERIFIER_MESSAGE_BYTES: Final = 8192
 """A verifier's messages have at most this mean size. The allowance also covers its manifests."""
 _VOTE_SLOT_BYTES: Final = 512
@@ -120,7 +120,7 @@ def _plan_slot(spec: JobSpec, num_updates: int) -> Usage:
     """Return the storage of a slot that is paid for this many updates."""
     window = _SWARM_WINDOW if spec.is_swarm else max_unrecorded_steps(spec) + 1
     lost = PLANNED_DROPS * window
-    sent = 2 * num_updates + lost  # A swarm's worker may miss every other cut.
+    sent = 2 * num_updates + lost  # A swarm's worker may be late in every second round.
     if spec.is_swarm:
         # Each record releases the updates of its round, and the verifiers restore lost checkpoints.
         kept_bytes = (sent if spec.rounds.keep_history else 2 * window) * _update_bytes(spec)
@@ -143,7 +143,7 @@ def _count_kept_steps(spec: JobSpec) -> int:
     if spec.rounds.keep_history:
         return spec.training.steps
     # Verifiers stop voting when their uploads are two intervals behind. By then one more round may be recorded, and
-    # the coordinator deletes only when the next record is confirmed. The workers are a window ahead of that.
+    # the coordinator deletes only when the next record is confirmed. The workers may be another `window` steps ahead.
     window = max_unrecorded_steps(spec)
     round_steps = max_round_steps(spec) * spec.parallelism.replicas
     return min(spec.training.steps, 2 * spec.rounds.checkpoint_steps + 3 * round_steps + window)
@@ -169,7 +169,7 @@ def verifier_disk_bytes(spec: JobSpec) -> int:
     if not spec.is_swarm:
         return 0
     stage_bytes = spec.parallelism.replicas * round_bytes(spec) + _step_evidence_bytes(spec)
-    # It has the recorded, the next, the evaluated and the best checkpoint, and a fifth that it uploads.
+    # There are five checkpoints: the recorded, the next, the evaluated, the best, and the one being uploaded.
     return spec.parallelism.stages * stage_bytes + 5 * checkpoint_bytes(spec) + 2 * _merged_bytes(spec)
 
 
@@ -290,7 +290,7 @@ def _sent_tensor_bytes(spec: JobSpec) -> int:
 def _step_evidence_bytes(spec: JobSpec) -> int:
     """Return an upper bound on the evidence of one update, with the tensors that its stage has sent and received."""
     training = spec.training
-    # It has the weights and the gradient in fp32. A reference model may add an adapter.
+    # The evidence has the weights and the gradient in fp32. A reference model may add an adapter.
     num_vectors = 3 if OBJECTIVES[training.objective].uses_reference_model else 2
     vectors = _tensor_bytes(spec, stages=spec.parallelism.stages, bits=32 * num_vectors)
     rows = training.batch_size * (training.local_steps * _TOKEN_BYTES * spec.model.seq_len + MIN_BLOB_BYTES)

@@ -33,7 +33,10 @@ _TIMEOUT_SECONDS: Final = 120
 _CHECKPOINT_SHARE: Final = 1 / 20
 """The share of the time in which a verifier uploads checkpoints, besides the last and the best checkpoint."""
 _MIN_CHECKPOINT_ROUNDS: Final = 3
-"""Each upload lets the coordinator delete older blobs, which a submitter may still be downloading."""
+"""The fewest rounds between two checkpoint uploads.
+
+Each upload lets the coordinator delete older blobs, which a submitter may still be downloading.
+"""
 _MAX_CATCH_UP_SECONDS: Final = 3000
 NEGLIGIBLE_SECONDS: Final = 600
 """Neither audits nor synchronous steps are given up to shorten a job that takes less than this."""

@@ -20,7 +20,7 @@ _MIN_ROUNDS: Final = 10
 _USUAL_ROUND_SECONDS: Final = 300
 """A round of this length is worth much more than the gas of its record."""
 _MIN_ROUND_STEPS: Final = 8
-"""Each round has an audit, so with fewer steps a verifier would repeat much of the training."""
+"""The fewest steps of a usual round. Each round has an audit, so shorter rounds would replay much of the training."""
 _SLOW_VERIFIER_FACTOR: Final = 2
 
 

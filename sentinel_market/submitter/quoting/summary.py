@@ -20,7 +20,7 @@ from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.text import format_duration
 
 _EFFICIENT_SHARE: Final = 0.5
-"""If the workers compute for less of the time, the quote names their longest wait."""
+"""If the workers compute for less than this share of the time, the quote names their longest wait."""
 
 
 def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: int) -> dict[str, list[str]]:

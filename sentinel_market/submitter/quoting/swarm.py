@@ -69,7 +69,8 @@ def _draft_spec(request: JobRequest, compute_class: ComputeClass, workload: JobW
     def can_send(batch_size: int, bits: GradientBits) -> bool:
         return workload.pace_seconds(batch_size, bits) <= (1 + OVERHEAD_SHARE) * workload.pace_seconds(batch_size, 2)
 
-    # A synchronous step grows to outweigh its transfers and its record. Local steps share those waits already.
+    # Without local steps, enlarge the step until computing outweighs the waits for transfers and for the record.
+    # With local steps, those waits are already spread over several steps.
     waiting = workload.pace_seconds(1, request.options.bits or 8) - workload.compute_seconds(1)
     min_step_seconds = _COMPUTE_PER_WAIT * waiting if workload.local_steps == 1 else 0.0
     training = plan_job_training(request, workload, min_step_seconds=min_step_seconds, can_send=can_send)
@@ -105,6 +106,7 @@ def _draft_choices(
         except SpecError:
             return
         job = add_rounds(fitted, spec, request.options)
+        # Stop once more local steps leave too few rounds, miss a round's deadline, or take too long to judge.
         if local_steps > 1 and (
             spec.training.steps < _MIN_ROUNDS * workload.parallelism.replicas * local_steps
             or find_missed_round(fitted, job, grace_period=rules.grace_period)

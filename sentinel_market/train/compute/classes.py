@@ -7,7 +7,7 @@ probe misses what shows only in some models, such as the number of threads.
 The portable class's id hashes the versions and the known digests, so it depends on no device. A device belongs to
 the class if it reproduces those digests (see `engine.self_test`).
 
-For GPUs this rests on the documentation of cuBLAS and of PyTorch's deterministic mode. It has never run on one.
+For GPUs this rests on the documentation of cuBLAS and of PyTorch's deterministic mode. No GPU has run this code.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def apply_settings(threads: int = 0) -> None:
     """Make this process deterministic. Its environment must come from `utils.startup.with_deterministic_settings`.
 
     Args:
-        threads: The number of intra-op threads. With 0 it stays as it is.
+        threads: The number of intra-op threads. 0 keeps the current number.
     """
     torch.set_num_threads(threads or torch.get_num_threads())
     torch.set_deterministic_debug_mode("error")  # This is `use_deterministic_algorithms`, without importing inductor.

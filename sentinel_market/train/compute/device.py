@@ -72,7 +72,7 @@ class Backend(ABC):
         """Return the bytes that this process can still use on a GPU, or None for the CPU."""
 
     def select(self, device: str) -> None:  # noqa: B027
-        """Make a device the current one of this process, if torch has such a notion for it."""
+        """Make a device this process's current device, if its torch backend has a current device."""
 
     def has_tensor_cores(self, device: str) -> bool:
         """Return whether the self-test should try fp16 products with fp32 accumulation."""

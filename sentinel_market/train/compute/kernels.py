@@ -4,7 +4,7 @@ They rest on two facts. A single `+`, `-`, `*` or `/` is rounded in the same way
 become a fused multiply-add. And a sum whose terms lie on a common grid is exact in fp64, so its order does not matter.
 No float is converted to an integer, because the result for NaN depends on the processor.
 
-The signatures are those of the aten operators that `portable` replaces with them. An Inf in a sum gives NaN. Matrix
+Each kernel has the signature of the aten operator that it replaces in `portable`. An Inf in a sum gives NaN. Matrix
 products are in `products`.
 """
 
@@ -379,7 +379,7 @@ def layer_norm_backward(
     _bias: Tensor | None,
     is_needed: Sequence[bool],
 ) -> tuple[Tensor | None, Tensor | None, Tensor | None]:
-    """Return the gradients of the input, the weight and the bias of `layer_norm`, as far as they are needed."""
+    """Return the gradients of the input, the weight and the bias of `layer_norm`, where they are needed."""
     dims = range(-len(shape), 0)
     gradient = gradient.contiguous()
     normalized = (x.contiguous() - center).mul_(inverse_std)

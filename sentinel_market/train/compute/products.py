@@ -5,7 +5,7 @@ of at most 2^11 whose L2 norm is below 2^12. By the Cauchy-Schwarz inequality, e
 then an integer below 2^24, which fp32 holds exactly. So neither the order of the sum nor fused multiply-adds, tiling or
 threads can change a bit. The codes also fit into fp16, so a GPU can use its tensor cores.
 
-A NaN or an Inf makes its scale NaN, and with it every result that depends on it.
+A NaN or an Inf makes its scale NaN, so every result that uses this scale is NaN too.
 """
 
 from __future__ import annotations

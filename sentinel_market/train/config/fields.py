@@ -1,4 +1,4 @@
-"""Declare an option once, and derive its validation, its flag, its help and its reference entry from that.
+"""Declare an option once, and derive its validation, flag, help and reference entry from the declaration.
 
 An option is a dataclass field whose default is `option(...)`. Its annotation gives its type and its range:
 

@@ -55,7 +55,7 @@ BLOCK_TOKENS: Final = 1 << 25
 """A block of rows ends after this many tokens."""
 _MIN_ROW_TOKENS: Final = 64
 """A row counts as at least this many tokens, because its Python objects take more memory than its tokens."""
-# A sample of plain text has no prompt of its own, so at most this many first tokens serve as one.
+# A sample of plain text has no prompt of its own, so its first tokens, up to this many, are the prompt.
 _TEXT_PROMPT_LEN: Final = 16
 _MAX_SAMPLES: Final = 1000
 

@@ -2,8 +2,8 @@
 
 `data.prepare` calls `split_held_out` if the data has no held-out part of its own, and `remove_overlap` if it has one.
 Both work on *groups*: the tokenized examples of one row, or one piece of a long text. A chat's group has one
-*fingerprint* for each answer, which is a hash of the conversation up to there. Any other group has a single one. So the
-last fingerprint identifies a group, and the earlier ones show which shorter chats it continues.
+*fingerprint* for each answer, which is a hash of the conversation up to that answer. Any other group has a single
+fingerprint. So the last fingerprint identifies a group, and the earlier ones show which shorter chats it continues.
 """
 
 from __future__ import annotations

@@ -67,7 +67,7 @@ def _make_causal_mask(
 
 
 def _make_native_mask(**arguments: Any) -> CausalMask | Tensor | None:
-    """Build the mask of native attention. Generation pads its rows instead of packing them, so it gets sdpa's mask."""
+    """Build the mask of native attention. Generation pads its rows instead of packing them, so it uses sdpa's mask."""
     if arguments["attention_mask"] is not None or arguments["q_length"] != arguments["kv_length"]:
         return sdpa_mask(**arguments)
     return _make_causal_mask(**arguments)

@@ -171,5 +171,7 @@ def _require_rows(tokens: Tensor, name: str, shape: tuple[int, int], model: Mode
     if tokens.min() < PADDING or tokens.max() >= model.vocab_size:
         raise MalformedError(f"a token of {name} is outside the vocabulary of {model.vocab_size}")
     is_padding = tokens == PADDING
-    if is_padding[:, 0].any() or (is_padding[:, :-1] & ~is_padding[:, 1:]).any():
+    has_empty_row = is_padding[:, 0].any()
+    has_token_after_padding = (is_padding[:, :-1] & ~is_padding[:, 1:]).any()
+    if has_empty_row or has_token_after_padding:
         raise MalformedError(f"one of {name} is empty or has a gap")

@@ -45,7 +45,7 @@ class Contribution:
     def for_batch(cls, batch: Batch, load: Callable[[], QuantizedGradient], config: TrainingConfig) -> Contribution:
         """Return the contribution of a batch's update. Its weight and its limit follow from the batch alone.
 
-        A gradient is weighted by its targets, so that the mean is the gradient of all batches as one.
+        A gradient is weighted by its number of targets, so the mean is the gradient of the combined batch.
         """
         steps = batch.local_steps
         if steps is not None:

@@ -305,7 +305,7 @@ class StageModel(nn.Module, Stage):
 
 
 def _run_checkpointed(forward: Callable[..., Tensor], *args: Any, **kwargs: Any) -> Tensor:
-    """Run a layer, and keep only its input for the backward pass, if there will be one."""
+    """Run a layer. If a backward pass will follow, keep only the layer's input for it."""
     if not torch.is_grad_enabled():
         return forward(*args, **kwargs)
     output: Tensor = checkpoint(_run_layer, forward, *args, use_reentrant=False, **kwargs)

@@ -1,8 +1,8 @@
 """Deterministic generation with a KV cache, as a function of the weights, the prompts and a seed.
 
 All completions of a step are one batch, whose shapes follow from the spec and the sampled tokens alone. The random
-numbers come from BLAKE3, and a token is drawn with exact sums. So every machine of a compute class samples the same.
-`completions` defines the shapes.
+numbers come from BLAKE3, and a token is drawn with exact sums. So all machines of a compute class sample the same
+tokens. `completions` defines the shapes.
 """
 
 from __future__ import annotations
@@ -121,7 +121,8 @@ class _Decoder:
         tokens = pad_rows([prompt[::-1] for prompt in prompts]).flip(1).long().to(self._model.device)
         mask = (tokens != PADDING).long()
         # A pass reads no more tokens than a microbatch has, so it needs less memory than training.
-        # It reads at least two of each prompt, because recurrent layers never take a single token for padding.
+        # It reads at least two tokens of each prompt, because recurrent layers do not mask padding in a one-token
+        # input.
         width = max(2, self._config.microbatch_size * self._model.section.seq_len // len(prompts))
         for start in range(0, tokens.shape[1], width):
             self._mask = mask[:, : start + width]

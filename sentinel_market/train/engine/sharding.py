@@ -50,7 +50,7 @@ class _ShardingStyle(NamedTuple):
     is_local: bool
 
 
-# The names are those of `base_model_tp_plan` in the configurations of transformers.
+# The names come from `base_model_tp_plan` in the configurations of transformers.
 _STYLES: Final[Mapping[str, _ShardingStyle]] = {
     "colwise": _ShardingStyle(dim=0, is_local=True),
     "rowwise": _ShardingStyle(dim=1, is_local=True),
@@ -193,7 +193,7 @@ def _shard_projection(projection: Any, style: _ShardingStyle) -> None:
     """
     base = projection.base_layer
     for matrix in base.parameters():
-        if matrix.ndim == 2:  # The codes and the scales of 4 bits are divided alike.
+        if matrix.ndim == 2:  # A 4-bit matrix's codes and scales are sharded in the same way.
             matrix.data = _local_shard(matrix.data, style.dim).clone(memory_format=torch.contiguous_format)
     if style.dim == 0:
         # Column-wise: each rank reads the whole input, and computes its part of the output features.

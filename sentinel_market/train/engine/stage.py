@@ -146,5 +146,5 @@ class Stage(StageLayout, ABC):
     def accumulated_gradient(self) -> Tensor:
         """Return the sum of the microbatches' gradients since `load_weights`: fp32, shape [N].
 
-        The sum starts at +0 and adds them in their order, however many devices have computed them.
+        The sum starts at +0 and follows the order of the microbatches, regardless of the number of devices.
         """

@@ -69,7 +69,7 @@ def load_tensors(data: bytes, *, max_tensors: int, max_payload_bytes: int) -> di
     Raises:
         MalformedError: The file is too large or damaged.
     """
-    header_bytes = int.from_bytes(data[:8], "little")
+    header_bytes = int.from_bytes(data[:8], "little")  # A safetensors file starts with the length of its header.
     if header_bytes > max_tensors * _HEADER_BYTES_PER_TENSOR or len(data) > 8 + header_bytes + max_payload_bytes:
         raise MalformedError(f"a file of {len(data):,} bytes is larger than the spec allows, or has too long a header")
     try:

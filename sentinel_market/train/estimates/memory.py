@@ -136,7 +136,7 @@ def pipeline_state(spec: TrainSpec) -> PipelineState:
     """Return the state of a process that applies every step of one replica to all stages."""
     sizes = vector_sizes(spec)
     vectors = _PIPELINE_VECTORS * sum(sizes) + 2 * _PASS_VECTORS * max(sizes)
-    # It keeps the boundary tensors of two steps, while one stage computes new ones.
+    # The boundary tensors of two steps stay in memory, while one stage computes new tensors.
     boundaries = (2 * len(sizes) + 1) * step_boundary_bytes(spec)
     return PipelineState(vectors + boundaries, _DEVICE_VECTORS * sum(sizes))
 

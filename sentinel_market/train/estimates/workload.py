@@ -32,7 +32,7 @@ _MAX_EXPERTS: Final = 10**6
 _DECODING_FLOPS_ON_CPU: Final = 40
 """Decoding a weight of 4 bits takes as long as this many FLOPs."""
 _DECODING_FLOPS_ON_GPU: Final = 1300
-"""Decoding moves 16 bytes, and a GPU computes about 80 FLOPs in bf16 while it moves one byte."""
+"""The cost of decoding in FLOPs. It moves 16 bytes, and moving a byte takes a GPU as long as about 80 bf16 FLOPs."""
 _WEIGHT_READING_TOKENS_ON_CPU: Final = 24
 """A pass reads all weights from memory, which takes as long as computing this many tokens. That limits sampling."""
 _WEIGHT_READING_TOKENS_ON_GPU: Final = 80

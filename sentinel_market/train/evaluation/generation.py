@@ -46,6 +46,7 @@ def plan_batches(
         batch = batches[-1] if batches else []
         total = lengths[index] + max_tokens
         fits = total <= max_length and (len(batch) + 1) * total <= batch_tokens
+        # A batch holds prompts of similar length. Its first prompt is the shortest.
         if batch and fits and total <= _MAX_LENGTH_RATIO * (lengths[batch[0]] + max_tokens):
             batch.append(index)
         else:

@@ -19,7 +19,7 @@ P = TypeVar("P", bound="TrainProgress")
 class TrainProgress:
     """The state of a run at one moment. `str` gives a line with the step, the loss or reward, and the time left.
 
-    Steps count from the base model, so they include those of the runs that this one continues.
+    Steps count from the base model, so they include the steps of any earlier runs that this run continues.
 
     Attributes:
         steps: The step at which the run is complete.

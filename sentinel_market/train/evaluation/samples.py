@@ -21,7 +21,7 @@ SAMPLES_SHOWN: Final = 3
 _MAX_TEXT_TOKENS: Final = 64
 """The length of a sample of plain text, which has no natural end."""
 _MAX_WEIGHTS_ON_CPU: Final = 10**9
-"""With a larger model, even a few answers keep the user waiting for many minutes."""
+"""The largest model that generates sample answers on a CPU. A larger model would take many minutes."""
 
 
 def answer_device(options: TrainOptions) -> str:

@@ -52,7 +52,7 @@ _SHRUNK_SIZES: Final = {
 _LONGROPE_FACTORS: Final = ("short_factor", "long_factor")
 _SHAPING_FIELDS: Final = ("architecture", "method", "lora_rank", "lora_alpha", "target_modules", "trainable_tokens")
 _BUILD_LOCK = threading.Lock()
-"""While transformers builds a model it changes settings of the entire process."""
+"""This lock serializes the building of models, during which transformers changes process-wide settings."""
 
 
 def with_architecture(model: ModelSection, config_json: Mapping[str, Any]) -> ModelSection:

@@ -99,7 +99,7 @@ def has_weights(model: ModelSection) -> bool:
 
 
 def identify_weights(model: ModelSection) -> ModelSection:
-    """Return a model from `resolve_model` with its digest. The weights of a folder are copied into the store for that.
+    """Return a model from `resolve_model` with its digest. This copies a local folder's weights into the store.
 
     A folder without weights means random weights, and no digest.
 

@@ -28,7 +28,7 @@ SAVE_AGAIN: Final = "load it with transformers, and write it to a new folder wit
 STALE_BUFFER: Final = re.compile(r"(^|\.)(rotary_emb\.inv_freq|(attn|attention)\.(masked_)?bias)$")
 """Old versions of transformers saved these tensors. Today they follow from the configuration."""
 TENSOR_NAME: Final = re.compile(r"\w[\w.-]{0,200}", re.ASCII)
-"""Each tensor becomes a file in the store, so its name must be safe there."""
+"""The allowed tensor names. Each tensor becomes a file in the store, so its name must be a safe file name."""
 _ELEMENT_BYTES: Final = {
     **dict.fromkeys(("BOOL", "U8", "I8", "F8_E4M3", "F8_E5M2", "F8_E8M0"), 1),
     **dict.fromkeys(("U16", "I16", "F16", "BF16"), 2),

@@ -275,7 +275,7 @@ def _unsupported_rope_features(config: Any, settings: Mapping[str, Any], head_di
         if group.get("rope_type") == "longrope" and config.model_type != "phi3":
             yield f"rotary positions of type longrope in a {config.model_type}"
         # In transformers, a value at the top of config.json overrides the one in `rope_parameters`.
-        # It is allowed only if it repeats the value at the top of `rope_parameters`.
+        # So if config.json has that top-level value, it must equal the top-level value of `rope_parameters`.
         if _ORIGINAL_LENGTH in group and settings.get(_ORIGINAL_LENGTH) not in (None, rope.get(_ORIGINAL_LENGTH)):
             yield f"two different values of {_ORIGINAL_LENGTH}"
     if (rope.get("sliding_attention") or {}).get("rope_type", "default") != "default":

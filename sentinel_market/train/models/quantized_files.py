@@ -81,7 +81,7 @@ def is_experts(module: nn.Module) -> bool:
 
 
 def is_transposed(module: Any) -> bool:
-    """Return whether a module's matrices are [..., in, out]. Their 4-bit form is [..., out, in] all the same."""
+    """Return whether a module's matrices are [..., in, out]. Their 4-bit form is always [..., out, in]."""
     return isinstance(module, Conv1D) or (is_experts(module) and module.is_transposed)
 
 

@@ -187,7 +187,7 @@ def store_tensors(
     public: bool = False,
     conversion: Conversion | None = None,
 ) -> None:
-    """Write those of these tensors that are missing or damaged. Call `open_model` first.
+    """Write each of these tensors that is missing or damaged. Call `open_model` first.
 
     The other tensors of a file are only hashed and then dropped, so they take no disk. Tensors appear in the store
     only when their whole file has matched its digest, and a killed process loses only the file that it was reading.

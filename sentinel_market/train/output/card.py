@@ -52,7 +52,7 @@ _LOADING: Final = 'model = pipeline("text-generation", ".", dtype="float32"{argu
 _MULTIMODAL_LOADING: Final = """\
 network = AutoModelForImageTextToText.from_pretrained(".", dtype="float32"{arguments})
 model = pipeline("text-generation", network, tokenizer=".")"""
-"""`AutoModelForCausalLM` does not know every multimodal checkpoint."""
+"""The card's code for loading a multimodal checkpoint, which `AutoModelForCausalLM` may not support."""
 _LICENCE_NOTE: Final = " The licence of the base model applies to this model too."
 _ADAPTER_NOTE: Final = (
     "If the base model was saved by transformers 5, then version 4 misreads it without a warning. "

@@ -28,7 +28,7 @@ def push_model(folder: Path, repository: str, *, public: bool = False) -> str:
     Args:
         folder: A result, whose files replace those in the repository, or the output of `export_gguf`.
         repository: `OWNER/NAME`. It is created if it is missing.
-        public: Create a public repository, or allow an existing public one. An existing one keeps its visibility.
+        public: Create a public repository, or allow an existing one to be public. Visibility is never changed.
 
     Raises:
         ConfigError: The folder cannot be used from the Hub, the repository is public against your wish, or the Hub

@@ -81,7 +81,7 @@ def flatten_tensors(model: ModelSection, tensors: Mapping[str, Tensor], stage: i
 def full_model_tensors(model: ModelSection, trained: Mapping[str, Tensor]) -> Iterator[tuple[str, Tensor]]:
     """Yield all parameters in fp32, with the adapters merged in. Raises ConfigError if the base is missing.
 
-    A base of 4 bits is decoded first, because the adapters were trained on those values.
+    A 4-bit base is dequantized first, because the adapters were trained on the dequantized values.
     """
     transformer = get_meta_model(model)
     for name, _ in transformer.named_parameters():

@@ -78,7 +78,7 @@ def prepare_data(
     tokenizer_size = max(tokenizer.get_vocab().values()) + 1
     if tokenizer_size > model.vocab_size:
         # Some tokenizers have more tokens than their model and never use them. So it is an error only if the data has
-        # an id that the model lacks, which reading it back finds.
+        # an id that the model lacks. Reading the data back checks for such ids.
         corpus, sizes = prepared.corpus, {"seq_len": prepared.corpus.seq_len, "vocab_size": model.vocab_size}
         read_shard = make_shard_reader(open_local_shards(corpus), **sizes)
         try:

@@ -91,11 +91,11 @@ def find_memory_shortage(spec: TrainSpec, need: MemoryPlan, hardware: Hardware) 
 def find_streaming(
     spec: TrainSpec, hardware: Hardware, plans: Sequence[MemoryPlan], *, all_stages: bool
 ) -> Streaming | None:
-    """Return how a machine streams its share of the base model, or None if it holds it or the run cannot stream."""
+    """Return how a machine streams its share of the base model, or None if the share fits or the run cannot stream."""
     resident, *streamed = plans
     if not streamed or resident.fits(host_bytes=hardware.host_bytes, device_bytes=hardware.gpu_bytes):
         return None
-    # Beside a GPU, the layers may stay in the page cache. Half of the memory that the run leaves is counted for that.
+    # On a GPU machine, the layers may stay in the page cache. Assume that it gets half of the unused memory.
     stored_bytes = stored_base_bytes(spec.model, 1 if all_stages else spec.parallelism.stages)
     is_cached = hardware.has_gpu and 2 * stored_bytes < hardware.host_bytes - resident.host_bytes
     disk_seconds = 0.0 if is_cached else streamed_bytes_per_step(spec) / hardware.disk_speed

@@ -19,22 +19,22 @@ from sentinel_market.utils.errors import ConfigError
 _EXAMPLES_PER_STEP: Final = 8
 _GROUPS_PER_STEP: Final = 4
 _MIN_STEPS: Final = 24
-"""A model learns little from fewer updates, so a small data set gets small steps."""
+"""The fewest steps to aim for. A model learns little from fewer, so a small data set gets small batches."""
 _MIN_STEPS_WHEN_ENLARGED: Final = 50
 _MIN_STEPS_WHEN_BUSY: Final = 200
 """A batch that grows to keep a GPU busy leaves at least this many steps. A shorter run idles only for minutes."""
 _MAX_SWARM_GROWTH: Final = 8
 """The largest factor by which a replica's batch grows. The batches add up, and a huge global batch learns less."""
 _MICROBATCH_TOKENS: Final = 1024
-"""On a CPU a larger microbatch needs more memory, and is hardly faster."""
+"""The default tokens of a microbatch. On a CPU a larger microbatch needs more memory, and is hardly faster."""
 _PORTABLE_MICROBATCH_TOKENS: Final = 2048
-"""With fewer tokens, a GPU computes the portable kernels faster than Python launches them."""
+"""The fewest tokens of a portable microbatch. With fewer, a GPU runs the kernels faster than Python launches them."""
 OVERHEAD_SHARE: Final = 0.1
 """Decoding, the optimizer, and a pipeline's bubble and link may each add this much to a step."""
 _MAX_EVALUATIONS: Final = 10
 _MAX_EVAL_SEQUENCES: Final = 64
 _MIN_EVAL_PROMPTS: Final = 32
-"""A reward is often only 0 or 1, so a mean over fewer prompts says little."""
+"""The fewest prompts of an evaluation. A reward is often only 0 or 1, so a mean over fewer prompts says little."""
 
 
 def choose_microbatch_size(workload: Workload) -> int:

@@ -19,7 +19,7 @@ from sentinel_market.utils.errors import ConfigError
 _WINDOW_STEPS: Final = 16
 """A job can be closed at any time, so its most expensive run of this many steps sets the length."""
 _MAX_EPOCHS: Final = 3
-"""Later epochs only shuffle the same rows again."""
+"""The most epochs whose batches are measured. Later epochs only shuffle the same rows again."""
 
 
 def measure_lengths(spec: TrainSpec, train: Tensor, validation: Tensor) -> DataSection:

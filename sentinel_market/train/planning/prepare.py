@@ -166,7 +166,7 @@ def complete_plan(run: PreparedRun, spec: TrainSpec) -> TrainPlan:
 
 
 def with_base_digest(spec: Spec, source: RunSources) -> Spec:
-    """Return the spec with its model's digest. A model in a local folder is copied into the store for that."""
+    """Return the spec with its model's digest. This copies a model in a local folder into the store."""
     if spec.model.digest != PENDING_DIGEST:
         return spec
     stored = identify_weights(replace(spec.model, name=source.model, digest=""))

@@ -56,7 +56,7 @@ def choose_trainable_tokens(
 
 
 def is_untrained(model: ModelSection, token: int, special_tokens: Sequence[int]) -> bool:
-    """Return whether a model cannot tell a token from another special one.
+    """Return whether a model cannot tell a token from another special token.
 
     Instruction tuning moves a row so little that distance alone cannot tell. So a token at which the model's own
     `config.json` stops counts as trained.

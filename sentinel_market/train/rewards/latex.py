@@ -14,9 +14,9 @@ from decimal import Context, Decimal, DivisionByZero, InvalidOperation, Overflow
 from typing import Final
 
 _MAX_CHARACTERS: Final = 1000
-"""Longer answers are not normalized."""
+"""The length of the longest answer that is normalized."""
 _MAX_TOKENS: Final = 120
-"""Longer answers are not evaluated, which bounds the time and the depth of the recursion."""
+"""The length of the longest answer that is evaluated. This bounds the time and the depth of the recursion."""
 # Values stay between 1e-40 and 1e40, and are compared to 60 places. The other digits absorb rounding errors.
 _ARITHMETIC: Final = Context(prec=120, Emin=-40, Emax=40, traps=[DivisionByZero, InvalidOperation, Overflow, Subnormal])
 _PLACES: Final = Decimal("1e-60")

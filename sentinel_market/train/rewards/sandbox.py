@@ -103,7 +103,7 @@ def _start_session(num_completions: int) -> Iterator[monty.MontySession]:
         "max_feed_duration_secs": seconds - _GRACE_SECONDS,
         "max_memory": _MEMORY_BYTES,
         "max_recursion_depth": _RECURSION_DEPTH,
-        "max_suspensions": 1000 + 10 * num_completions,  # Each undefined name in an `eval` counts as one.
+        "max_suspensions": 1000 + 10 * num_completions,  # Each undefined name in an `eval` is a suspension.
     }
     with ExitStack() as stack:
         try:

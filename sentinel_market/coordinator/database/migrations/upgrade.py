@@ -20,7 +20,7 @@ log = logging.getLogger(__name__)
 
 _DIRECTORY: Final = Path(__file__).parent
 _ALEMBIC_LOCK: Final = threading.Lock()
-"""Alembic keeps the running migration in global variables."""
+"""This lock serializes migrations, because Alembic keeps the running migration in global variables."""
 
 logging.getLogger("alembic").setLevel(logging.WARNING)
 

@@ -185,7 +185,7 @@ def _stem(file: Path) -> str:
 
 
 def _is_cache(file: Path) -> bool:
-    """Return whether `Dataset.map` wrote this file. It puts its result beside the rows that it was made from."""
+    """Return whether `Dataset.map` wrote this file. `map` stores its cache beside the original rows."""
     return file.match("cache-*.arrow") and file.with_name("dataset_info.json").exists()
 
 

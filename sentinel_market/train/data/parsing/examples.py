@@ -50,7 +50,7 @@ from sentinel_market.train.data.parsing.messages import (
 )
 
 _SWITCHES: Final = ("on", "off", "true", "false", "low", "medium", "high")
-"""Some data sets have a column `reasoning` that only says whether the answer has any."""
+"""The values of a `reasoning` column that are only a setting, and not the text of any reasoning."""
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,6 @@
 """The templates of `--prompt` and `--completion`, which build a field from any columns of a row.
 
-The syntax is that of `str.format`, but a dotted name selects keys and list items, and never an attribute.
+The syntax follows `str.format`, but a dotted name selects keys and list items, and never an attribute.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Detect ambiguous dataset formats, and propose a `--map` or a `--prompt`.
 
 `--map` is the option with which the user names the columns, such as `prompt=question,completion=answer`. A row's
-*layout* is the meaning of its columns as far as it is known. `tokenization.rows` builds its errors with these
+*layout* is the meaning of its columns where that is known. `tokenization.rows` builds its errors with these
 functions.
 
 People copy a proposal without reading it. So a proposal names a column only if its name shows its role, or if it is

@@ -298,7 +298,10 @@ def _strings_in(value: Any) -> Iterator[str]:
 
 
 def _contains_all(rendered: str, texts: Sequence[str]) -> bool:
-    """Return whether each text is in the rendered one. Templates change white space, and quote some texts as JSON."""
+    """Return whether each text occurs in the rendered chat.
+
+    Templates change white space, and quote some texts as JSON.
+    """
     for text in texts:
         if text.strip() in rendered:
             continue

@@ -83,7 +83,7 @@ def encode_pair(row: Row, layout: Layout, readers: Sequence[RowReader], encoder:
 
 
 def _side_reader(row: Row, columns: dict[Field, str], side: Field, *, column_map: ColumnMap) -> RowReader:
-    """Return a reader of the row as it would be with only this side."""
+    """Return a reader of the row that sees only this side of the pair."""
     column = columns[side]
     prompt = columns.get("prompt")
     side_row = {name: cell for name, cell in row.items() if name not in columns.values()} | {column: row[column]}
