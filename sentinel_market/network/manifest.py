@@ -68,8 +68,7 @@ class Manifest:
         gas_price: The value of a million gas, in base units. Verifiers accept only jobs that pay for their records.
         storage_price: The coordinator's price per gigabyte and day, in base units.
         slashing_classes: The ids of the compute classes in which the operator has enabled slashing. A GPU's native
-            class slashes only if it is listed. The same goes for the portable class, unless the currency is a test
-            token.
+            class must be listed to slash. So must the portable class, unless the currency is a test token.
         test_token: Whether the currency is the test token, which anybody can mint.
         faucet: Whether the coordinator gives away test funds and gas.
     """
