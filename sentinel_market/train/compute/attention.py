@@ -78,7 +78,8 @@ def attend(
     query = torch.unflatten(query, 1, (num_key_heads, -1)).transpose(2, 3) * scaling  # [B, key heads, Q, group, D]
 
     # Some models add a large bias to all keys, which would use up most of their precision. Subtracting a document's
-    # first key lowers all scores of a query by the same offset. That matters only to a cap and to a sink.
+    # first key lowers all scores of a query by the same offset. Softmax ignores that offset, but a
+    # soft cap and a sink do not, so they are corrected for it below.
     anchors = key.detach().gather(2, _to_device(mask.document_starts, key)[:, None, :, None].expand_as(key))
     offsets = None
     if softcap is not None or sinks is not None:
@@ -258,7 +259,7 @@ def _attend_tile(maxima: Tensor, *inputs: Any) -> tuple[Tensor, Tensor, Tensor, 
 
     Returns:
         The numerators [N, R, D] and the denominators [N, R] of its softmax, the factor [N, R] that rescales the sums of
-        the earlier tiles, and the new largest scores. The first three are relative to those scores.
+        the earlier tiles, and the new largest scores. The first three use the new scores as the softmax's shift.
     """
     tile = _Tile(*inputs)
     scores, _ = _compute_scores(tile)

@@ -35,7 +35,7 @@ VECTORS_FILE: Final = Path(__file__).with_name("vectors.json")
 """The known digests of `engine.vectors`."""
 _LIBRARIES: Final = ("transformers", "peft", "tokenizers")
 _SELF_TUNING_PACKAGES: Final = ("fla", "causal_conv1d")
-"""For recurrent layers, transformers takes the kernels of these packages if they can be imported."""
+"""For recurrent layers, transformers would use these packages' autotuned kernels, so their import is blocked."""
 
 
 def apply_settings(threads: int = 0) -> None:
@@ -54,12 +54,13 @@ def apply_settings(threads: int = 0) -> None:
     torch.backends.cuda.matmul.allow_fp16_accumulation = False
     torch.backends.cuda.enable_cudnn_sdp(False)  # Its backward pass is not deterministic.
     torch.backends.cudnn.enabled = False  # It chooses a convolution's algorithm by the memory that is free.
+    # A None in `sys.modules` makes the import fail.
     sys.modules.update(dict.fromkeys(_SELF_TUNING_PACKAGES))  # type: ignore[arg-type]
 
 
 @contextmanager
 def class_settings(threads: int) -> Iterator[None]:
-    """Apply `apply_settings` within a block, because the caller's own code may need nondeterministic operators."""
+    """Use `apply_settings` only in a block, because the caller's own code may need nondeterministic operators."""
     own_threads, debug_mode = torch.get_num_threads(), torch.get_deterministic_debug_mode()
     uses_cudnn = torch.backends.cudnn.enabled
     loaded = sys.modules.keys() & _SELF_TUNING_PACKAGES

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
 _CPU_MODEL_KEYS: Final = ("vendor_id", "cpu family", "model", "CPU implementer", "CPU part")
 _VECTOR_EXTENSIONS: Final = re.compile(r"(avx|amx|fma|f16c|asimd|sve|bf16|i8mm).*|sme2?")
+# These environment variables select other kernels, so their values are part of a compute class.
 _KERNEL_OVERRIDES: Final = ("MKL_CBWR", "MKL_ENABLE_INSTRUCTIONS", "ONEDNN_MAX_CPU_ISA", "DNNL_MAX_CPU_ISA")
 _MPS_OVERRIDES: Final = ("PYTORCH_MPS_FAST_MATH", "PYTORCH_MPS_PREFER_METAL", "PYTORCH_ENABLE_MPS_FALLBACK")
 _DRIVER_BY_CUDA_VERSION: Final = {12: 525, 13: 580}
@@ -45,7 +46,7 @@ class Backend(ABC):
         label: Its display name.
         device_type: Its name in torch, and in `--device`.
         is_tested: Whether this project's tests have ever run on it.
-        flushes_subnormals: Whether it takes subnormal numbers for zero, which keeps it out of the portable class.
+        flushes_subnormals: Whether it flushes subnormal numbers to zero, which keeps it out of the portable class.
         collectives: The backend of torch.distributed for several devices, or None if a program can use only one.
     """
 
@@ -279,6 +280,7 @@ def _read_driver_version() -> tuple[int, int] | None:
     version = ctypes.c_int(0)
     if driver.cuInit(0) in _NO_DEVICE_ERRORS or driver.cuDriverGetVersion(ctypes.pointer(version)):
         return None
+    # CUDA encodes a version as 1000 * major + 10 * minor.
     return version.value // 1000, version.value % 1000 // 10
 
 

@@ -2,7 +2,7 @@
 
 A kernel's eager form is its specification, and fusion never changes a bit. For that, a kernel obeys two rules:
 
-- No number comes from a shape. Triton would compute it in fp32, where Python takes fp64.
+- No scalar is computed from a tensor's shape. Triton would compute it in fp32, whereas Python uses fp64.
 - No divisor is a constant. The compiler would multiply by its inverse.
 
 Such numbers are passed as tensors on the device. Each graph is compiled from a fixed example, with symbolic sizes,
@@ -39,7 +39,7 @@ INDUCTOR_OPTIONS: Final[dict[str, Any]] = {
     "shape_padding": False,
     # A value with several uses is stored. By default, each use would compute the series of `exp` again.
     "realize_reads_threshold": 1,
-    # One binary serves every number of threads, and no pool of compilers outlives its run.
+    # One binary serves every number of threads, and no pool of compiler processes stays alive after compiling.
     "cpp.dynamic_threads": True,
     "compile_threads": 1,
     "size_asserts": False,  # The guards have checked the sizes.
@@ -188,7 +188,7 @@ def constant(value: float, like: Tensor, dtype: torch.dtype = torch.float32) -> 
 
 
 def _choose_guards(guards: Sequence[Any]) -> list[bool]:
-    """Keep a graph from checking its constants and functions at each call. The implementation is the only variable."""
+    """Drop dynamo's guards on globals to speed up calls. Keep the guards on `_implementation`, which can change."""
     return [not guard.is_global or "_implementation" in guard.name for guard in guards]
 
 

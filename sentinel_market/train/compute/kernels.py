@@ -27,7 +27,7 @@ _FP64_EXPONENT_MASK: Final = 0x7FF << 52
 _MAX_GRID_BITS: Final = 50
 
 _LN_2: Final = 0.6931471805599453
-_LN_2_HIGH: Final = 355 / 512  # It has so few digits that its product with an exponent is exact.
+_LN_2_HIGH: Final = 355 / 512  # The leading bits of ln 2. Multiplying them by an exponent is exact.
 # Adding this to an fp32 number rounds it to an integer, and leaves that integer's biased exponent in the lowest bits.
 _EXPONENT_SHIFTER: Final = 1.5 * 2**23 + 127
 _EXPM1_SERIES: Final = tuple(1 / math.factorial(k) for k in range(1, 7))
@@ -59,13 +59,13 @@ def _elementwise(function: Callable[..., Tensor]) -> Callable[..., Tensor]:
 
 
 def grid_factor(num_terms: int) -> float:
-    """Return the argument of `_round_to_grid` with which every partial sum of `num_terms` terms is exact in fp64."""
+    """Return the `factor` of `_round_to_grid` with which every partial sum of `num_terms` terms is exact in fp64."""
     bits = min(_FP64_DIGITS - (num_terms - 1).bit_length(), _MAX_GRID_BITS)
     return 1.5 * 2.0 ** (_FP64_DIGITS - bits)
 
 
 def _round_to_grid(x: Tensor, largest: Tensor, factor: Tensor | float) -> Tensor:
-    """Return x in fp64, rounded to the multiples of a power of two that `largest` and `grid_factor` decide."""
+    """Return x in fp64, rounded to a grid. Its spacing is a power of two, chosen from `largest` and `factor`."""
     # Clearing the mantissa leaves the power of two at or below `largest`. For NaN or Inf it leaves Inf.
     leading_bit = (largest.double().view(torch.int64) & _FP64_EXPONENT_MASK).view(torch.float64)
     # The shifter's last digit is the grid's spacing, so adding and subtracting it rounds away all finer digits.
@@ -80,7 +80,7 @@ def _to_fp32(exact: Tensor) -> Tensor:
 
 @kernel(lambda device: [(example(device, 2050, 1100), torch.tensor([grid_factor(1100)], device=device).double())])
 def total_of_rows(x: Tensor, factor: Tensor | float) -> Tensor:
-    """Return the sum over the last dimension, whose `grid_factor` is `factor`."""
+    """Return the sum over the last dimension. `factor` must be `grid_factor(x.shape[-1])`."""
     return _to_fp32(_round_to_grid(x, x.abs().amax(-1, keepdim=True), factor).sum(-1))
 
 

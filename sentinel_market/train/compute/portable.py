@@ -73,7 +73,7 @@ def _addmm(bias: Tensor, a: Tensor, b: Tensor, *, beta: float = 1, alpha: float 
 
 
 def _bmm(a: Tensor, b: Tensor) -> Tensor:
-    """Multiply batches, and keep a causal sum causal.
+    """Run `bmm`. In a causal product, later tokens do not affect the rounding of earlier outputs.
 
     A recurrent layer sums the tokens of a chunk with a lower triangular matrix. That product can only be recognized
     by the matrix's values. The values are equal on all machines, so all machines choose the same rounding.

@@ -28,9 +28,9 @@ MAX_TOKENS: Final = 256
 _MAX_CODE: Final = 2048
 # Rounding adds at most sqrt(MAX_TERMS) / 2 = 32 to a norm. The remaining 4 cover the errors of fp32.
 _MAX_NORM: Final = 4096 - 32 - 4
-# `MAX_TOKENS` codes of this size have a norm of 4,080.
+# The largest code in `multiply_tokens`. `MAX_TOKENS` such codes have a norm of 4,080, which is below 2^12.
 _MAX_TOKEN_CODE: Final = 255
-# A norm is bounded on a grid with this many steps up to the largest element. MAX_TERMS such squares sum to below 2^24.
+# To bound a vector's norm, its largest element is scaled to this value. `MAX_TERMS` squares then sum to below 2^24.
 _NORM_STEPS: Final = 63
 # Vectors count as at least this large, so that no scale is zero or subnormal.
 _MIN_SIZE: Final = 2.0**-100
@@ -47,7 +47,7 @@ def find_scales(x: Tensor, dim: int) -> Tensor:
 
 
 def to_codes(x: Tensor, dim: int) -> tuple[Tensor, Tensor]:
-    """Return the codes of the vectors along `dim` in fp32, and their scales. `x` is about their product."""
+    """Return the codes of the vectors along `dim` in fp32, and their scales. `x` is about `codes * scales`."""
     scales = find_scales(x, dim)
     return (x / scales).round_(), scales
 
@@ -98,7 +98,7 @@ def multiply_tokens(weights: Tensor, values: Tensor) -> Tensor:
     """Return the weighted sums [B, M, K] @ [B, K, N] of up to `MAX_TOKENS` tokens.
 
     Each token's value is rounded on its own, and its scale moves into its weights. So a finite token whose weight is
-    zero changes no bit, which keeps a causal sum causal.
+    zero changes no bit, and masked future tokens cannot affect the result.
     """
     codes, scales = to_token_codes(values)
     return multiply_codes(weights * scales.mT, codes, None)

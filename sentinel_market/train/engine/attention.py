@@ -86,7 +86,7 @@ def _attend_natively(
     row_starts = length * torch.arange(batch_size).unsqueeze(1)
     bounds = [*torch.unique_consecutive(mask.document_starts + row_starts).tolist(), batch_size * length]
     lengths = [stop - start for start, stop in pairwise(bounds)]
-    # The rows are joined and split again, because the gradient of each slice would be as large as the whole.
+    # Use one `split` over all rows. With slicing, autograd would allocate a full-size gradient for each document.
     documents = [torch.split(x.transpose(1, 2).flatten(end_dim=1), lengths) for x in (query, key, value)]
     first_keys = torch.split((mask.first_keys - mask.document_starts).flatten(), lengths)
     outputs = []
@@ -94,6 +94,7 @@ def _attend_natively(
         window = None
         if firsts[-1]:  # The document is longer than a sliding window.
             window = torch.ones((1, 1, len(firsts), len(firsts)), dtype=torch.bool, device=query.device)
+            # Keep a band of `len(firsts) - firsts[-1]` keys for each query, which is the window's size.
             window.tril_().triu_(int(firsts[-1]) + 1 - len(firsts))
         own_query, own_key, own_value = (x.unsqueeze(0).transpose(1, 2) for x in tensors)
         outputs.append(_call_sdpa(module, own_query, own_key, own_value, window, **options)[0])

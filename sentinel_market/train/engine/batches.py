@@ -23,7 +23,7 @@ from sentinel_market.train.engine.completions import Prompts
 from sentinel_market.train.engine.config import TrainingConfig
 
 _RAMP_STEPS: Final = 4
-"""The warm-up steps of each update. They are needed because a fresh AdamW moves every weight by the whole rate."""
+"""The warm-up steps of each update. Without them, a fresh AdamW moves every weight by the full learning rate."""
 
 
 @dataclass(frozen=True)

@@ -121,7 +121,7 @@ def _find_partition_problem(model: ModelSection, stages: int) -> str:
 
 @lru_cache(maxsize=32)
 def _try_step(model: ModelSection, *, portable: bool, trains_vectors: bool) -> str:
-    """Run a trial forward and backward pass, where many bad settings first show. Return the error, or ""."""
+    """Run a trial forward and backward pass to detect unsupported settings. Return the error, or ""."""
     tokens = torch.arange(2).unsqueeze(0)
     try:
         stage = StageModel(model, portable=portable)

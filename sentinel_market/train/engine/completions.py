@@ -78,7 +78,7 @@ class Completions:
     Attributes:
         tokens: int32, shape [C, L]. `PADDING` follows the stop token.
         probabilities: fp32, shape [C, L]. The sampling probability of each token, or 0 for padding.
-            Inexact arithmetic mostly samples the same tokens, so a replay could not detect it without them.
+            A replay needs these to detect inexact arithmetic, which usually samples the same tokens.
         scores: fp32, shape [C, R]. The unweighted score of each reward, or NaN where it is skipped.
     """
 

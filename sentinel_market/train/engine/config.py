@@ -16,7 +16,7 @@ class TrainingConfig(TrainingSection):
 
     Attributes:
         seed: The random seed for the order of the batches and for the initial weights.
-        replicas: The schedule advances once in this many steps.
+        replicas: The number of data-parallel replicas. The schedule advances when each of them has taken a step.
         steps_before: The steps of the runs that this one continues. They count in the schedule and in `warmup_steps`.
     """
 

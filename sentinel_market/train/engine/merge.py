@@ -24,7 +24,10 @@ from sentinel_market.train.engine.stage import StageLayout
 from sentinel_market.train.engine.tensors import NonFiniteError, is_finite
 
 OUTER_MOMENTUM: Final = 0.6
-"""With an outer learning rate of 1, this learns better than DiLoCo's 0.7 and 0.9 when the inner optimizer restarts."""
+"""The Nesterov momentum of the outer optimizer, whose learning rate is 1.
+
+With an inner optimizer that restarts each round, this learns better than DiLoCo's learning rate 0.7 and momentum 0.9.
+"""
 
 
 @dataclass(frozen=True)
@@ -49,6 +52,7 @@ class Contribution:
         """
         steps = batch.local_steps
         if steps is not None:
+            # An AdamW step moves a weight by about the learning rate at most.
             return cls(load, limit=math.fsum(steps.learning_rates(config)))
         return cls(load, weight=max(1, batch.num_targets))
 

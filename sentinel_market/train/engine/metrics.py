@@ -47,8 +47,8 @@ def _measure_completions(completions: Completions, sampling: SamplingSection) ->
 
 
 def _estimate_entropy(completions: Completions) -> float:
-    """Return the mean of -log p over the sampled tokens, in nats. The last bit of `math.log` depends on the system."""
-    # A false step may hold any number here.
+    """Return the mean of -log p over the sampled tokens, in nats. Unlike `math.log`, `decimal` is portable."""
+    # A dishonest worker can publish any number as a probability, so clamp it to keep the logarithm finite.
     probabilities = completions.probabilities[completions.tokens != PADDING].clamp(2.0**-126, 1).tolist()
     context = Context(prec=20, Emin=MIN_EMIN, Emax=MAX_EMAX)
     likelihood = reduce(context.multiply, map(Decimal, probabilities))

@@ -79,7 +79,7 @@ class StageModel(nn.Module, Stage):
         self.portable = portable
         self.max_kept = max_kept
         self._keeps_on_host = checkpoint_activations and self.device.type == "cuda"
-        # For each forward pass that awaits its backward pass, this has the inputs and the result, if they are kept.
+        # One entry per forward pass that awaits its backward pass: (inputs, result), or None if the graph was dropped.
         self._pending: deque[tuple[Microbatch, Tensor] | None] = deque()
         self._reference: list[Tensor] | None = None
         self._inner_optimizer: InnerAdamW | None = None
@@ -127,7 +127,7 @@ class StageModel(nn.Module, Stage):
         return transformer
 
     def _load_frozen(self, name: str, precision: Precision) -> Tensor:
-        """Return a frozen parameter on the CPU. A matrix that keeps its type stays in the file that is mapped."""
+        """Return a frozen parameter on the CPU. A matrix that needs no cast stays memory-mapped."""
         return load_frozen(self.section, name, device=self.device, precision=precision)
 
     def forward(self, tokens: Tensor, activation: Tensor | None = None) -> Tensor:

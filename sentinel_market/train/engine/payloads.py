@@ -23,7 +23,7 @@ from sentinel_market.train.engine.step import Update
 from sentinel_market.train.engine.tensors import file_limit, load_tensors, pop_prefixed, save_tensors, with_prefix
 from sentinel_market.utils.errors import MalformedError
 
-# These are an activation or an input gradient, and the losses.
+# The most tensors in a tensor message: an activation or an input gradient, and the losses.
 _MAX_OUTPUT_TENSORS = 2
 _STEP_LOSSES = "losses.steps"
 

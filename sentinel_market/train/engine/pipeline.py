@@ -93,7 +93,8 @@ def run_schedule(model: Stage, batch: Batch, config: TrainingConfig, link: Pipel
                 backward.append(group)
         else:
             if not forward:
-                link.flush()  # This raises if an activation could not be encoded, since its gradient would never come.
+                # Raise if an activation could not be encoded, because its gradient would never arrive.
+                link.flush()
             link.wait()
     if failure is not None:
         raise failure
@@ -119,7 +120,7 @@ def decode_input(codes: Tensor, direction: Direction, shape: Shape, config: Trai
 
 
 def decode_inputs(model: Stage, microbatch: Microbatch, config: TrainingConfig) -> Microbatch:
-    """Return the microbatch with values in place of the codes that it has from other stages."""
+    """Return the microbatch with its activation and its output gradient decoded."""
     shape = boundary_shape(model, microbatch)
     if microbatch.activation is not None:
         microbatch = replace(microbatch, activation=decode_input(microbatch.activation, "forward", shape, config))
@@ -130,7 +131,7 @@ def decode_inputs(model: Stage, microbatch: Microbatch, config: TrainingConfig) 
 
 
 def encode_output(output: MicrobatchOutput, config: TrainingConfig) -> MicrobatchOutput:
-    """Return the output with codes in place of the tensors for other stages. Raises NonFiniteError."""
+    """Return the output with its activation and its input gradient encoded. Raises NonFiniteError."""
     if output.activation is not None:
         output = replace(output, activation=get_codec(config, "forward").encode(output.activation))
     if output.input_gradient is not None:

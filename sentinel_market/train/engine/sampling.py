@@ -22,7 +22,7 @@ from sentinel_market.train.engine.completions import PADDING, pad_rows
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.precision import autocast
 
-# Probabilities are rounded down to multiples of the inverse of this power of two.
+# Probabilities are multiplied by this and rounded down to integers, so that their sums are exact.
 _PROBABILITY_SCALE: Final = 2.0**40
 
 
@@ -41,7 +41,7 @@ class SamplingModel(Protocol):
 def sample_tokens(
     model: SamplingModel, prompts: Sequence[Sequence[int]], config: TrainingConfig, index: int | None
 ) -> tuple[Tensor, Tensor]:
-    """Return the `tokens` and the `probabilities` of `Completions`. After an overflow, some of the latter are NaN.
+    """Return the `tokens` and the `probabilities` of `Completions`. An overflow gives NaN probabilities.
 
     Args:
         prompts: The token ids of each prompt.

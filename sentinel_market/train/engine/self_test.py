@@ -51,8 +51,11 @@ _TESTED_VECTORS: Final = ("operations/", *RUN_VECTORS)
 
 _MAX_CODE: Final = 2**11 - 1
 _MAX_SQUARED_NORM: Final = 2**24 - 1
+# The inner dimensions of the tested matrix products.
 _SUM_LENGTHS: Final = (16, 67, 256, 4096)
+# The last codes of a test row, which are chosen to bring its squared norm to the limit.
 _FILLING_CODES: Final = 8
+# The test rows are repeated this many times, to make a larger matrix product.
 _COPIES_OF_CODES: Final = 8
 
 
@@ -300,6 +303,7 @@ def worst_case_codes(length: int) -> Tensor:
     """
     free = length - _FILLING_CODES
     largest = min(_MAX_CODE, math.isqrt(_MAX_SQUARED_NORM // free))
+    # `(largest - 1) | 1` is the largest odd number up to `largest`.
     flat = [(largest - 1) | 1] * free
     peaked = [_MAX_CODE] * 4 + [1] * (free - 4)
     mixed = [257 + 14 * index for index in range(min(free, 40))]

@@ -5,7 +5,7 @@ and every rank has all LoRA adapters. The embedding and the head are replicated.
 and the ranks may compute it in different numbers of chunks.
 
 FSDP2 gives the bits of a single device. Tensor parallelism splits sums, so its degree is part of the compute class.
-Nothing is added by a collective, because NCCL chooses the order of a reduction by the machine's topology.
+Sums use all-gather and then add in rank order, because the order of NCCL's all-reduce depends on the topology.
 """
 
 from __future__ import annotations

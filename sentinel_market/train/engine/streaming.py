@@ -101,7 +101,7 @@ class StreamedStage(StageModel):
             layer.forward = partial(self._call_stand_in, index)
 
     def _load_frozen(self, name: str, precision: Precision) -> Tensor:
-        """Return an empty tensor for a parameter of a layer. Mapping its file now finds a missing file early."""
+        """Return an empty placeholder for a layer's parameter. Map its file anyway, to fail early if it is missing."""
         weight = super()._load_frozen(name, precision)
         return torch.empty(0) if name.startswith(self._layers_prefix) else weight
 
@@ -190,7 +190,7 @@ class StreamedStage(StageModel):
                 for state in passes:
                     if saves_inputs:
                         state.inputs[index] = self._offload(state.hidden, config)
-                    # The graph is built only to be dropped, because torch may choose other kernels without one.
+                    # Build the autograd graph and drop it, because torch may choose other kernels under `no_grad`.
                     state.hidden = _as_leaf(self._run_layer(index, state, state.hidden, config))
                     shared = state.shared_states(index)
                     for name, tensors in shared.items():
@@ -290,7 +290,7 @@ class StreamedStage(StageModel):
     def _call_with(
         self, stand_in: Callable[..., Tensor], function: Callable[[], Tensor], config: TrainingConfig
     ) -> Tensor:
-        """Call a function in which `stand_in` replaces each layer. It gets the layer's index and its arguments."""
+        """Call `function` with each layer's forward pass replaced by `stand_in(index, *args, **kwargs)`."""
         self._stand_in = stand_in
         try:
             with autocast(self.device, config.precision):

@@ -36,6 +36,7 @@ GPU_RUNTIME_BYTES: Final = 800 << 20
 RESIDENT: Final = 0
 """The value of `group` for a stage that does not stream."""
 
+# The most tokens in a streamed group.
 # At this many tokens, a GPU computes a layer for longer than a solid-state disk takes to read the next one.
 _MAX_GROUP_TOKENS: Final = 8192
 # A streamed microbatch keeps this many tensors of the model's width on the device, such as its input and a gradient.
@@ -43,9 +44,9 @@ _GROUP_STATE_COPIES: Final = 6
 _FLOAT_BYTES: Final = 4
 # No stage has more layers than the first.
 _DEEPEST_STAGE: Final = 0
-# Under autocast the residual stream and the norms stay fp32, and all else has 16 bits.
+# The mean bytes per activation under autocast: the residual stream and the norms stay fp32, and all else has 16 bits.
 _MIXED_BYTES: Final = 3
-# A weight of 4 bits is decoded through an index and a value in fp32. The portable class then rounds a copy of it.
+# The bytes per 4-bit weight during decoding: an index, an fp32 value, and the portable class's rounded copy.
 _DECODING_BYTES: Final = 12
 # A stage that would keep more activations than this computes each layer again in its backward pass.
 _MAX_KEPT_BYTES: Final = 1 << 30
@@ -62,13 +63,15 @@ _SCORE_COPIES: Final = 3
 # Portable attention keeps this many tensors of the size of its queries, and holds this many tiles of scores at a time.
 _QUERY_COPIES: Final = 5
 _TILE_COPIES: Final = 8
-# The portable class keeps a scale for each row and each column of a frozen matrix: at most a byte for so many weights.
+# The portable class keeps a scale for each row and each column of a frozen matrix.
+# These scales take at most one byte per this many weights.
 _WEIGHTS_PER_SCALE_BYTE: Final = 128
 # A recurrent layer also keeps this many tensors of the width of its values, always in fp32.
 _RECURRENT_COPIES: Final = 24
-# Flat vectors for training a stage: the module, its gradient and masks, two checkpoints, and an update on its way.
+# The vectors for training a stage: the weights, their gradient and masks, two checkpoints, and an update being sent.
 _STAGE_VECTORS: Final = 12
-# A process with all stages keeps the module and its masks, three checkpoints, a checkpoint file, and an earlier step.
+# The vectors per stage in a process that holds all stages:
+# the weights and their masks, three checkpoints, a checkpoint file, and an earlier step.
 _PIPELINE_VECTORS: Final = 17
 # The stage that computes needs this many more vectors during its passes, and as many again after them.
 _PASS_VECTORS: Final = 2
@@ -336,7 +339,7 @@ def _token_bytes(model: ModelSection, precision: Precision, *, portable: bool) -
     """Return the share of one token in `_layer_bytes`."""
     num_residual_streams = read_size(model, "hc_count") or 1
     hidden_states = _HIDDEN_STATE_COPIES * num_residual_streams * model.dim
-    mlp_values = 3 * model.layer_active_weights // (2 * model.dim)  # The matrices' size gives their width.
+    mlp_values = 3 * model.layer_active_weights // (2 * model.dim)  # Weights / dim estimates the MLP's width.
     if portable:
         query_width = read_size(model, "num_attention_heads") * read_size(model, "head_dim")
         attention = _QUERY_COPIES * max(model.dim, query_width)

@@ -27,7 +27,7 @@ _LAYER_LAUNCH_SECONDS: Final = 1.5e-3
 _PORTABLE_LAYER_LAUNCH_SECONDS: Final = 14e-3
 """The same in the portable class, which has more kernels."""
 _EXPERT_LAUNCH_SHARE: Final = 0.1
-"""Each expert adds this share of that time, because they run one after another."""
+"""Each expert adds this share of a layer's launch time, because experts run one after another."""
 _MAX_EXPERTS: Final = 10**6
 _DECODING_FLOPS_ON_CPU: Final = 40
 """Decoding a weight of 4 bits takes as long as this many FLOPs."""
@@ -40,9 +40,9 @@ _OPTIMIZER_SECONDS_PER_PARAMETER: Final = 1.5e-8
 """Quantizing, AdamW and digests run on one CPU thread. This is measured."""
 _INNER_SECONDS_PER_PARAMETER_ON_CPU: Final = 1e-8
 _INNER_FLOPS_PER_PARAMETER_ON_GPU: Final = 14_000
-"""The operations of a local step's AdamW move about 170 bytes for each parameter."""
+"""The cost of a local step's AdamW in FLOPs. It moves about 170 bytes per parameter, at about 80 FLOPs per byte."""
 _GRADER_SECONDS_PER_BYTE: Final = 5e-7
-"""This is measured with the slowest built-in reward, on its worst text."""
+"""The time to grade one byte of text, measured with the slowest built-in reward on its worst-case input."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -126,7 +126,7 @@ class Workload:
         return machine.flops(self.precision, portable=self.portable)
 
     def decoding_seconds(self, machine: Hardware) -> float:
-        """Return how long the pass of a microbatch decodes weights of 4 bits, however few tokens it has."""
+        """Return the time that one pass spends dequantizing 4-bit weights. It is independent of the token count."""
         if self.model.quantization == "none":
             return 0.0
         if machine.has_gpu:
@@ -162,10 +162,10 @@ class Workload:
         reading = _WEIGHT_READING_TOKENS_ON_GPU if machine.has_gpu else _WEIGHT_READING_TOKENS_ON_CPU
         token_flops = forward_flops(self.model, self.model.seq_len) / self.model.seq_len
         one_pass = (num_completions + reading) * token_flops / flops + self.decoding_seconds(machine)
-        # With one token for each sequence, Python limits a small model on a CPU too.
+        # A pass has only one token per sequence, so Python's overhead can dominate on a CPU too.
         one_pass = max(one_pass, self.launch_seconds(machine), self.model.num_layers * self._layer_launch_seconds)
         prefill = num_prompts * forward_flops(self.model, self.model.seq_len - self.sampling.max_tokens) / flops
-        # Grading is negligible unless a job is made to be slow in it.
+        # Grading time matters only if a hostile job makes it exceed the sampling time.
         return max(prefill + self.sampling.max_tokens * one_pass, self.grading_seconds(num_completions))
 
     def grading_seconds(self, num_completions: int) -> float:

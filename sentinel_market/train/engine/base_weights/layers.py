@@ -162,7 +162,7 @@ class _ExactLinear(torch.autograd.Function):
                 known_scales=rounding.forward,
                 chunk_size=_count_columns(width, inputs.device),
             )
-            # This is `view`, but autograd would forbid changing a view in place.
+            # Unlike `view`, `_unsafe_view` lets the caller modify the output of a custom function in place.
             result: Tensor = torch.ops.aten._unsafe_view(outputs, (*inputs.shape[:-1], len(weight)))
         return result
 
@@ -200,6 +200,7 @@ def _decode_block(weight: Tensor, scales: Tensor | None, rows: slice, columns: s
     if scales is None:
         block = weight[rows, columns]
         return block if block.dtype == torch.bfloat16 else block.float()
+    # Each byte holds two 4-bit codes. `size` is the number of weights that share a scale.
     size = 2 * weight.shape[1] // scales.shape[1]
     codes = weight[rows, columns.start // 2 : columns.stop // 2]
     return dequantize(codes, scales[rows, columns.start // size : columns.stop // size])

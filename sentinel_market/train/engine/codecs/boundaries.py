@@ -45,6 +45,7 @@ _MIN_BLOCK: Final = 2.0**-80
 _FIXED_POINT: Final = 2**15
 # A token that is this many times larger than the median does not count in the channels' statistics.
 _OUTLIER_FACTOR: Final = 8
+# The lower bound on a channel's mean deviation, so that a constant channel is not divided by zero.
 _MIN_DEVIATION: Final = 2.0**-20
 # This many blocks are processed at a time, so that they stay in the cache.
 _CHUNK_BLOCKS: Final = 1024
@@ -141,6 +142,7 @@ class BlockCodec(BoundaryCodec):
         scales, packed = np.split(codes, [2 * count_blocks(shape)])
         integers = packed.view(np.int8)
         if self.bits == 4:
+            # An arithmetic right shift sign-extends each half of a byte.
             integers = np.stack([(packed << 4).view(np.int8) >> 4, integers >> 4], axis=1)
         blocks = integers.reshape(-1, BLOCK_CHANNELS).astype(np.float32) @ _HADAMARD
         blocks += np.float32(0)  # The sign of a zero sum may depend on the library.

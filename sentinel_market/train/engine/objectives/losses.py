@@ -71,5 +71,5 @@ def compute_token_losses(
 
 
 def target_indices(microbatch: Microbatch) -> Tensor:
-    """Return the indices [n] of the flattened targets that have a loss. On the CPU this does not wait for a GPU."""
+    """Return the indices [n] of the flattened targets that have a loss. It runs on the CPU to avoid a GPU sync."""
     return (microbatch.targets.flatten() != IGNORED).nonzero().squeeze(1)
