@@ -110,7 +110,7 @@ class Corpus:
         return len(self.shards) * shard_rows(self.seq_len) + len(self.train)
 
     def load(self, rows: list[int]) -> tuple[Sequences, list[int]]:
-        """Return sequences that include these training rows, and their indices there. Raises ShardError."""
+        """Return a `Sequences` that contains these training rows, and each row's index in it. Raises ShardError."""
         if not self.shards:
             return self.train, rows
         assert self.read_shard is not None

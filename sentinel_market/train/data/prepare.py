@@ -281,7 +281,7 @@ def _read_held_out(
 def _apply_split_column(
     rows: list[EncodedRow], held_out_rows: list[EncodedRow], report: DataReport, *, may_hold_out: bool
 ) -> tuple[list[EncodedRow], list[EncodedRow]]:
-    """Take the rows that name another split out of training, unless that would leave nothing to train on."""
+    """Return the training and held-out rows by their column `split`. Ignore it if it leaves no training row."""
     if not any(row.split in (None, "train") for row in rows):
         report.unused_columns.add("split")
         return rows, held_out_rows

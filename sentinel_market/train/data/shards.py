@@ -62,6 +62,7 @@ def write_shards(blocks: Iterable[Sequences], seq_len: int, *, seed: int) -> tup
         spill.flush()
         # Unlike NumPy's newer generators, this one gives the same numbers in every version.
         order = np.random.RandomState(seed % 2**32).permutation(spill.tell() // row_bytes)
+        # The last full shard stays with the remaining rows.
         num_sharded = max(0, len(order) // size - 1) * size
 
         digests = []

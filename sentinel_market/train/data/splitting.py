@@ -20,6 +20,7 @@ from sentinel_market.train.data.tokenization.documents import DocumentGroup
 from sentinel_market.utils.errors import ConfigError
 
 DEFAULT_HELD_OUT_PPM: Final = 50_000
+# A split misses its target if it is over this many times too large or too small.
 _FAR_FACTOR: Final = 3
 _NUMBER: Final = re.compile(r"-?(\d+\.?\d*|\.\d+)(e-?\d+)? ?%?", re.ASCII)
 _MAX_BRANCHES: Final = 4
@@ -85,6 +86,7 @@ def _split_clusters(
     chosen = []
     missing = wanted
     for key, size in sizes.items():
+        # This holds exactly if adding the cluster reduces the distance to the target.
         if size < 2 * missing:
             chosen.append(key)
             missing -= size

@@ -42,6 +42,7 @@ from sentinel_market.utils.errors import ConfigError
 
 _MAX_SIZE: Final = 65_536
 _SHRUNK_WIDTH: Final = 8
+# The upper limits on the settings of the tiny copy that `shrink_model` makes.
 _SHRUNK_SIZES: Final = {
     **dict.fromkeys((*WIDTH_SETTINGS, "intermediate_size", "n_inner", "n_positions", "vocab_size"), _SHRUNK_WIDTH),
     **dict.fromkeys(("moe_intermediate_size", "shared_expert_intermediate_size", "hc_lowrank"), _SHRUNK_WIDTH),
@@ -50,6 +51,7 @@ _SHRUNK_SIZES: Final = {
     **dict.fromkeys(("num_attention_heads", "num_key_value_heads", "n_head"), 1),
 }
 _LONGROPE_FACTORS: Final = ("short_factor", "long_factor")
+# The fields of a `ModelSection` that affect its meta model.
 _SHAPING_FIELDS: Final = ("architecture", "method", "lora_rank", "lora_alpha", "target_modules", "trainable_tokens")
 _BUILD_LOCK = threading.Lock()
 """This lock serializes the building of models, during which transformers changes process-wide settings."""
@@ -84,7 +86,7 @@ def shrink_model(model: ModelSection) -> ModelSection:
     settings |= dict.fromkeys(("bos_token_id", "eos_token_id", "pad_token_id"))
     for rope in get_rope_groups(settings.get("rope_parameters")):
         if rope.get(ROTARY_FACTOR_KEY, 1) < 1:
-            rope[ROTARY_FACTOR_KEY] = 0.5  # Another share of a narrow head could have an odd width.
+            rope[ROTARY_FACTOR_KEY] = 0.5  # The original factor could give the narrow head an odd rotary width.
         # The factors of longrope need one entry for each rotary frequency of the narrow head.
         num_frequencies = int(_SHRUNK_WIDTH * rope.get(ROTARY_FACTOR_KEY, 1)) // 2
         rope |= {name: rope[name][:num_frequencies] for name in _LONGROPE_FACTORS if isinstance(rope.get(name), list)}

@@ -49,6 +49,7 @@ from sentinel_market.train.models.tensor_names import published_shapes, with_ten
 from sentinel_market.utils.errors import ConfigError, DownloadError
 from sentinel_market.utils.files import expand_path, write_atomically
 
+# Weight files with more bytes than this per parameter are refused as implausibly large.
 _MAX_BYTES_PER_PARAMETER: Final = 8
 _FLOAT_TYPES: Final = {"F64": torch.float64, "F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 

@@ -32,6 +32,7 @@ from sentinel_market.utils.errors import ConfigError
 SINGLE_FILE: Final = "model.safetensors"
 INDEX_FILE: Final = "model.safetensors.index.json"
 MAX_SHARD_INDEX_BYTES: Final = 16 << 20
+# This many leading bytes are compared to check that a tied head equals the embedding.
 _COMPARED_BYTES: Final = 1 << 16
 _FLOAT_TYPES: Final = ("F64", "F32", "F16", "BF16")
 _WEIGHTS_SUFFIX: Final = re.compile(
@@ -40,7 +41,7 @@ _WEIGHTS_SUFFIX: Final = re.compile(
 )
 _LFS_POINTER: Final = b"version https://git-lfs"
 _ADOPTED_CODE: Final = "modeling_phi3.Phi3ForCausalLM"
-"""Phi-3 and Phi-4-mini still name this code of their own. transformers has adopted it, and loads them without it."""
+"""The custom class in the `auto_map` of Phi-3 and Phi-4-mini. It is ignored, because transformers has it built in."""
 _UNSUPPORTED_SETTINGS: Final = {
     "auto_map": "which asks for custom code; remove that setting if the model works without its code",
     "transformers_weights": f"which names another file of weights; {SAVE_AGAIN}",

@@ -80,6 +80,7 @@ def _initial_values(model: ModelSection, spec: ParameterSpec, seed: int) -> NDAr
         return 0.0
     if len(spec.shape) == 3:  # These are stacked experts, or the filters of a convolution.
         return seeded_normals(seed, spec.name, spec.size) / math.sqrt(spec.shape[2])
+    # Other parameters, such as the `A_log` of a recurrent layer, start at 1.
     if kind != "weight":
         return 1.0
     module = get_meta_model(model).get_submodule(owner)

@@ -158,7 +158,7 @@ def open_model(catalog: Catalog, revision: str = "") -> None:
     A process uses one base model at a time, so this releases the previous one.
 
     Args:
-        revision: The commit on the hub. With it, a new folder counts as a download.
+        revision: The commit on the hub. If given, a new folder is marked as a download, which allows its eviction.
 
     Raises:
         ConfigError: The store cannot be written.

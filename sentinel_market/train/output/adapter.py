@@ -43,7 +43,7 @@ from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.files import expand_path
 from sentinel_market.utils.text import escape_controls
 
-# These settings of `peft` change nothing that a saved adapter computes, or only which tensors it has.
+# These `peft` settings can be ignored. Each either has no effect on a saved adapter, or shows in its tensor names.
 _HARMLESS_SETTINGS: Final = (
     *("peft_type", "peft_version", "task_type", "auto_mapping", "inference_mode", "runtime_config", "lora_dropout"),
     *("target_modules", "target_parameters", "exclude_modules", "layers_to_transform", "layers_pattern"),
@@ -52,6 +52,7 @@ _HARMLESS_SETTINGS: Final = (
 # The other ways to initialize, such as PiSSA and LoftQ, also change the base model.
 _PLAIN_INITIALIZATIONS: Final = (True, "gaussian", "orthogonal", "eva")
 _TEMPLATE_FILES: Final = ("chat_template.jinja", "additional_chat_templates/*.jinja", "tokenizer_config.json")
+# Substrings of tensor names that reveal LoRA on a part that a run cannot adapt, each with that part's display name.
 _FROZEN_PARTS: Final = {"lm_head.lora_": "LM head", "embed_out.lora_": "LM head", ".lora_embedding_": "embedding"}
 _MAX_DOWNLOAD_BYTES: Final = 8 * 10**9
 _MERGE_FIRST: Final = "merge it into its base model with merge_and_unload of peft, and name that folder as the model"
@@ -138,7 +139,7 @@ def read_adapter(name: str) -> Adapter:
                 raise ConfigError(
                     f"the adapter {name} has LoRA on the {part}, which a run cannot adapt; {_MERGE_FIRST}"
                 )
-    # rsLoRA scales by alpha / sqrt(r), where plain LoRA scales by alpha / r. Alpha stays, and B takes the difference.
+    # rsLoRA scales by alpha / sqrt(r), where plain LoRA scales by alpha / r. So B is multiplied by sqrt(r).
     scale = math.sqrt(config.r) if config.use_rslora else 1
     return Adapter(
         name=name,

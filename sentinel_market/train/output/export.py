@@ -64,7 +64,7 @@ def export_gguf(
             merge_result(folder, Path(merged), base)
             folder = Path(merged)
         else:
-            require_unchanged(folder)  # The converter may run code that a changed folder names.
+            require_unchanged(folder)  # A modified config could make the converter run custom code.
         options = ["--outfile", staging / GGUF_FILE, "--outtype", weight_type, "--model-name", record.spec.name]
         _run_converter([script, folder.resolve(), *options])
         if not (staging / GGUF_FILE).is_file():

@@ -49,6 +49,7 @@ CARD_FILE: Final = "README.md"
 MERGED_ADAPTER: Final = "adapter"
 """A merged model keeps its adapter in this subfolder."""
 _SENTENCEPIECE_FILE: Final = "tokenizer.model"
+# The prefix of a staging folder's name.
 _UNFINISHED: Final = "unfinished-"
 
 

@@ -21,6 +21,7 @@ BEST_FOLDER: Final = "best"
 """This subfolder is a complete result too. It is there if an earlier checkpoint had the best held-out result."""
 SAMPLES_FILE: Final = "samples.jsonl"
 """Held-out prompts, with the answers of the model before and after training."""
+# The majority baseline is shown only if it reaches this share.
 _NOTABLE_MAJORITY: Final = 0.1
 
 

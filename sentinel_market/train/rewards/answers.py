@@ -16,6 +16,7 @@ MARKERS: Final = frozenset((*_THINK_BLOCKS, *_THINK_BLOCKS.values(), _CHANNEL, _
 
 PROMPT_END_TOKENS: Final = 64
 """This many last tokens of a prompt show whether it has opened a thought."""
+# This matches the end of a prompt that has opened a think block or a channel.
 _OPENED: Final = re.compile(r"(<think>|\[THINK\]|<\|channel>(thought)?|<\|channel\|>\w+<\|message\|>)\s*\Z", re.ASCII)
 
 

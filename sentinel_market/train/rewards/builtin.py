@@ -21,6 +21,7 @@ from sentinel_market.train.rewards.latex import are_equivalent, inside_braces, u
 MAX_JSON_CONTAINERS: Final = 256
 """JSON with more opening brackets counts as invalid. This keeps the parser far from Python's recursion limit."""
 
+# The groups are the minus sign, the digits with any commas and decimals, and a denominator such as "/3".
 _NUMBER: Final = re.compile(r"((?<![\w)])-\\?\$?)?((?:\d+(?:,\d{3}(?!\d))*)(?:\.\d+)?|\.\d+)(/\d+)?", re.ASCII)
 _LATEX_FRACTION: Final = re.compile(r"(?<!\d)\\[dt]?frac\{(\d+)\}\{(\d+)\}", re.ASCII)
 # A number is part of a larger expression if `_BEFORE_OPERAND` matches before it, or `_AFTER_OPERAND` after it.
@@ -29,9 +30,10 @@ _BEFORE_OPERAND: Final = re.compile(
     r"|(\^|√|\}\{|\\(sqrt|[dt]?frac|times|cdot|div)) ?[{(]?)\Z",
     re.ASCII,
 )
+# `_BEFORE_OPERAND` is searched in this many characters before a number.
 _OPERATOR_CHARACTERS: Final = 8
 _AFTER_OPERAND: Final = re.compile(r" ?(\\pi|π|\}\{|[²³]|(hundred|thousand|[mb]illion)\b)", re.ASCII)
-# The range has the alphabets that put spaces between words, from accented Latin to those of India.
+# This matches a word, a number or a symbol. The Unicode range covers scripts with spaces, from accented Latin to Indic.
 _WORD: Final = re.compile(r"(?:(?<!\w)-(?=\d))?(?:[\w\u00c0-\u0dff]|(?<=\d)[.,/](?=\d))+|\S", re.ASCII)
 _LOWER_CASE: Final = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
 _PROSE: Final = re.compile(r"[^{]*?[a-z]{2} [a-z]{2,20} [a-z]{2}")

@@ -195,6 +195,7 @@ def call_function(
             return result.tolist() if hasattr(result, "tolist") else result
         except (Exception, SystemExit) as error:
             frames = list(traceback.walk_tb(error.__traceback__))
+            # A single frame means that the call failed before it entered the function.
             if isinstance(error, TypeError) and len(frames) == 1:
                 raise wrong_arguments(_describe_error(error), keywords) from None
             raise CallError(f"raised {_describe_error(error)}", _last_line(frames, namespace)) from error
@@ -228,7 +229,7 @@ def _event_loop() -> asyncio.AbstractEventLoop:
 
     def serve() -> None:
         while True:
-            with suppress(SystemExit):  # The function's caller gets it too.
+            with suppress(SystemExit):  # Keep the loop alive. The caller gets the SystemExit from its future.
                 loop.run_forever()
 
     threading.Thread(target=serve, name="rewards", daemon=True).start()
@@ -243,7 +244,8 @@ def _when_slow(report: Callable[[FrameType | None], None]) -> Iterator[None]:
     timer.daemon = True
     with ExitStack() as stack:
         if threading.current_thread() is threading.main_thread():
-            # A regular expression holds the GIL, but a signal handler lets the timer run. SIGALRM is left to the user.
+            # A slow regular expression holds the GIL, which blocks the timer's thread. Signal handlers still run, so
+            # this handler releases the GIL by waiting for the timer. SIGALRM stays free for the user's code.
             previous_handler = signal.signal(signal.SIGVTALRM, lambda *_: timer.join(1))
             stack.callback(signal.signal, signal.SIGVTALRM, previous_handler)
             stack.callback(signal.setitimer, signal.ITIMER_VIRTUAL, 0)

@@ -21,6 +21,7 @@ _MAX_TOKENS: Final = 120
 _ARITHMETIC: Final = Context(prec=120, Emin=-40, Emax=40, traps=[DivisionByZero, InvalidOperation, Overflow, Subnormal])
 _PLACES: Final = Decimal("1e-60")
 
+# These substitutions normalize the notation of an answer, in this order.
 _REWRITES: Final = tuple(
     (re.compile(pattern, re.ASCII), replacement)
     for pattern, replacement in (
@@ -41,7 +42,9 @@ _REWRITES: Final = tuple(
         (r"^\s+|(?<![\s.])[\s.]+$", ""),
     )
 )
+# This matches a leading "x =" or "x \in".
 _VARIABLE: Final = re.compile(r"(?:^|(?<=,))\s*(\\[a-z]+|[a-zA-Z])(_\w)?(\(\w+\))?\s*(=|\\in(?![a-z]))", re.ASCII)
+# This matches a trailing unit such as "\text{ cm}^2", but no word that changes the value, such as "million".
 _UNIT: Final = re.compile(
     r"(?<=\S)\s*\\(text|mathrm)\{(?![^}]*(illion|thousand|hundred|\b(or|p?i|e)\b))[a-zA-Z ./]+\}(\^\{?\d\}?)?$",
     re.ASCII,
@@ -85,7 +88,7 @@ def are_equivalent(answer: str, reference: str) -> bool:
     texts = [answer, reference]
     for pattern, replacement in _REWRITES:
         texts = [pattern.sub(replacement, text) for text in texts]
-    for optional in (_VARIABLE, _UNIT):  # "x = 5" is "5", but not "y = 5".
+    for optional in (_VARIABLE, _UNIT):  # "x = 5" matches "5", but does not match "y = 5".
         if not all(map(optional.search, texts)):
             texts = [optional.sub("", text) for text in texts]
     given, expected = map(_tokenize, texts)
@@ -191,6 +194,7 @@ def _argument(tokens: deque[str]) -> Decimal:
     if token == r"\sqrt":
         return _argument(tokens).sqrt()
     if _SYMBOL.fullmatch(token):
+        # Each symbol gets a fixed pseudorandom value from 1 to 2.
         return 1 + Decimal(int.from_bytes(hashlib.sha256(token.encode()).digest()[:16])) / 2**128
     if token not in _DIGITS:
         raise ValueError(token)

@@ -85,11 +85,13 @@ def _call(source: Source, keywords: Keywords, *, may_retry: bool = True) -> obje
             if may_retry and isinstance(error, monty.MontyCrashedError) and not error.timed_out:
                 return _call(source, keywords, may_retry=False)  # The machine may have killed the process.
             raise _explain(error, source, keywords) from None
-        # Monty's clock leaves out the transfers of inputs, printed text and refused requests, on both sides.
+        # Monty's clock leaves out the time to transfer inputs, printed text and refused requests.
+        # So also check the CPU time of the sandbox's process plus this thread.
         with suppress(psutil.Error):
             used = psutil.Process(session.worker_pid).cpu_times()
             if used.user + used.system + thread_time() - start > time_limit_seconds(count):
                 raise CallError(_TOO_SLOW)
+    # The result is untrusted, so its size is bounded before it is parsed.
     if isinstance(result, str) and len(result) <= 100_000 + 100 * count:
         with suppress(ValueError, RecursionError):
             return json.loads(result)

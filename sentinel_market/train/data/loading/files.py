@@ -38,6 +38,7 @@ _DOCUMENT_MAGIC = (b"%PDF-", b"{\\rtf")  # These formats can be valid UTF-8.
 _LFS_POINTER = re.compile(rb"version \S+git-lfs\S+\s+oid sha256:")
 # This matches the start of a JSON object, also inside one or two arrays.
 _JSON_ROWS = re.compile(r'\s*(\[\s*){0,2}\{\s*"[^"\n]*"\s*:')
+# This matches a TSV cell that starts with a quotation mark, but is not a properly quoted CSV cell.
 _MISQUOTED_CELL = re.compile(r'(?:^|\t)"(?!(?:[^"\t\n]|"")*+"(?:\t|$))', re.MULTILINE)
 
 
@@ -85,7 +86,7 @@ def as_row(value: Any) -> Row:
 
 
 class ArrowRow(dict[str, Any]):
-    """A row from Arrow without the nulls inside its cells. Reward functions get the row as it is `stored`.
+    """A row from Arrow without the nulls inside its cells. `stored` keeps the original for reward functions.
 
     Arrow gives all objects of a column the same keys, and fills in null. A tool call would then be trained with the
     arguments of all other tools too.

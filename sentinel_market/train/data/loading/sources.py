@@ -46,7 +46,7 @@ _METADATA_STEMS: Final = ("readme", "license", "licence", "dataset_info", "datas
 
 @dataclass(frozen=True)
 class DataFile:
-    """A table, a plain text, or one split of a data set. Its rows can be read once, and errors are raised then."""
+    """A table, a plain text, or one split of a data set. `rows` is a lazy iterator, and raises any read errors."""
 
     name: str
     rows: Iterator[Row]
@@ -158,7 +158,7 @@ def _walk(folder: Path) -> tuple[list[Path], list[str]]:
 
 
 def _files_source(name: str, folder: Path, files: list[Path], left_out: list[str]) -> DataSource:
-    """Open the files below `folder` and guess their splits. Leave out caches, and descriptions beside tables."""
+    """Open the files below `folder` and guess their splits. Skip caches, and metadata files next to tables."""
     if any(is_table(file) and not _is_metadata(file) for file in files):
         left_out = [*(f"{file} only describes the data" for file in files if _is_metadata(file)), *left_out]
         files = [file for file in files if not _is_metadata(file)]
@@ -169,7 +169,8 @@ def _files_source(name: str, folder: Path, files: list[Path], left_out: list[str
     data_files = [replace(_open_file(file), split=_split_of_path(file.relative_to(folder))) for file in files]
     text_splits = {data_file.split for data_file in data_files if data_file.is_plain_file}
     if "train" not in text_splits or text_splits <= {"train", None}:
-        # Texts have names such as driving-test.txt. Unless the texts have both a training and a held-out split,
+        # A name such as driving-test.txt can contain a split word by chance.
+        # Unless the texts have both a training and a held-out split,
         # only exact names such as test.txt and test/ count.
         for index, file in enumerate(files):
             if not is_table(file):
@@ -257,7 +258,7 @@ def _list_rows(name: str, rows: Iterable[Any]) -> Iterator[Row]:
 
 def _dataset_rows(name: str, dataset: datasets.Dataset) -> Iterator[Row]:
     try:
-        if dataset.format["type"] != "custom":  # A transform of the user is part of the data; a format is not.
+        if dataset.format["type"] != "custom":  # Keep a user's `set_transform`, but undo formats such as "torch".
             dataset = dataset.with_format(None)
         class_names = {column: kind.names for column, kind in dataset.features.items() if hasattr(kind, "int2str")}
         for row in map(ArrowRow, map(_as_json_types, dataset)):

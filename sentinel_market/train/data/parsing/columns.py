@@ -137,7 +137,7 @@ class ColumnMap:
         main: The columns that the user has named for main fields. If it is empty, the usual names decide.
         companions: The columns that the user has named for companions.
         ignored: The columns, and the reasoning or media in messages, that are not read.
-        templates: The templates of the prompt and the completion. `main` has their flags as columns.
+        templates: The templates of the prompt and the completion. Each adds a column named after its flag to `main`.
         pairs: Whether each row is a preference pair.
         prompts: Whether each row is a prompt. Its completion is then a reference answer, which may be missing.
         has_code: Whether a Python function grades the prompts. It may read any column.
@@ -190,7 +190,7 @@ class ColumnMap:
         return cls(main, cast(Layout, companions), ignored, tuple(templates), pairs, prompts)
 
     def select(self, row: Row) -> Row:
-        """Return a row without its ignored columns, and with the cells of the templates in place of their columns.
+        """Return a row without its ignored columns. Each filled template replaces the columns that it reads.
 
         Raises:
             DropRowError: A template cannot be filled.

@@ -142,7 +142,7 @@ class RowReader:
     def read_references(self) -> tuple[str, ...]:
         """Return the reference answers in a prompt's completion column, or () if they cannot be read as text.
 
-        A list holds alternatives, unless it has objects, or the column's name says that it is the model's output.
+        A list holds alternative answers. But a list of objects, or a list in `COMPLETION_COLUMNS`, is one JSON answer.
         """
         column, cell = self._first_cell("completion")
         with suppress(DropRowError, RefuseDataError):
@@ -187,7 +187,7 @@ class RowReader:
         return cell
 
     def _check_marks(self) -> None:
-        """Honour the columns that exclude a row from training, or refuse them."""
+        """Drop a row that is marked as excluded or has media. Refuse the data if a masking column is unsupported."""
         unsupported = self._filled_columns("unsupported")
         if unsupported:
             raise RefuseDataError(
@@ -401,7 +401,7 @@ class RowReader:
         return as_context(messages) if self._rejected_cell() is not None else messages
 
     def _with_reasoning_column(self, answer: Message) -> Message:
-        """Add the row's reasoning column to the answer, unless the answer has it already or the column is a switch."""
+        """Add the row's reasoning column to the answer, unless the answer has it or the cell is in `_SWITCHES`."""
         column, cell = self._first_cell("reasoning")
         if not column:
             return answer

@@ -168,7 +168,7 @@ def _map(text: str) -> str:
 
 
 def _first_filled(row: Row, names: Iterable[str]) -> str:
-    """Return the column that has the first of these names and holds text or messages, or else ""."""
+    """Try `names` in order, and return the first column that holds text, a number or messages, or else ""."""
     spelled = by_lower_name(row)
     for name in names:
         cell = row[spelled[name]] if name in spelled else None

@@ -44,6 +44,7 @@ _WHOLE_MESSAGES: Final = 'mark whole messages with "weight": 0, or write the row
 TEXT_PARTS: Final = ("text", "input_text", "output_text", "refusal")
 _MEDIA_PART: Final = re.compile("image|audio|video|file|inline_?data|document", re.IGNORECASE)
 _INLINE_REASONING: Final = re.compile(r"\s*<think>(.*?)</think>(.*)", re.DOTALL)
+# The form of tool call id that all chat templates accept. See `link_tool_results`.
 _PORTABLE_CALL_ID: Final = re.compile("[A-Za-z0-9]{9}")
 _ONLY_TEXT: Final = "it contains an image, audio or a file, and only text is supported"
 _CALL_FORMAT: Final = 'write it as "tool_calls": [{"function": {"name": ..., "arguments": {...}}}]'

@@ -62,7 +62,7 @@ class RenderedChat:
     has_empty_reasoning: bool = False
     """Whether a learned answer begins with an empty think block."""
     has_other_prompt: bool = False
-    """Whether an answer does not follow the whole generation prompt, as with reasoning while thinking is off."""
+    """Whether an answer's prompt differs from the prompt at inference, e.g. if it reasons while thinking is off."""
 
 
 class ChatTemplate:
@@ -180,7 +180,7 @@ class ChatTemplate:
         if not self._tokenizer.chat_template:
             return PLAIN_TEMPLATE
         source = str(self._tokenizer.get_chat_template(tools=list(chat.tools) or None))
-        return without_lines(source, chat.template_kwargs)  # A row's own arguments replace those of an earlier run.
+        return without_lines(source, chat.template_kwargs)  # A row's arguments override the template's header.
 
     def _render(self, chat: ChatExample, *, add_generation_prompt: bool) -> str:
         """Apply the chat template. If it fails, raise an error that either drops the row or refuses all the data."""

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 # A tokenizer needs over 100 bytes of memory per character. So it gets a long text in chunks, cut after a word.
 _TEXT_CHUNK: Final = re.compile(r".{1,50000}\Z|.{1,50000}(?<=\S)(?= )|.{50000}", re.DOTALL)
 _TOOL_RESPONSE: Final = re.compile(r"\A\s*<tool_response>\s*(.*\S)\s*</tool_response>\s*\Z", re.DOTALL)
+# A private-use Unicode character, which stands in for a prefill while the chat is rendered.
 _PREFILL: Final = "\ue000"
 _EMPTY_THOUGHT: Final = re.compile(r"<think>\s*(</think>\s*)?\Z")
 _NOTHING_TO_LEARN: Final = "all its tokens are masked"
@@ -285,7 +286,7 @@ class Encoder:
             return {
                 "User: and Assistant: are added, as the model has no chat template; --chat-template none adds nothing"
             }
-        # Mistral's first models learned "[INST]" as text.
+        # "[INST]" needs no note, because Mistral's first models were trained with it as ordinary text.
         markers = (marker for marker in _KNOWN_MARKERS if marker != "[INST]" and marker in str(template))
         for marker in markers:
             if len(self.tokenize(marker)) > 1:
@@ -308,7 +309,7 @@ class Encoder:
         return text
 
     def _is_formatted_prompt(self, text: str) -> bool:
-        """Return whether a question went through a chat template already: it begins and ends as a template writes."""
+        """Return whether a user message is already formatted with a chat template, judging by its special tokens."""
         text = text.strip()
         first = self._special_token.match(text)
         has_several_special = len(self._special_token.findall(text)) > 1

@@ -130,7 +130,7 @@ def _encode_chats(chosen: ChatExample, rejected: ChatExample, encoder: Encoder) 
 
 
 def _require_no_unknown_prompt(row: Row, used_columns: Collection[str]) -> None:
-    """Refuse a row with text in an unused column, which may be the prompt. Two answers can begin alike by chance."""
+    """Refuse a row with text in an unused column. That text, and not the sides' common prefix, may be the prompt."""
     for column, cell in row.items():
         if column not in used_columns and isinstance(cell, str) and cell.strip():
             raise RefuseDataError(

@@ -115,7 +115,7 @@ def _encode_file(
         layout = _find_layout(row, column_map)
         problem = explain_ambiguous_row(row, layout) if may_be_ambiguous else ""
         if problem:
-            if has_layout:  # After good rows the file cannot be left out any more.
+            if has_layout:  # Earlier rows may have been yielded, so it is too late to skip the file.
                 raise ConfigError(f"{location} {problem}")
             raise ColumnsError(f"{file.name} {problem}")
         if not layout:

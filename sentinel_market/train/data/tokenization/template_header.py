@@ -18,7 +18,7 @@ from sentinel_market.train.data.tokenization.documents import Document
 FIXED_DATE: Final = "{% macro strftime_now(format) %}01 Jan 2025{% endmacro %}"
 _LINE: Final = re.compile(r"\{# (\w+) as in training #\}.*\n")
 _SERVER_ARGUMENTS: Final = ("enable_thinking", "date_string")
-"""llama.cpp passes these to every template, so a mere default would never apply."""
+"""The arguments that llama.cpp always passes to a template. A default never applies, so the header overrides them."""
 
 
 def reads_variable(template: str, name: str) -> bool:

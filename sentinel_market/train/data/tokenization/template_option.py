@@ -83,7 +83,7 @@ def require_template(source: TemplateSource, tokenizer: PreTrainedTokenizerBase,
         problem = "" if _PROBE in text else "it does not write the user's message"
     except Exception as error:  # noqa: BLE001 (a template is a program, and can raise anything)
         problem = short_reason(error)
-    if template.lstrip().removeprefix("{").lstrip().startswith('"'):  # JSON renders too, with its keys and quotes.
+    if template.lstrip().removeprefix("{").lstrip().startswith('"'):  # A JSON config can pass the test above.
         problem = "it is JSON"
     if problem:
         raise ConfigError(
