@@ -1,7 +1,7 @@
-"""The trainer: SFT, DPO and GRPO with bit-reproducible steps. It imports only `utils`, and knows no market.
+"""The trainer: SFT, DPO and GRPO with bit-reproducible steps. It imports only `utils`, and no market code.
 
 Start at `tune.py`, which plans a run, trains it with `loop.py`, and reports to `terminal.py`. Each package imports only
-those above it:
+the packages listed before it:
 
 - `config` has the user's options, and the `TrainSpec` into which they are resolved. A new hyperparameter is one field
   of `config.spec.Hyperparameters`.

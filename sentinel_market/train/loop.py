@@ -142,7 +142,7 @@ class LocalRun:
 
     Args:
         runs_folder: The folder in which runs save their checkpoints.
-        show: It gets the progress after each local step, because `train` yields only between a swarm's rounds.
+        show: Called with the progress after each local step, because `train` yields only between a swarm's rounds.
 
     Raises:
         ConfigError: Another process has the same run in progress, or the model does not fit in the free memory.
@@ -228,7 +228,7 @@ class LocalRun:
         return is_planned and all(point.steps != self.steps for point in self.held_out)
 
     def write_result(self, folder: Path, *, merge: bool = False) -> RunRecord:
-        """Write the newest checkpoint as a result. If the run cannot go on, this also deletes its saved state.
+        """Write the newest checkpoint as a result. If the run is complete or diverged, delete its saved state.
 
         Raises:
             ConfigError: No step is done, or the folder cannot be written.
@@ -349,7 +349,7 @@ class LocalRun:
         return RunState(spec=self.spec, metrics=self._trained.metrics, held_out=self.held_out, checkpoint=checkpoint)
 
     def _write_best(self, folder: Path, state: RunState, *, source: RunSources, base_folder: Path) -> int | None:
-        """Write the best checkpoint and return its steps, unless it is the newest or worse than the first."""
+        """Write the best checkpoint and return its steps. Skip it if it is the newest, or worse than the start."""
         best = state.best
         if best is None or best.steps == self.steps:
             return None
@@ -412,7 +412,7 @@ def _index_metrics(spec: TrainSpec, metrics: Sequence[StepMetrics]) -> dict[int,
 
 
 def plan_or_resume(run: PreparedRun, runs_folder: Path) -> LocalPlan:
-    """Plan a run. If it was interrupted, keep its hyperparameters, whose defaults can follow the machine's load."""
+    """Plan a run. An interrupted run keeps its hyperparameters, because the defaults vary with the machine's load."""
     plan = plan_locally(run)
     saved = _find_saved_run(plan, runs_folder)
     if not saved.folder.exists():

@@ -14,6 +14,7 @@ Shape = tuple[int, int, int]
 
 BLOCK_CHANNELS: Final = 64
 """This many channels of a token are rotated together, and share a scale."""
+# One token in this many is treated as an outlier, and sent in 16 bits.
 _TOKENS_PER_OUTLIER: Final = 128
 
 
@@ -41,7 +42,7 @@ def block_bytes(shape: Shape, bits: int) -> int:
 
 
 def centring_bytes(shape: Shape) -> int:
-    """Return the size of the channels' means and scales and of the outlier tokens in 16 bits, with their indices."""
+    """Return the bytes of the channel means, channel scales and outlier tokens (bf16), and the indices (uint32)."""
     return 2 * (2 + count_outliers(shape)) * shape[2] + 4 * count_outliers(shape)
 
 

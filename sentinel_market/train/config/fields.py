@@ -32,7 +32,7 @@ COMPUTE: Final = "Device and parallelism"
 GROUPS: Final = (COMMON, DATA, MODEL, OPTIMIZER, GRPO, EVALUATION, COMPUTE)
 
 Inheritance = Literal["fixed", "resolved", "given", "never"]
-"""How a run that continues another gets an option.
+"""How a continued run inherits an option from the earlier run.
 
 - `resolved`: It inherits the value in the earlier spec, unless the user overrides it.
 - `fixed`: It inherits the value in the earlier spec, and the user cannot override it.

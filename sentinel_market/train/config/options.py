@@ -29,6 +29,7 @@ from sentinel_market.utils.errors import ConfigError
 NATIVE: Final = "native"
 PORTABLE: Final = "portable"
 
+# The options that `TrainOptions.result_values` leaves out.
 _NOT_IN_RESULT: Final = (
     # The digest of the tokenized data already covers these options.
     *("held_out", "map", "prompt", "completion", "chat_template"),
@@ -273,7 +274,7 @@ class TrainOptions(spec.Hyperparameters):
         return {name: value for name, value in values.items() if _differs(value, options[name].default)}
 
     def result_values(self) -> dict[str, Any]:
-        """Return the trainer's options that identify a request, together with its model and its tokenized data."""
+        """Return the options that must be unchanged for a repeated command to resume an interrupted run."""
         values = {name: getattr(self, name) for name in get_options(TrainOptions) if name not in _NOT_IN_RESULT}
         return values | {"rewards": [str(as_reward(entry)) for entry in self.rewards]}
 

@@ -29,7 +29,7 @@ MAX_REFERENCE_BYTES: Final = 4096
 MAX_TOKEN_BYTES: Final = 256
 """The longest text of one token, in a run that samples."""
 MEAN_TOKEN_BYTES: Final = 32
-"""The limit on the mean length of a token's text. Rewards see this many characters for each of `max_tokens`."""
+"""The limit on the mean length of a token's text. Rewards see at most `max_tokens` times this many characters."""
 
 BuiltinKind = Literal["exact", "number", "math", "contains", "json", "format", "length"]
 _Text = Annotated[str, Field(max_length=100)]

@@ -55,7 +55,7 @@ MAX_TRAINABLE_TOKENS: Final = 64
 MAX_SAMPLED_TOKENS: Final = 1 << 20
 """The most tokens that one step may sample. It bounds the time to grade a step."""
 MAX_UPDATE_TOKENS: Final = 1 << 27
-"""The most tokens in the local steps of one update. They are all part of its evidence."""
+"""The most tokens in the local steps of one update. The evidence against a false update must include all of them."""
 GradientBits = Literal[2, 4, 8, 32]
 Method = Literal["lora", "full"]
 
@@ -86,7 +86,7 @@ NumLocalSteps = Annotated[int, Field(ge=1, le=10_000)]
 # This pydantic configuration is for untrusted input: no unknown fields, no type conversion, and no NaN or Inf.
 STRICT: Final = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False)
 _json_adapter: Final[Callable[[type], TypeAdapter[Any]]] = cache(TypeAdapter)
-"""The serializer of a spec's own class, which may be a subclass."""
+"""Returns the cached JSON serializer for `TrainSpec` or one of its subclasses."""
 
 
 @with_config(STRICT)
@@ -110,7 +110,7 @@ class ModelSection:
         name: The name on the Hugging Face hub. For a local folder, it is the last part of the path.
         revision: The model's commit on the hub. It is empty for a local folder.
         method: `lora` trains adapters on a frozen base model, and `full` trains the model's own weights.
-        target_modules: The modules that get adapters. Empty means all linear layers, or attention beside experts.
+        target_modules: The modules that get adapters. Empty means all linear layers, or in MoE models attention.
         trainable_tokens: The ids of the tokens whose rows of the embedding and the head are trained with the adapters.
         seq_len: Tokens in a sequence.
         digest: The digest of the base model's files and their headers (`models.catalog`). It is empty for random
@@ -185,7 +185,7 @@ class ModelSection:
             return in_layers + 2 * len(self.trainable_tokens) * self.dim
         num_tables = 2 if stages == 1 else 1  # These are the embedding and the head.
         if self.has_tied_embeddings:
-            num_tables -= 1  # A single stage has one table for both, and a pipeline freezes it.
+            num_tables -= 1  # A single stage trains one shared table. A pipeline freezes the table.
         return in_layers + num_tables * self.vocab_size * self.dim
 
 

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 
 _BATCH_TOKENS: Final = 8192
 """The most tokens in a batch of prompts with their answers. A batch has fewer if memory is short."""
+# The longest sequence of a batch is at most this many times as long as the shortest, which limits the padding.
 _MAX_LENGTH_RATIO: Final = 1.5
 
 

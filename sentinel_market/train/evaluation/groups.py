@@ -39,7 +39,7 @@ class SampledGroup:
 
 
 def is_sample_due(spec: TrainSpec, step: int, last_step: int) -> bool:
-    """Return whether a step gets a sample. Steps count within the run, and `last_step` had the last sample, or is 0."""
+    """Return whether to show a sample at this step of the run. `last_step` is the previous sample's step, or 0."""
     if last_step == 0:
         return step > 0
     return (step - last_step) * _NUM_SAMPLES >= spec.training.steps
@@ -74,7 +74,7 @@ def choose_group(prompts: Prompts, completions: Completions, sampling: SamplingS
 
 
 def warn_of_flat_rewards(metrics: Mapping[int, StepMetrics], *, steps_before: int) -> list[str]:
-    """Return a warning about the first steps in which training has stood still, if there are any.
+    """Return a warning for the first `_FLAT_STEPS` consecutive steps in which almost no group has a gradient.
 
     Args:
         metrics: The metrics of each step, by the number of this run's steps before it.

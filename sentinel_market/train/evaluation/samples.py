@@ -41,7 +41,7 @@ def measured_samples(model: ModelSection, samples: Sequence[Sample], options: Tr
 
 
 def choose_answered(model: ModelSection, samples: Sequence[Sample], options: TrainOptions) -> list[Sample]:
-    """Return the examples of the metrics, or without metrics a few to show, unless answering them would take long."""
+    """Return the examples to answer. Without metrics, return a few to show, or none if generation would be slow."""
     if options.metrics:
         return measured_samples(model, samples, options)
     usable = [sample for sample in samples if len(sample.prompt_tokens) < max_seq_len(model)]

@@ -21,7 +21,8 @@ from sentinel_market.utils.text import escape_controls
 def inherit_options(options: TrainOptions, adapter: Adapter, model_name: str, store: RunStore | None) -> TrainOptions:
     """Fill in the revision and the quantization of the adapter's base model, where the options leave them open.
 
-    Only the user's own runs pass on a revision, because anybody can add one to a repository with a pull request.
+    The revision is inherited only from the user's own runs. A stranger's adapter could name a malicious revision,
+    because anybody can add a commit to a Hub repository by opening a pull request.
     """
     if adapter.spec is None:
         return options

@@ -123,7 +123,9 @@ def prepare_continuation(
 
 
 def _with_rewards(sampling: SamplingSection, rewards: Sequence[Reward]) -> SamplingSection:
-    """Return the section with new functions or weights. The kinds of rewards stay, because they have shaped the data.
+    """Return the section with new reward functions or weights.
+
+    The kinds of rewards cannot change, because they decided which rows and columns the tokenized data has.
 
     Raises:
         ConfigError: Something else has changed.
@@ -148,7 +150,7 @@ def _inherit_values(earlier: EarlierRun, shape: DataShape, options_class: type[T
     inherited = {}
     for name, declared in get_options(options_class).items():
         values = {"fixed": resolved, "resolved": resolved, "given": earlier.source.options, "never": {}}
-        # Some resolved values are no valid option, such as token ids or 0 sequences. They follow from model and data.
+        # Skip values that are invalid as options, such as token ids or 0 sequences. The model and the data imply them.
         with suppress(KeyError, ConfigError):
             inherited[name] = declared.validate(values[declared.inherit][name])
     return inherited

@@ -50,7 +50,8 @@ def draft_specs(
         draft = write(replace(workload, microbatch_size=size))
         spec = write(replace(fit(draft), microbatch_size=size))
         size = 0 if options.microbatch_size else spec.training.microbatch_size // 2
-        # On a CPU, a smaller microbatch is faster than recomputing. A stage that streams recomputes anyway.
+        # On a CPU, a smaller microbatch is faster than activation checkpointing. So skip a spec that needs
+        # checkpointing, unless it is the last one (`size` is 0).
         if not size or workload.hardware.has_gpu or not needs_activation_checkpointing(spec, stage=0):
             yield spec
 

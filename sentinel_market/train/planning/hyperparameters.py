@@ -16,13 +16,15 @@ from sentinel_market.train.estimates.workload import Workload
 from sentinel_market.train.planning.plan import DataShape
 from sentinel_market.utils.errors import ConfigError
 
+# The default batch, in examples, and for GRPO in prompts.
 _EXAMPLES_PER_STEP: Final = 8
 _GROUPS_PER_STEP: Final = 4
 _MIN_STEPS: Final = 24
 """The fewest steps to aim for. A model learns little from fewer, so a small data set gets small batches."""
 _MIN_STEPS_WHEN_ENLARGED: Final = 50
+"""A batch that grows to hide an upload or to fill a pipeline leaves at least this many steps."""
 _MIN_STEPS_WHEN_BUSY: Final = 200
-"""A batch that grows to keep a GPU busy leaves at least this many steps. A shorter run idles only for minutes."""
+"""A batch that grows to keep a GPU busy leaves at least this many steps. In shorter runs, idling costs little."""
 _MAX_SWARM_GROWTH: Final = 8
 """The largest factor by which a replica's batch grows. The batches add up, and a huge global batch learns less."""
 _MICROBATCH_TOKENS: Final = 1024
@@ -38,7 +40,7 @@ _MIN_EVAL_PROMPTS: Final = 32
 
 
 def choose_microbatch_size(workload: Workload) -> int:
-    """Return the sequences of a forward pass. A GPU gets just enough to outweigh Python and the decoding of weights."""
+    """Return the sequences of a forward pass. A GPU gets just enough to amortize kernel launches and dequantizing."""
     hardware = workload.hardware
     if not hardware.has_gpu:
         return max(1, _MICROBATCH_TOKENS // workload.model.seq_len)
@@ -136,7 +138,7 @@ def plan_training(
     local_steps = workload.local_steps
     round_steps = options.replicas * local_steps
     steps = options.steps or round_steps * math.ceil(sequences_per_epoch * options.epochs / batch_size / round_steps)
-    if steps <= MAX_STEPS:  # Round to whole updates. More steps are refused with the number that was asked for.
+    if steps <= MAX_STEPS:  # Round to whole updates. An excessive number stays as it is, for the error message.
         steps = local_steps * min(math.ceil(steps / local_steps), MAX_STEPS // local_steps)
     learning_rate = options.learning_rate or choose_learning_rate(workload)
     num_evaluations, eval_sequences = choose_evaluation(

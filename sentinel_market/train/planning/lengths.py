@@ -17,7 +17,10 @@ from sentinel_market.train.estimates.workload import forward_flops
 from sentinel_market.utils.errors import ConfigError
 
 _WINDOW_STEPS: Final = 16
-"""A job can be closed at any time, so its most expensive run of this many steps sets the length."""
+"""The mean length is measured over the most expensive window of this many steps.
+
+A job can be closed at any time, so a mean over all steps could underprice the steps that really ran.
+"""
 _MAX_EPOCHS: Final = 3
 """The most epochs whose batches are measured. Later epochs only shuffle the same rows again."""
 
@@ -54,7 +57,7 @@ def measure_lengths(spec: TrainSpec, train: Tensor, validation: Tensor) -> DataS
     together = size if training.sampling else training.microbatch_size  # Any prompts of a step can share a pass.
     owners = np.arange(num_batches) // training.local_steps % num_replicas  # See `batch_index`.
     mean_length = max(measure(batches[owners == replica], together, _WINDOW_STEPS * size) for replica in set(owners))
-    if spec.data.shards:  # Nobody can check their lengths in advance.
+    if spec.data.shards:  # Shards are fetched only during training, so their rows count as full.
         mean_length = spec.model.seq_len
     held_out = validation.numpy()[None, : training.eval_sequences]
     held_out_length = measure(held_out, training.microbatch_size, training.batch_size) if held_out.size else 0

@@ -35,6 +35,7 @@ _SIZES_ON_GPU: Final = (2048, 4, 1024)
 _REPEATS: Final = 3
 _CPU_SLOWDOWN_IN_16_BITS: Final = 10
 _DISK_TEST_BYTES: Final = 64 << 20
+# The cost of a forward and a backward pass, in forward passes.
 _PASSES_OF_FULL_TRAINING: Final = 3
 _PASSES_OF_LORA: Final = 2
 
@@ -84,7 +85,7 @@ def _measure_portable_flops(device: str, implementation: Implementation) -> int:
 
 
 def measure_disk_speed() -> int:
-    """Return the bytes a second with which a file beside the base models is read, past the page cache."""
+    """Return the read speed of the store's disk in bytes per second, bypassing the page cache."""
     store_folder().mkdir(parents=True, exist_ok=True)
     content = bytearray(os.urandom(_DISK_TEST_BYTES))  # A file system may compress zeros.
     with tempfile.TemporaryFile(dir=store_folder()) as file:

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 TWIN_DISTANCE: Final = 0.2
 """A row is untrained if another row lies within this share of its norm. Unrelated rows are about 1 apart."""
+# A token is compared with the special tokens that have the nearest ids, up to this many.
 _NUM_NEIGHBOURS: Final = 16
 
 
@@ -58,8 +59,8 @@ def choose_trainable_tokens(
 def is_untrained(model: ModelSection, token: int, special_tokens: Sequence[int]) -> bool:
     """Return whether a model cannot tell a token from another special token.
 
-    Instruction tuning moves a row so little that distance alone cannot tell. So a token at which the model's own
-    `config.json` stops counts as trained.
+    Instruction tuning moves a row so little that a trained token can still look untrained. So an `eos_token_id` in
+    the model's own `config.json` always counts as trained.
     """
     ends = json.loads(model.architecture).get("eos_token_id")
     if token in (ends if isinstance(ends, list) else [ends]):
