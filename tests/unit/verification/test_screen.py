@@ -99,10 +99,12 @@ def test_the_first_false_tensor_is_flagged_and_taints_what_follows(
 def test_a_flag_does_not_taint_other_microbatches(warm: tuple[HonestReplica, Baselines]) -> None:
     job, baselines = warm
     updates = [claim.update for claim in job.claims()]
-    outputs = tuple(replace(output, activation=output.activation * 100) for output in updates[0].outputs)
-    updates[0] = replace(updates[0], outputs=outputs)
+    first, second = updates[0].outputs
+    updates[0] = replace(updates[0], outputs=(replace(first, activation=first.activation * 100), second))
+    both_false = tuple(replace(output, activation=output.activation * 100) for output in updates[1].outputs)
+    updates[1] = replace(updates[1], outputs=both_false)
     screening = screen_step(baselines, updates)
-    assert [flag.microbatch for flag in screening.flags] == [0, 1]
+    assert [(flag.stream.stage, flag.microbatch) for flag in screening.flags] == [(0, 0), (1, 1)]
 
 
 def test_nothing_is_flagged_in_the_warm_up() -> None:
