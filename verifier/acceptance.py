@@ -54,10 +54,10 @@ class Inspection:
     """A job's estimated memory and time on this machine. Without a measured machine, the times are 0.
 
     Attributes:
-        paid_seconds: The billable time of a step. See `estimates.verifier_seconds`.
+        paid_seconds: The billable time of a step. See `estimates.machines.verifier_seconds`.
         compute_seconds: The part of that time in which the verifier computes.
         audit_seconds: The time of one audit, with all local steps.
-        start_seconds: The time for which the start fee pays. See `workload.start_seconds`.
+        start_seconds: The time for which the start fee pays. See `JobWorkload.start_seconds`.
     """
 
     spec: JobSpec
@@ -84,7 +84,7 @@ def inspect_job(participant: Participant, job: Job, spec: JobSpec, policy: JobPo
     """Check that this machine may and can serve a job. The files of an accepted job are not read again.
 
     Raises:
-        ConfigError, MalformedError: The reason to refuse the job. JobUnavailableError may go away.
+        ConfigError, MalformedError: The reason to refuse the job. The subclass JobUnavailableError is temporary.
         CoordinatorUnavailableError: The coordinator does not answer, or lacks a file of the job so far.
         ProcessFailedError: The device does not work.
     """
@@ -126,7 +126,7 @@ def _read_court(participant: Participant, job: Job, spec: JobSpec) -> CourtState
 
 
 def require_deterrence(spec: JobSpec, court: CourtState, terms: Terms) -> None:
-    """Raise ConfigError if skipping would pay in a swarm. It builds the model's skeleton, so call it in a child."""
+    """Raise ConfigError if skipping work would pay. This builds the model's skeleton, so call it in a child."""
     obstacle = find_weak_deterrence(
         spec, court, verifiers=terms.verifiers, stake=terms.stake, highest_price=terms.highest_price
     )
@@ -135,7 +135,7 @@ def require_deterrence(spec: JobSpec, court: CourtState, terms: Terms) -> None:
 
 
 def _download_inputs(coordinator: CoordinatorClient, job: Job, spec: JobSpec) -> bytes:
-    """Return the job's data, once the checkpoint from which it starts is there too."""
+    """Return the job's data, after checking that the coordinator also has the job's starting checkpoint."""
     limit = free_memory() // _DATA_COPIES
     if spec.data.size > limit:
         raise ConfigError(f"its data has {format_gigabytes(spec.data.size)}, and {format_gigabytes(limit)} fit here")

@@ -42,7 +42,7 @@ class Candidate:
 
     Attributes:
         position: Its place in the queue, from `queue_position`.
-        is_training: Whether it runs here, and at enough verifiers to sign a record. It is then never interrupted.
+        is_training: Whether enough verifiers to sign a record, including this one, run it. It is then not preempted.
     """
 
     job_id: str

@@ -156,7 +156,7 @@ class StepChecker:
             trigger = self._find_trigger(update, screening, must_audit)
             if trigger:
                 triggers[update.stage] = trigger
-        # A step with other scores is audited too, so that a reward cannot hide false completions or a false gradient.
+        # Audit a step whose scores differ, so that a reward mismatch cannot hide false completions or gradients.
         objection = self._grade(step.updates[0])
         if objection:
             triggers[0] = Trigger.RULE, str(objection)
@@ -166,7 +166,7 @@ class StepChecker:
         if isinstance(objection, RewardError):
             raise objection
         if objection:
-            # Built-in rewards are the same on all machines, so only a Python reward excuses other scores.
+            # Built-in rewards are the same on all machines, so only a Python reward excuses a mismatch.
             kind = Trigger.REWARD if self._spec.has_code else Trigger.RULE
             return StageFault(stage=0, cursor=step.cursor, reason=objection, trigger=kind)
 
@@ -282,7 +282,7 @@ class StepChecker:
     ) -> StageFault | None:
         """Audit the stages that have a trigger. If one fails, blame the first false claim of the step in causal order.
 
-        So the inputs of the faulty claim were true, and no stage can provoke a slash of its neighbour.
+        The blamed claim therefore had true inputs, so a stage cannot get its neighbour slashed by sending false ones.
         """
         failed = self._find_first_false([update for update in step.updates if update.stage in triggers])
         if failed is None:

@@ -32,7 +32,7 @@ from sentinel_market.utils.files import write_atomically
 log = logging.getLogger(__name__)
 
 _HAND_OVER_ATTEMPTS: Final = 5
-"""After this many failed uploads, the verifier leaves an idle job anyway. The updates still give its newest state."""
+"""After this many failed uploads, the verifier leaves an idle job anyway. Its state can be rebuilt from the updates."""
 
 
 @dataclass(kw_only=True)
@@ -41,7 +41,7 @@ class _Upload:
 
     Attributes:
         steps: The steps that are in the newest of them.
-        is_needed: Whether the coordinator cannot give the newest state without them.
+        is_needed: Whether nobody can rebuild the newest state until they have arrived.
         error: The error of the last attempt.
         failures: The number of failed attempts.
     """
@@ -81,7 +81,7 @@ class CheckpointManager:
 
     @property
     def is_awaited(self) -> bool:
-        """Whether an open job must wait for an upload, since the coordinator has lost data or has too many updates."""
+        """Whether votes wait for the upload, because it replaces lost blobs or is two checkpoint intervals behind."""
         if not self.is_uploading or self._session.snapshot.job.is_closed:
             return False
         behind = self._session.snapshot.plan.recorded_steps - self._uploaded_steps
@@ -142,7 +142,8 @@ class CheckpointManager:
             stages.append(saved[model.stage] if is_saved else self.write_blob(state.to_bytes()))
             yield state
             del state
-        # A job can also start from a swarm's checkpoint, whose manifest must keep its digest.
+        # Keep the merged updates that the manifest names, or its digest would change. A starting checkpoint has
+        # such updates too, if a swarm trained it.
         named = plan.checkpoint if plan.recorded_steps else self._session.spec.start.checkpoint
         self.newest = self.write_manifest(stages, self._source.read_manifest(named).updates if named else ())
 
@@ -161,7 +162,7 @@ class CheckpointManager:
             self._start_upload(snapshot, is_needed=False)
 
     def upload_if_lost(self, snapshot: JobSnapshot) -> bool:
-        """Upload the newest checkpoint if nobody could rebuild it from the coordinator's blobs. Return True then.
+        """Return whether the coordinator lacks blobs to rebuild the newest checkpoint, and if so start its upload.
 
         Raises:
             RecoverableError: The chain or the coordinator does not answer.

@@ -104,7 +104,8 @@ class StepSource:
     def choose_awaited(self, missing: Sequence[ExpectedMessage]) -> int | None:
         """Return the stage of the first missing message, or None.
 
-        A stage that has flooded the feed comes first, because its neighbours may have lost its tensors.
+        A stage that has flooded the feed is blamed instead, because its neighbours' caches may have evicted its
+        tensor messages.
         """
         feed = self._session.feed
         flooding = (stage for stage, member in enumerate(self.members) if feed.has_overflowed(member, self.cursor))

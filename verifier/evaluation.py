@@ -30,7 +30,7 @@ from verifier.checkpoints import CheckpointManager
 from verifier.replica import JobContext
 
 _MAX_FAILURES: Final = 2
-"""After this many evaluations that give NaN or Inf, or in which the job's process fails, there are no more."""
+"""The verifier stops evaluating a job after this many evaluations have given NaN or Inf, or failed in its process."""
 
 
 @dataclass(kw_only=True)
@@ -56,7 +56,7 @@ class HeldOutEvaluator:
     """The evaluations of one verifier in one job, oldest first.
 
     Attributes:
-        failure: The error of a reward that fails twice in one evaluation, which ends the job as it ends a local run.
+        failure: The reason to end the job, if a reward has failed twice in one evaluation.
     """
 
     def __init__(self, context: JobContext, checkpoints: CheckpointManager) -> None:
@@ -65,7 +65,7 @@ class HeldOutEvaluator:
         self._context = context
         self._session = session = context.session
         self._pending: deque[_PendingEvaluation] = deque()
-        # The count of failures is on the disk, because any worker that claims a slot makes the verifier reload the job.
+        # The count is on the disk. Otherwise a worker could reset it by claiming a slot, which reloads an idle job.
         self._failures_file = session.participant.directory / session.job_id / "evaluations" / "failures"
         self._failures = int(self._failures_file.read_text()) if self._failures_file.exists() else 0
         self._has_uploaded_results = False
@@ -111,7 +111,7 @@ class HeldOutEvaluator:
     def evaluate_part(self, snapshot: JobSnapshot) -> None:
         """Compute the next part of the oldest evaluation, and after the job's end upload its results.
 
-        A job that is closed early keeps only the evaluation of its newest steps, which waits for the job's end.
+        If the job is closed early, only its newest checkpoint is evaluated, and only after the job has ended.
 
         Raises:
             ProcessFailedError, JobUnavailableError, StoppedError: See `JobProcess.call`. The call can be repeated.

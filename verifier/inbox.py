@@ -30,7 +30,7 @@ _DOWNLOADS: Final = 4
 
 
 def clear_spool(session: JobSession) -> None:
-    """Delete the blobs of an earlier round."""
+    """Delete the *spool*, the folder that holds the blobs downloaded in a round."""
     shutil.rmtree(_find_spool(session), ignore_errors=True)
 
 

@@ -57,9 +57,11 @@ from verifier.votes import IdleJobVoter
 log = logging.getLogger(__name__)
 
 MAX_INSPECTIONS: Final = 4
-"""This many jobs are inspected at a time, each of another submitter."""
+"""This many jobs are inspected at a time, each from a different submitter."""
 _MAX_VOTES: Final = 4
+"""The most `IdleJobVoter` tasks that run at a time."""
 _MAX_DOUBLINGS: Final = 6
+"""The pause before a failed task is retried doubles at most this often."""
 _TICK_SECONDS: Final = 0.1
 _Task = Literal["inspect", "vote", "verify"]
 
@@ -95,8 +97,9 @@ class _Entry:
 
     @property
     def needs_model(self) -> bool:
-        """Whether steps can start, or may be unpaid. No step precedes the second record, which has the first roster."""
+        """Whether the job can train now, or may have steps that no record has paid yet."""
         job = self.job
+        # Training starts only after the second record, which names the first roster.
         return has_complete_replica(job) or (job.rounds > 1 and job.newest_record != self.idle_record)
 
 
@@ -243,7 +246,7 @@ class JobTable:
         ]
 
     def _assign_capacity(self) -> None:
-        """Start the jobs whose turn has come, and stop those that wait for other verifiers and must give way."""
+        """Start the jobs whose turn has come. To make room, stop later jobs that still wait for other verifiers."""
         competing = self._find_competing()
         chosen = choose_jobs([self._to_candidate(entry, inspection) for entry, inspection in competing], self._capacity)
         running = [inspection.demand for entry, inspection in competing if entry.task == "verify"]
@@ -266,7 +269,7 @@ class JobTable:
         are_enough = partial(
             has_threshold, entry.job, entry.statuses, account=account, contact_seconds=self._contact_seconds
         )
-        # Until the statuses have been read, nothing is known against the job.
+        # Until the statuses have been read, assume that the other verifiers are ready.
         is_unknown = not entry.statuses
         has_verifiers = is_unknown or are_enough(["checking", "accepted", "queued", "preparing", "working"])
         return Candidate(

@@ -52,18 +52,19 @@ from verifier import votes
 log = logging.getLogger(__name__)
 
 MAX_REPLAYS: Final = 2
-"""A verifier replays this many cases at a time, each of another reporter."""
+"""A verifier replays this many cases at a time, each from a different reporter."""
 TURN_PERIODS: Final = 3
 """A verifier waits this many contact periods, and a job's `step_seconds`, for each judge before it."""
 _MAX_TURN_SHARE: Final = 1 / 40  # A turn lasts at most this share of the slashable period.
 _WAKE_SECONDS: Final = 0.5
 """Between two passes, the judge looks for a finished replay this often."""
 _MAX_DOUBLINGS: Final = 8
+"""The pause before a failed replay is retried doubles at most this often."""
 _MAX_MESSAGES_PER_SIGNER: Final = 1024
 _MAX_BOGUS_REPORTS: Final = 32
-"""Rulings have a quota. So after this many refused or undecided reports in a job, a judge ignores their reporter."""
+"""A judge ignores a reporter after this many refused or undecided reports in a job, to save its quota of rulings."""
 _MAX_DISSENTS: Final = 2
-"""Judging ends after this many rulings against a report. If no two verifiers collude, one of them is honest."""
+"""Judging ends after this many rulings against a report. Unless verifiers collude, one such ruling is honest."""
 
 
 def count_turns(
@@ -82,6 +83,7 @@ def count_turns(
         return None
     # The accused key shuffles the order, so that the work is shared.
     order = sorted(judges, key=lambda judge: (judge not in with_class, digest_blob((case.report.key + judge).encode())))
+    # The first `num_needed` judges start at once, and each further judge waits one more turn.
     return max(0, order.index(account) - num_needed + 1)
 
 

@@ -59,7 +59,8 @@ class StorageCheck:
             if not error.lacks_room:
                 raise
             is_lost, self.refusal = True, str(error)
-        # The pause begins now, because no worker's clock has run during the uploads.
+        # Count the pause from the end of this check. Workers' clocks stand still during a check, so back-to-back
+        # checks would postpone every timeout.
         self._next_check = clock.now() + self._participant.chain.network.contact_seconds
         return is_lost
 

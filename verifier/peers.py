@@ -2,7 +2,8 @@
 
 Verifiers audit different steps, so a majority could pay for a false step that only one of them finds. A verifier
 therefore publishes a *pass* when its audits of a round are over, and votes only once it has the passes of the others.
-A finding proves nothing. It accuses a step that this verifier then audits itself.
+A *finding* accuses a step, which this verifier then audits itself. If the step passes, the finding's sender is
+*refuted*: its findings are ignored, and its passes are no longer awaited.
 """
 
 from __future__ import annotations
@@ -105,9 +106,11 @@ class Peers:
         return any(self._own is None or not _covers(self._own, other) for other in passes)
 
     def _find_deadline(self, snapshot: JobSnapshot, results: Sequence[ReplicaResult]) -> int:
-        """Return the block time at which waiting ends. It leaves half of the time in which the workers can be paid."""
+        """Return the block time at which the wait for passes ends, early enough for the workers to be paid."""
         job, slashable_period = snapshot.job, self._session.participant.chain.deployment.slashable_period
         ends = [snapshot.leases[member].ends_at for result in results if result.steps for member in result.plan.members]
+        # Wait for half of each time limit. A closed job takes records until `ends_at`, and a worker that has left is
+        # paid only in the first half of the slashable period.
         return min((job.closes_at + job.ends_at) // 2, min(ends) + slashable_period // 4)
 
     def _read(self, kind: type[M], snapshot: JobSnapshot) -> Iterator[tuple[str, M]]:

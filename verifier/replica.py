@@ -276,13 +276,13 @@ class ReplicaTracker(ABC):
     def _check_reported_failure(self, stage: int) -> StepStatus:
         """Test a worker's report of NaN, Inf or a failed reward by computing the whole step here.
 
-        This comes before any audit: if the step does overflow, the audit of an honest input could overflow too.
+        The inputs are audited only afterwards, because in a step that overflows, an honest input could fail its audit.
         """
         if not self._compute_step():
             return StepStatus.FAILED
         if self.audit_awaited_inputs() is StepStatus.REFUSED:
             return StepStatus.REFUSED
-        if self._context.session.spec.has_code:  # Other scores can also make a step overflow.
+        if self._context.session.spec.has_code:  # A Python reward may have behaved differently at the worker.
             reason = "it said that the step fails, but it works at the verifier"
             return self._refuse(StageFault(stage=stage, cursor=self.cursor, reason=reason, trigger=Trigger.REWARD))
         reason = "it said that training has diverged, but the step is finite"

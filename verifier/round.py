@@ -87,7 +87,7 @@ class Round(ABC, Generic[TrackerT]):
         return len(self.process_failures) < MAX_PROCESS_FAILURES
 
     def read_shards(self) -> None:
-        """Read the data of all awaited steps, or note why that fails. Raises MissingShardError while it may come."""
+        """Read the data of all awaited steps, or note why that fails. Raises as `ShardCheck.find_failure` does."""
         shards, snapshot = self._state.shards, self._state.snapshot
         first_failure = None
         if self._state.newcomers.list_awaited(snapshot):
@@ -176,7 +176,8 @@ class Round(ABC, Generic[TrackerT]):
     def _publish_fault(self, tracker: TrackerT) -> None:
         fault, reporter = tracker.fault, self._state.reporter
         assert fault is not None
-        # A worker that stays after a reward mismatch must not get new time in each round that another replica ends.
+        # A worker that stays after a reward mismatch is refused again in each round. Its clock is reset only the first
+        # time, or the worker would never become overdue.
         is_repeated = tracker.worker_with_reward_mismatch in reporter.accused
         reporter.publish(tracker.leases[fault.stage], tracker.replica_plan, fault)
         if fault.trigger is Trigger.QUALIFYING_STEP:

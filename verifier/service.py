@@ -57,7 +57,7 @@ def serve(participant: Participant, policy: JobPolicy | None = None) -> None:
                     _require_not_removed(participant, block)
                     jobs.refresh(block)
                     if participant.clock.now() >= next_maintenance:
-                        remove_old_files(participant, keep=jobs.job_ids)  # A withdrawal may need their room.
+                        remove_old_files(participant, keep=jobs.job_ids)  # A withdrawal needs free disk space.
                         collect_money(participant)
                         next_maintenance = participant.clock.now() + participant.maintenance_seconds
                 except (RecoverableError, TransactionRejectedError) as error:

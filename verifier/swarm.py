@@ -101,7 +101,7 @@ class SwarmRound(Round["SwarmTracker"]):
         self._has_seen_cut = find_cut(self._session, state.snapshot) is not None
         has_progressed = bool(newcomers) or self._has_seen_cut != self._is_cut
 
-        # An error can interrupt the checks, and no update is late until all that precedes the cut is read.
+        # No update is late until all messages before the cut are checked. Reset first, in case a check raises.
         self._is_cut = False
         self.drops.late = set()
         has_progressed |= super()._check_replicas()
@@ -182,7 +182,7 @@ class SwarmTracker(ReplicaTracker):
 
     Attributes:
         contributions: For each stage, the accepted update as an input of the merge.
-        directions: For each stage, the sample of it from which `verification.agreement` is measured.
+        directions: For each stage, the sample of that update from which `verification.agreement` is measured.
     """
 
     def __init__(

@@ -89,6 +89,7 @@ class WorkerClocks:
     def observe(self, job: Job, *, is_watching: bool) -> None:
         """Record the current holders as witnessed. After a time without watching, workers get a new contact period."""
         now = self._clock.wall_time()  # Unlike the monotonic clock, this also advances while the machine sleeps.
+        # After a long gap between two calls, the verifier may have missed a worker's departure or its statuses.
         if not is_watching or now - self._observed_at > 2 * self._contact_seconds:
             self.witnessed.clear()
             self._waited.clear()
