@@ -1,7 +1,7 @@
 """`sentinel doctor --device`: test that a device is bit-exact, and measure its speed.
 
-The portable class must give the known digests. A native class has none, so two processes must agree, and its digests
-can be compared between machines. All models are generated, so nothing is downloaded.
+The portable class must give the known digests. A native class has no known digests, so two processes must agree
+with each other instead. All models are generated, so nothing is downloaded.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ def check_device(device: str, *, burn_in_seconds: float = 0.0) -> DeviceReport:
     """Repeat the self-test, run all checks, and measure the speed. That takes minutes.
 
     Args:
-        burn_in_seconds: The large steps share this time for further runs. The first mismatch ends the burn-in.
+        burn_in_seconds: The total time for repeating `LARGE_STEP`. The first mismatch ends the burn-in.
 
     Raises:
         UserError: The device cannot be used.

@@ -68,7 +68,8 @@ class LeaseHistory:
             _, reason, finding = _read_drop(self._participant, job, lease)
             log.warning("Job %d: this worker was dropped: %s. It keeps its deposit.", job.number, reason)
 
-        # `PayTracker` limits the unpaid steps of one lease. This count stops a job that ends leases to get more.
+        # `PayTracker` limits the unpaid steps of one lease. This count stops a job from resetting that limit by
+        # ending one lease after another.
         is_mostly_unpaid = 2 * lease.earned < num_steps * lease.price
         if has_lost_stake or is_mostly_unpaid:
             self._losses[job.id] += 1

@@ -151,6 +151,7 @@ def describe_opening(
         full_verifiers: Verifiers that are known from another job to have no room.
     """
     counts = workers_by_stage(job)
+    # This slot's replica lacks a worker in each stage that has no more workers than the slot's own stage.
     missing = sum(count <= counts[slot % len(counts)] for count in counts)
     return Opening(
         number=job.number,
@@ -210,7 +211,7 @@ def should_switch(own: Standstill, other: Opening, *, max_wait_seconds: int, has
         return False
     if (other.missing, other.number) < (own.missing, own.number):
         return True
-    # The workers that wait here all come to the same decision, so together they can start a shorter pipeline.
+    # All workers that wait in this job decide alike, so they move if together they complete the other job's replica.
     is_nobody_coming = other.waiting == 0 or own.seconds >= max_wait_seconds
     return is_nobody_coming and other.missing <= own.waiting
 

@@ -2,7 +2,7 @@
 
 Verifiers drop a worker that goes silent, or that leaves before it has done its part of a round. So a worker that wants
 to leave stays in contact, waits for the minimum hold, leaves on the chain, and then delivers the steps of the current
-round. The training loop calls `LeaseManager.update` between steps and while they wait.
+round. The training loop calls `LeaseManager.update` between steps and while it waits.
 """
 
 from __future__ import annotations
@@ -133,7 +133,7 @@ class LeaseManager:
             return False
         if not self._is_held and self.reason is None:
             return False  # The worker has not chosen to leave, so it was dropped or the job has ended.
-        # By then the verifiers would have dropped any neighbour that holds this worker up.
+        # The verifiers drop a worker, such as a neighbour that holds this stage up, after waiting this long.
         drop_seconds = spec.update_seconds + max(spec.rounds.timeout_seconds, self._contact_seconds)
         if job.is_closed:  # A swarm's last record pays the round that has begun.
             is_round_open = spec.rules.finishes_round_after_close and not job.has_ended
@@ -181,6 +181,7 @@ class LeaseManager:
             self._last_round = replica
             pay.excuse_wait()
         is_same_round = replica is not None and replica == self._last_round
+        # If the round stands still for twice the time that a drop takes, the worker gives it up.
         return is_same_round and not self._is_excused and pay.seconds_since_step < 2 * drop_seconds
 
     def release(self) -> None:
@@ -225,7 +226,8 @@ class LeaseManager:
     def _leave_if_verifiers_stay_away(self, *, are_missing: bool) -> None:
         """Leave when the verifiers stay away. Only a time in which this worker reaches the coordinator counts."""
         now = self._participant.clock.now()
-        may_leave = self._hold_seconds_left == 0  # Until then it would block the slot without training.
+        may_leave = self._hold_seconds_left == 0  # A worker that gave up earlier would only block its slot.
+        # Verifiers count as missing only after a silent contact period, so the limit below is one period shorter.
         if not are_missing:
             self._verifiers_missed_at = None
         elif self._verifiers_missed_at is None:

@@ -21,6 +21,7 @@ log = logging.getLogger(__name__)
 
 _LOG_SECONDS: Final = 60
 _MAX_SLOWDOWN: Final = 4
+"""A job counts as slow once its steps have taken this many times their promised time, plus `_GRACE_SECONDS`."""
 _GRACE_SECONDS: Final = 600
 
 

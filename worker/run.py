@@ -170,7 +170,7 @@ class TrainingRun:
             number = number_steps(self._session.spec, self._replica.replica, self.cursor).start
             log.warning("Job %d: step %d has failed: %s.", self._lease_manager.job.number, number, error)
             self._session.publish(DivergedMessage(**self._step_fields()), label=self._step_id())
-            while True:  # `wait_for_end` would delete this step's uploads, because no record can pay the step.
+            while True:  # Unlike `wait_for_end`, this keeps the unpaid step's uploads, which the verifiers need.
                 self._wait()
 
     def publish_update(self, update: Update, claim: ClaimDigests) -> None:

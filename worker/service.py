@@ -313,7 +313,7 @@ class Worker:
         return lease
 
     def _hold_slot(self, job: Job, lease: Lease) -> None:
-        """Work in a claimed slot until that is over. Then leave it, and delete the job's files.
+        """Work in a claimed slot until the lease is over. Then leave the slot, and delete the job's files.
 
         Raises:
             RecoverableError: The network or the disk has failed. The slot may still be held, and can be resumed.
@@ -366,7 +366,7 @@ class Worker:
                 self._handle_failure(job, error)
                 lease_manager.leave(error)
             self.close()
-            # The worker stays in contact meanwhile, so that the verifiers can find the job at fault instead.
+            # Stay in contact while leaving, so that the verifiers test the job before they blame this worker.
             lease_manager.release()
         except (KeyboardInterrupt, DeviceError):
             self._delete_files(job)

@@ -40,7 +40,8 @@ def require_trial_pass(model: Stage, config: TrainingConfig) -> None:
     generator = torch.Generator().manual_seed(0)
     length = min(_TRIAL_TOKENS, section.seq_len)
     tokens, targets = torch.randint(section.vocab_size, (2, 1, length), generator=generator)
-    tokens[0, length // 2] = ~tokens[0, length // 2]  # With two documents, the row is also a valid preference pair.
+    # An inverted id starts a new document. With two documents, the row is also a valid preference pair.
+    tokens[0, length // 2] = ~tokens[0, length // 2]
     activation, output_gradient = torch.randn((2, 1, length, section.dim), generator=generator)
     microbatch = Microbatch(
         tokens=tokens,
