@@ -1,4 +1,4 @@
-"""Rebuild a recorded checkpoint from an earlier checkpoint and the updates since. Most are never uploaded.
+"""Rebuild a recorded checkpoint from an earlier checkpoint and the updates since, as few checkpoints are uploaded.
 
 A record names its checkpoint's manifest and each worker's newest update, and each update names the one before it. In a
 swarm, the manifest names the merged update. So everything here is found by a digest that leads back to the chain, and

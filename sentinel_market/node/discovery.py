@@ -18,6 +18,7 @@ from sentinel_market.utils.errors import ProtocolMismatchError, RecoverableError
 log = logging.getLogger(__name__)
 
 _RENEWAL_SECONDS: Final = LISTING_SECONDS * 0.4
+"""The interval between renewals. It leaves time to retry a failed renewal before the listing expires."""
 _RETRY_SECONDS: Final = 10.0
 _CLOSE_SECONDS: Final = 3.0
 

@@ -57,7 +57,7 @@ def measure_machine(
     class has changed.
 
     Args:
-        reuse: Never list lower speeds than this account did for the same device. A verifier's price for a job follows
+        reuse: Keep the speeds that this account last listed for the same device. A verifier's price for a job follows
             from its speeds, and must not rise between a quote and the job's end.
         max_disk_bytes: The owner's limit for downloaded base models.
 

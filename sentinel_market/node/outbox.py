@@ -25,7 +25,7 @@ from sentinel_market.utils.errors import CoordinatorUnavailableError
 
 log = logging.getLogger(__name__)
 
-# For a blob above this size, or one without a message, the outbox first asks whether the coordinator already has it.
+# Before it uploads a larger blob, or a blob without a message, the outbox asks whether the coordinator has that blob.
 _LARGE_BLOB_BYTES: Final = 32 << 20
 # An upload is not retried after these HTTP statuses: Bad Request, Gone and Unprocessable Content.
 _PERMANENT_REFUSALS: Final = (400, 410, 422)

@@ -63,7 +63,7 @@ class JobPolicy:
     name: str = ""
 
     def __post_init__(self) -> None:
-        # The listing and all estimates read `machine`, so none of them can count on more than the limit.
+        # Apply the bandwidth limit to `machine`, from which the listing and all estimates take their speeds.
         limit = self.max_bandwidth
         if self.machine is not None and limit is not None:
             speeds = {"uplink": min(self.machine.uplink, limit), "max_downlink": limit}

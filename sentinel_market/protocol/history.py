@@ -15,6 +15,7 @@ from sentinel_market.protocol.messages import PrintableText
 from sentinel_market.utils.blobs import JsonModel
 
 MAX_DROPS: Final = 10
+"""The number of an account's newest drops that its view lists."""
 JobEventKind = Literal["posted", "accepted", "round", "claimed", "left", "dropped", "slashed", "closed", "refunded"]
 PaidRole = Literal["worker", "verifier", "coordinator", "reporter", "countersigner"]
 

@@ -266,7 +266,8 @@ def _train_fields(spec: TrainSpec) -> dict[str, Any]:
 def is_slashable(compute_class: ComputeClass, named_ids: Collection[str], *, test_token: bool) -> bool:
     """Return whether a false step in a class costs stake on a network. Otherwise its worker is only dropped.
 
-    A class that GPUs can join must be among `named_ids`. With a test token, the portable class need not be.
+    A CPU class always slashes, and so does the portable class on a network with a test token. Any other class slashes
+    only if its id is among `named_ids`.
     """
     kind = compute_class.kind
     if kind == "portable" and test_token:

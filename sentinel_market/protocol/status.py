@@ -15,6 +15,7 @@ from sentinel_market.protocol.messages import PrintableText
 from sentinel_market.utils.blobs import JsonModel
 
 MAX_AWAITED: Final = 16
+"""The most awaited workers that a verifier's status lists."""
 MAX_SKIPPING_WORKERS: Final = 32
 """The coordinator keeps this many statuses of workers that hold no slot in the job."""
 RENEWALS_PER_CONTACT_PERIOD: Final = 6

@@ -27,6 +27,7 @@ MAX_RECORD_TIMES: Final = 50
 _MAX_REASONS: Final = 3
 _MAX_REASON_LENGTH: Final = 300
 _MINUTES: Final = (1, 2, 5, 10, 20, 30)
+"""The values to which status lines round a duration of less than an hour."""
 _SLOW_STEP_FACTOR: Final = 3
 """A worker that is in contact is named as awaited when its step takes this many times longer than planned."""
 
@@ -50,7 +51,8 @@ def find_progress_time(record_times: Sequence[int]) -> int:
 def is_stalled(job: Job, spec: JobSpec | None, *, recorded_at: int, halt: int, contact_seconds: int) -> bool:
     """Return whether an open job's next record is overdue. That includes a record that should drop a worker.
 
-    No record is due before a replica is complete. The first roster then takes a queue and a download, and gets an hour.
+    No record is due before a replica is complete. The first roster then has an hour, because the verifiers may have to
+    queue the job and download its model.
 
     Args:
         spec: The job file, or None if it cannot be read. Every record gets an hour then.
@@ -102,7 +104,7 @@ def explain_wait(
         reasons = [describe_wait(job, statuses, contact_seconds=contact_seconds, step_seconds=step_seconds)]
         verifiers = verifier_statuses(job, statuses).values()
         unable = [seen for seen in verifiers if seen.status.reason and seen.status.state in ("accepted", "working")]
-        # Any verifier can send a record, so a verifier's trouble matters only if all have some, or the job is stalled.
+        # Any verifier can send a record, so a verifier's trouble shows only if all report trouble, or in a stall.
         if stalled or len(unable) == len(verifiers):
             reasons += [f"Verifier {short_address(seen.status.account)} says: {_reason(seen)}." for seen in unable]
     text = " ".join(filter(None, reasons))
@@ -143,7 +145,7 @@ def describe_wait(
     if job.terms.rules.qualifies_newcomers:
         if job.rounds <= 1:
             return "Waiting for the workers to qualify. The first round starts when all have, or at the job's timeout."
-        # A newcomer catches up beside the rounds. So a worker without pay is named only if no replica works without it.
+        # Rounds do not wait for newcomers. So if the paid workers form a complete replica, name only paid workers.
         paid = {worker for worker, lease in job.holders.items() if lease.earned}
         if len({worker.slot % job.terms.stages for worker in paid}) == job.terms.stages:
             awaited = [entry for entry in awaited if entry.worker in paid]

@@ -20,14 +20,16 @@ from sentinel_market.train.engine.codecs.gradients import QuantizedGradient
 from sentinel_market.verification.screen import adapt_fence, sample_blocks
 
 FALSE_ALARMS_PER_ROUND: Final = 0.05
-"""The target rate for this metric. All other metrics share the same rate, so one round in ten has a false alarm."""
+"""This metric's target rate of false alarms. All other metrics together get the same rate, for 0.1 in total."""
 _MIN_REPLICAS: Final = 3
 """The fewest updates among which an outlier can be found. With two, both have the same agreement."""
 _MAX_BLOCKS: Final = 256
 _WINDOW_SIZE: Final = 256
 _WARMUP_VALUES: Final = 8
 _WARMUP_RANGE: Final = 0.05
+"""The interquartile range that is assumed until the window has `_WARMUP_VALUES` values."""
 _MIN_RANGE: Final = 0.01
+"""The smallest interquartile range that the threshold assumes."""
 
 
 def sample_direction(update: QuantizedGradient, offset: int) -> Tensor:

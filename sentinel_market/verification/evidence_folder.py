@@ -31,6 +31,7 @@ FALSE_STEP_FILE: Final = "false-step.safetensors"
 
 _MAX_CASE_FILE_BYTES: Final = 1 << 16
 _SLACK_BYTES: Final = 256 << 20
+"""A margin for the file's header, and for the parameters that an estimate without the model leaves out."""
 
 
 class CaseFile(JsonModel):

@@ -52,7 +52,7 @@ MAX_FENCE = 12.0
 
 # The thresholds are computed from the metrics of this many recent tensors of a stream.
 _WINDOW_SIZE = 32
-# The tensors of a swarm's round come from the same weights, so they vary too little to fill a window alone.
+# A swarm's window spans this many rounds, because the tensors of one round share their weights and vary too little.
 _WINDOW_ROUNDS = 8
 # A false positive multiplies the fence of its stream by about this factor.
 _FENCE_GROWTH = 1.5
@@ -203,7 +203,7 @@ def _adapt_fences(
 ) -> dict[TensorStream, Baseline]:
     """Widen the fence of each stream with a false positive, and narrow the others a little.
 
-    The two balance when each stream causes its equal share of the target rate, however many stages the job has.
+    Widening and narrowing cancel out when each stream causes an equal share of the target rate.
     """
     streams = {observation.stream for observation in observations if observation.thresholds}
     false_positives = {observation.stream for observation in observations if _find_flag(observation, None)}

@@ -23,7 +23,7 @@ from torch.nn import functional
 
 # A token is an outlier if its norm is this many times the 10th percentile of its tensor.
 _OUTLIER_FACTOR = 8.0
-# Losses of examples that a model has memorized differ by powers of ten. So these nats are added before the logarithm.
+# The nats added to a loss before its logarithm, because the tiny losses of memorized examples differ by powers of ten.
 _LOSS_OFFSET = 1.0
 # These kinds of tensor have one number for each target or completion.
 _LISTS = ("losses", "rewards", "lengths")

@@ -22,7 +22,7 @@ from sentinel_market.utils.errors import Obstacle
 from sentinel_market.utils.text import format_duration
 
 USUAL_AUDITS: Final = 4
-"""This many random audits of each slot deter at the default stake, which is the slot's pay at the highest price."""
+"""The random audits per slot that deter skipping at the default stake (a slot's whole pay at the highest price)."""
 _MARGIN: Final = 2
 """The expected slash of a false update is at least this many times its pay."""
 

@@ -83,7 +83,7 @@ def verifier_seconds(spec: JobSpec, machine: Machine) -> float:
     """Return the time for which a verifier is paid in each step. It does not depend on the machine's link."""
     seconds_between_steps = planned_step_seconds(spec) / spec.parallelism.replicas
     workload = workload_on(spec, machine)
-    # A submitter can leave all replicas but one vacant. The start fee covers the first evaluation.
+    # Price the costliest case, in which only one replica works. The start fee pays for the first evaluation.
     computing = workload.checking_seconds(spec, num_staffed=1) - workload.held_out_seconds(spec)
     return computing / spec.training.steps + VERIFIER_PRESENCE * seconds_between_steps
 

@@ -17,6 +17,7 @@ from sentinel_market.train.estimates.memory import (
     vector_sizes,
 )
 
+# These constants count fp32 vectors with one element for each trained parameter.
 # Besides training, a swarm's worker writes the file of each new checkpoint, to compare its digest.
 _SWARM_WORKER_VECTORS: Final = 17
 # A swarm's verifier keeps the module with its masks, and the weights of two rounds and of an evaluation.

@@ -20,19 +20,19 @@ from sentinel_market.train.config.spec import (
 )
 
 _FALSE_ALARMS_PER_ROUND: Final = 0.1
-"""The honest updates that the screen flags. Half come from the agreement of updates, which takes three replicas."""
+"""The mean number of honest updates that the screen flags in a round. Half of them come from the agreement metric."""
 _ROUND_TRIPS_PER_RECORD: Final = 10
-"""A swarm's verifier needs about this many to vote and to send the record, and a worker to read it."""
+"""The round trips in which a verifier votes and sends a record. A worker needs about as many to read the record."""
 _PARALLEL_DOWNLOADS: Final = 4
 # These times of a swarm are measured on one CPU thread.
 _FOLLOW_SECONDS_PER_PARAMETER: Final = 3.5e-8
 """A worker's time to decode the merged update, take the optimizer step, and digest its state."""
 _STATE_SECONDS_PER_PARAMETER: Final = 7.5e-8
-"""A verifier's time, which includes reading the state, quantizing the mean, and saving and reloading the new state."""
+"""A verifier's time to read the state, quantize the merged update, and save and reload the new state."""
 _GRADIENT_SECONDS_PER_PARAMETER: Final = 1.2e-8
 """A verifier's time to decode, screen and add one gradient."""
 _CHANGE_SECONDS_PER_PARAMETER: Final = 2.1e-8
-"""The update of local steps takes longer, because the verifier also computes its norm."""
+"""A verifier's time to decode, screen and add one update of local steps, whose norm it also computes."""
 _SPOOL_SECONDS_PER_BYTE: Final = 3e-9
 """The time to spool a blob, which is written, read, and digested several times."""
 

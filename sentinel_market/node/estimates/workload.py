@@ -227,7 +227,7 @@ class JobWorkload(Workload):
 
     def _stage_seconds(self, batch_size: int) -> float:
         """Return the time of a step's passes. A stage computes, reads layers and sends tensors at the same time."""
-        # However small a tensor is, sending it takes two round trips, and two tensors are in flight.
+        # Sending a tensor takes two round trips, but two are sent at a time, so each adds one round trip.
         num_tensors = count_neighbours(self.parallelism) * math.ceil(batch_size / self.microbatch_size)
         latency = num_tensors * self.worker.round_trip_ms / 1000
         sending = max(self._sending_seconds(batch_size), latency)
@@ -270,7 +270,7 @@ def evaluation_part_size(spec: JobSpec) -> int:
     """Return how many held-out sequences a verifier evaluates at a time.
 
     The verifier evaluates one part for each step. A part is about a batch, or more if the evaluation would otherwise
-    last until the next evaluation is due. It consists of whole passes, so its size changes no bit.
+    last until the next evaluation is due. A part consists of whole passes, so its size does not affect the result.
     """
     training = spec.training
     pass_size = training.batch_size if training.sampling else training.microbatch_size

@@ -31,6 +31,7 @@ _UNPAID_RECORDS: Final = 3
 _SETUP_SECONDS: Final = 10
 _SETUP_BYTES_PER_SECOND: Final = 50_000_000
 _KEPT_CHECKPOINTS: Final = 3
+"""The checkpoints whose storage the fee covers for `KEEP_RESULT_SECONDS` after the job's end."""
 _GIGABYTE_DAY: Final = 10**9 * 86_400
 
 

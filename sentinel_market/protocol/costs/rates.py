@@ -16,7 +16,7 @@ STEP_TIMEOUT_FACTOR: Final = 10
 _HOUR_MS: Final = 3_600_000
 _HOURLY_PRICE_OF_CPU: Final = "0.10"
 _HOURLY_PRICE_BY_GPU_GIB: Final = {8: "0.20", 24: "0.75", 80: "2.60"}
-"""These assume a currency whose unit is about one US dollar."""
+"""The default hourly prices, by GPU memory. They assume a currency whose unit is about one US dollar."""
 
 
 def planned_step_seconds(spec: JobSpec) -> float:

@@ -27,7 +27,7 @@ MIN_BLOB_BYTES: Final = 4096
 MESSAGE_BYTES: Final = 2048
 """The size limit of most kinds of message, including those of workers."""
 KEEP_STEPS_SECONDS: Final = 86_400
-"""Updates, evidence and intermediate checkpoints stay this long after a job's end, and while they can slash."""
+"""Updates, evidence and intermediate checkpoints stay this long after a job's end, and while a slash is possible."""
 KEEP_DATA_SECONDS: Final = 7 * 86_400
 """The training data stays this long after a job's end."""
 KEEP_RESULT_SECONDS: Final = 30 * 86_400
@@ -41,6 +41,7 @@ _SWARM_WINDOW: Final = 2
 _VERIFIER_MESSAGE_BYTES: Final = 8192
 """A verifier's messages have at most this mean size. The allowance also covers its manifests."""
 _VOTE_SLOT_BYTES: Final = 512
+"""The bytes that each slot adds to a verifier's votes in one round."""
 _TOKEN_BYTES: Final = 20
 """Evidence has this much for each position of a sequence: the token, its target and its losses."""
 
@@ -194,8 +195,9 @@ def count_neighbours(parallelism: ParallelismSection) -> int:
 
 
 def count_worker_shares(num_slots: int) -> int:
-    """Count two shares for each slot, for its holder and the previous holder, and one share for all former workers.
+    """Return the number of shares into which the workers' storage is divided.
 
+    Each slot has a share for its holder and a share for its previous holder. All former workers have one more.
     The blobs of former workers can be evicted. So whatever other workers upload, each holder keeps its share.
     """
     return 2 * num_slots + 1
@@ -268,7 +270,7 @@ def _tensor_bytes(spec: JobSpec, *, stages: int, bits: int) -> int:
 def _update_bytes(spec: JobSpec) -> int:
     """Return an upper bound on the blob of one update: its gradient, and its losses or its completions."""
     training = spec.training
-    gradient = _tensor_bytes(spec, stages=spec.parallelism.stages, bits=training.bits + 1)  # A bit covers the scales.
+    gradient = _tensor_bytes(spec, stages=spec.parallelism.stages, bits=training.bits + 1)  # One bit is for scales.
     # Each local step adds one loss in fp32.
     return (
         gradient + training.batch_size * (training.published_bytes(spec.model.seq_len) + 256) + 4 * training.local_steps
