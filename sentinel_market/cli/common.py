@@ -217,7 +217,7 @@ def command(
         if json_flag:
             run = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")(run)
         result = click.command(name, command_class, epilog=_format_examples(example))(run)
-        if all(parameter.name != "yes" for parameter in result.params):  # A script need not know which commands ask.
+        if all(parameter.name != "yes" for parameter in result.params):  # All commands accept --yes, for scripts.
             result.params.append(click.Option(["--yes", "-y"], is_flag=True, hidden=True, expose_value=False))
         return result
 

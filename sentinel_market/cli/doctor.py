@@ -38,7 +38,7 @@ def doctor(context: CommandContext, *, device: str | None, burn_in_minutes: floa
     report = check_device(device, burn_in_seconds=60 * burn_in_minutes)
     path = context.settings.home / f"device-report-{device.replace(':', '-')}.json"
     content = to_json(report)
-    context.print_result(content, _describe_device(report))  # This comes first, because writing may fail.
+    context.print_result(content, _describe_device(report))  # Print first, because writing the file may fail.
     write_atomically(path, json.dumps(content, indent=2) + "\n")
     click.echo(f"The report is in {path}. It has no paths, user names or keys.", err=True)
     return 0 if report.ok else 2

@@ -41,7 +41,7 @@ EXTRAS: Final[Mapping[str, str]] = {
 def run_and_exit(root: click.Group, args: Sequence[str] | None, prog_name: str | None) -> NoReturn:
     """Run a command line, and end the process. A command may return its exit code."""
     args = list(sys.argv[1:] if args is None else args)
-    try:  # `root.main` is overridden to call this function, so click's own method is named.
+    try:  # `root.main` is overridden to call this function, so call the base class's method.
         result = click.Group.main(root, args=args, prog_name=prog_name or root.name, standalone_mode=False)
     except (Exception, KeyboardInterrupt) as error:  # noqa: BLE001 - This is the last place to turn it into a message.
         if isinstance(error, click.BadParameter):

@@ -161,7 +161,7 @@ def _deposit_stake(context: CommandContext, consent: Consent, *, wanted_stake: i
     deposit_stake(context.cold_client(identity.name), deposit, hot_key=identity.hot)
     context.plan.acknowledge()  # Mark the deposit as done now, because this command may run until it is killed.
     if stake_plan.risks_own_money:
-        consent.save(context.settings)  # `consent.deposit` is 0, so the next deposit needs a new question.
+        consent.save(context.settings)  # This saves a deposit of 0, so the next deposit prompts again.
     return True
 
 

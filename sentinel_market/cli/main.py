@@ -109,7 +109,7 @@ def main() -> NoReturn:
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
     # With huge pages, allocating a large tensor causes far fewer page faults.
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
-    # A local run computes in this process, which must then be in the compute class of a worker.
+    # A local run trains in this process. It needs a worker's settings to compute the same bits.
     os.environ.update(with_deterministic_settings(os.environ))
     cli.main()
 

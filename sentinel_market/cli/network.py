@@ -125,7 +125,7 @@ def up(context: CommandContext, *, share: str | None, detach: bool, service: boo
     given = normalize_options(given, context.settings, is_shared=share is not None)
     if service:
         check_options(given, NetworkFolder.in_home(context.settings).read_options(), share)
-        context.settings.password.read()  # systemd would repeat a failing start for ever.
+        context.settings.password.read()  # Fail now on a bad password file, or systemd would retry for ever.
         arguments, secrets = split_options(share, given)
         unit = install_network_unit(context.settings, arguments, os.environ, secrets=secrets)
         context.print_result({"unit": unit}, describe_unit(unit))

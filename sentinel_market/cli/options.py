@@ -110,7 +110,7 @@ def collect_values(flags: Mapping[str, Any], config: Path | None, options_class:
 
 
 def format_flags(options: TrainOptions, names: Iterable[str]) -> list[str]:
-    """Return the words of a command line that give some options their present values."""
+    """Return the command-line arguments for the options in `names`, skipping those with default values."""
     declared, given = get_options(type(options)), options.non_defaults()
     words = []
     for name in names:

@@ -1,4 +1,4 @@
-"""The dialogue of a job on a network: it shows the quote, asks, and calls `submitter.tune`."""
+"""Show the quote of a job on a network, ask for confirmation, and call `submitter.tune`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from sentinel_market.train.tune import choose_folder, evaluate, require_outputs
 
 
 def unlocked_client(context: CommandContext, key: str) -> Client:
-    """Return a client of the joined network that has the password of the identity `key`. It may ask the user."""
+    """Return a client that can sign as the identity `key`. This may prompt for its password."""
     client = Client(key, context.settings)
     client.use_password(context.get_password(client.identity.name))
     return client
@@ -28,7 +28,7 @@ def start_job(context: CommandContext, model: str, data: str, *, values: Mapping
     """Quote a new job, ask, post it, and follow it to its result."""
     require_outputs(run.out, run.report_to)
     options = Options(**values)
-    downloads_adapter = (options.adapter or "").isdecimal()  # The quote then needs the key.
+    downloads_adapter = (options.adapter or "").isdecimal()  # Downloading a job's adapter needs the key.
     client = unlocked_client(context, run.key) if downloads_adapter else Client(run.key, context.settings)
     with client:
         _confirm_and_post(context, client, client.quote(model, data, options), run)
@@ -75,7 +75,7 @@ def _confirm_and_post(context: CommandContext, client: Client, quote: Quote, run
 
 def _ask_to_start(context: CommandContext, client: Client, quote: Quote, run: RunFlags) -> bool:
     """Make sure that a key can pay, and return whether the user agrees."""
-    if not run.key or run.network is not None:  # Without a join line, a key that was named has to exist.
+    if not run.key or run.network is not None:  # A missing --key is created only with --network.
         ensure_identity(context, run.key or choose_submitter(context.keystore))
     client.request_funds(quote)
     client.require_startable(quote)

@@ -1,6 +1,6 @@
 """`sentinel run`: the long-running programs of a network, which are worker, verifier and coordinator.
 
-The first two open a `Participant` for the identity NAME, and pass it to the program's main loop.
+The worker and the verifier open a `Participant` for the identity NAME, and pass it to the program's main loop.
 """
 
 from __future__ import annotations

@@ -74,7 +74,7 @@ def require_working_disks(*folders: Path) -> None:
                 folder.mkdir(parents=True, exist_ok=True, mode=0o700)
             with tempfile.TemporaryFile(dir=folder) as file:
                 file.write(bytes(_PROBE_BYTES))
-        except OSError as error:  # The decorator replaces this error if the disk is at fault, and not a permission.
+        except OSError as error:  # For a full or broken disk, `disk_errors` replaces this message.
             raise DiskError(describe_os_error(error, folder)) from None
 
 

@@ -138,7 +138,7 @@ def run_isolated(
 
 
 def limit_memory() -> None:
-    """In a child, make allocations fail beyond the memory that is free now. CUDA reserves too much to allow this."""
+    """Limit a child's allocations to the memory that is free now. Do not use it with CUDA, which reserves more."""
     if not psutil.LINUX:  # macOS does not enforce the limit.
         return
     limit = psutil.Process().memory_info().data + free_memory()

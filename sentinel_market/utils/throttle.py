@@ -8,6 +8,7 @@ import time
 from typing import Final
 
 _BURST_SECONDS: Final = 0.1
+"""The size of the bucket: an idle link saves up at most this many seconds of bandwidth."""
 
 
 class Throttle:

@@ -41,7 +41,7 @@ class Consent:
         return has_same_terms and other.deposit <= self.deposit
 
     def save(self, settings: Settings) -> None:
-        """Write it to the home, replacing the identity's earlier consent."""
+        """Write the consent to SENTINEL_HOME, replacing the identity's earlier consent."""
         write_atomically(settings.roles_dir / f"{self.name}.json", _CONSENT_ADAPTER.dump_json(self, indent=2) + b"\n")
 
 
@@ -68,7 +68,7 @@ def describe_terms(
 
     Args:
         stake: The account's stake after the deposit.
-        deposit: The stake that is added if the owner agrees.
+        deposit: The stake that is added if the user agrees.
         hourly_price: The minimum pay per hour, or None if the machine is not measured yet.
     """
     terms = {"Pay": _describe_pay(hourly_price)}

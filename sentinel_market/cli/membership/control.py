@@ -65,7 +65,7 @@ def has_joined(settings: Settings, name: str) -> bool:
 
 
 def select_programs(settings: Settings, name: str | None) -> list[str]:
-    """Return the identity `name`, or else all that have joined, have run or are paused. Raises UserError."""
+    """Return `[name]`, or for None all identities that have joined, have run or are paused. Raises UserError."""
     keystore = Keystore(settings.keys_dir)
     if name is not None:
         return [keystore.get(name).name]
