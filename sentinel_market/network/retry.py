@@ -18,6 +18,7 @@ _SKIP_SECONDS: Final = 60
 _MAX_DOUBLINGS: Final = 4
 _REPEAT_SECONDS: Final = 600
 _NUMBER: Final = re.compile(r"[0-9a-f]*[0-9][0-9a-f]*")
+"""Matches the numbers and hex digests that are ignored when two warnings are compared."""
 
 
 class WarningLog:

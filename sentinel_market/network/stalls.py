@@ -13,6 +13,7 @@ from sentinel_market.protocol.status import SeenStatus
 from sentinel_market.protocol.waits import Wait, explain_wait, find_progress_time
 
 _MISSED_POLLS: Final = 30
+"""The chain counts as halted after this many poll intervals without a block, but not before `contact_seconds`."""
 _Timer = Callable[[], float]
 
 

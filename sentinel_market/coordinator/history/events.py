@@ -1,6 +1,6 @@
 """Convert the contracts' logs into the events of the index, without I/O.
 
-The vault's `Credited` does not say what a payment is for. That follows from the log before it, and from the order in
+The vault's `Credited` does not say what a payment is for. The purpose follows from the log before it, and the order in
 which contracts/Market.sol and contracts/Court.sol pay.
 """
 
@@ -23,7 +23,7 @@ JOB_LOGS: Final = {
     "SlotLeft": ("left", "worker", None),
     "WorkerDropped": ("dropped", "worker", "burnt"),
 }
-"""The logs that become one event each: its kind, and the arguments that are its account and its amount."""
+"""Maps a log's name to its event's kind, and to the names of the log's arguments with the account and the amount."""
 
 
 @dataclass
@@ -115,6 +115,7 @@ def _interpret_round(
         cursors=record.cursors,
         roster=record.roster,
         faulty=record.faulty,
+        # Keep the update of each replica's last stage, which reports the loss.
         updates=tuple(work.newest_update for work in record.work[num_stages - 1 :: num_stages]),
     )
     yield {

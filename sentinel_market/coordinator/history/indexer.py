@@ -26,6 +26,7 @@ MAX_BLOCKS: Final = 10_000
 _MAX_READS: Final = 50
 """One step reads at most this many block headers, and as many jobs."""
 _MIN_STEP_SECONDS: Final = 0.25
+"""The shortest time between the starts of two steps, which limits the load on the node during a catch-up."""
 _EVENT_LOGS: Final = frozenset({*JOB_LOGS, "RoundClosed", "StakeSlashed"})
 """The logs that always yield at least one event."""
 
@@ -81,6 +82,7 @@ class Indexer:
         stale = self._store.list_stale_jobs(head, _MAX_READS)
         if stale:
             self._store.put_jobs(head, {job_id: self._chain.market.find_job(job_id, block=newest) for job_id in stale})
+        # A full batch means that more stale jobs may remain.
         if len(stale) == _MAX_READS:
             return False
         self._caught_up_hash = newest_hash
@@ -125,7 +127,7 @@ class Indexer:
 
         hashes = {(head.block, head_hash), (last, last_hash), *((entry.block, entry.block_hash) for entry in logs)}
         block_times = {entry.block: chain.reader.block_time(entry.block) for entry in logs}
-        # A difference means that the chain was reorganized while it was read.
+        # If a hash has changed, the chain was reorganized during this step, so the batch is discarded.
         if all(chain.block_hash(block) == block_hash for block, block_hash in hashes if block_hash):
             self._append(head, new_head, logs, block_times=block_times)
 

@@ -39,6 +39,7 @@ _ROLES: Final = {"posted": "submitter", "claimed": "worker", **{role: role for r
 """The role that an event of this kind gives to its account."""
 _MAX_CASE_MESSAGES: Final = 200
 _VOTES_PER_DROP: Final = 32
+"""The number of votes that are searched for the reason of a drop."""
 _OVER_ALL_DAYS: Final = INDEX_TOTALS.c.day == ALL_DAYS
 
 
@@ -54,7 +55,7 @@ class JobCase:
 class History:
     """Blocking, thread-safe queries on the index. Lists are ordered newest first.
 
-    A `Job` is as the contract showed it after its newest event, with the block and the time of the index's head. So the
+    A `Job` is a snapshot from after its newest event. Only its block and time follow the index's head, so the
     auction price of a vacant slot may be out of date. Addresses must be checksummed.
 
     Args:
@@ -106,7 +107,7 @@ class History:
         return None if file is None else JobSpec.from_archive(file)
 
     def list_events(self, job_id: str, *, limit: int = 50) -> list[Event]:
-        """Return a job's newest events, without the single payments."""
+        """Return a job's newest events, without the individual payments."""
         query = select(INDEX_EVENTS).where(
             INDEX_EVENTS.c.job == job_id, INDEX_EVENTS.c.kind.in_(get_args(JobEventKind))
         )

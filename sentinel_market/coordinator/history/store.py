@@ -1,6 +1,6 @@
 """Write the event index, with optimistic concurrency control.
 
-Each write names the head on which it builds, and does nothing if that has changed. So when several coordinators index
+Each write names the head on which it builds, and does nothing if the head moved. So when several coordinators index
 the same blocks, exactly one of them writes, and none needs a lock while it waits for the chain.
 """
 
@@ -29,7 +29,9 @@ from sentinel_market.protocol.market import Job, LeaseId
 
 DAY: Final = 86_400
 ALL_DAYS: Final = -1
+"""The `day` of a row of `INDEX_TOTALS` that sums over all days."""
 ALL_JOBS: Final = ""
+"""The `job` of a row of `INDEX_TOTALS` that sums over all jobs."""
 _ROUND: Final = TypeAdapter(Round)
 _MARK_RUNNING_JOBS_STALE: Final = update(INDEX_JOBS).where(INDEX_JOBS.c.stale_at.is_not(None)).values(stale_at=0)
 
@@ -138,6 +140,7 @@ class IndexStore:
             for job_id, job in jobs.items():
                 values: dict[str, Any] = {"stale_at": head.time + 1}
                 if job is not None:
+                    # A job can end without an event, so a running job is read again at its end time.
                     stale_at = None if job.ends_at <= head.time else job.ends_at
                     values = {"state": to_json(job).decode(), "stale_at": stale_at}
                 connection.execute(update(INDEX_JOBS).where(INDEX_JOBS.c.job == job_id).values(values))
@@ -205,6 +208,7 @@ def _encode_entry(entry: Entry) -> dict[str, Any]:
 
 
 def _encode_amount(amount: int) -> str:
+    # With zero padding, SQL sorts these strings in numeric order.
     return str(amount).zfill(AMOUNT_DIGITS)
 
 

@@ -40,7 +40,7 @@ ALL_ROLES: Final = frozenset(Role)
 _MAX_FORMER_WORKERS: Final = 64
 """Besides the newest lease of each slot, this many earlier ones are searched for a key."""
 _ACCOUNT_MAX_AGE_SECONDS: Final = 220
-"""With this age, only every fourth renewal of an idle worker's listing reads its account from the chain."""
+"""How long a worker's account is cached. Only every fourth renewal of its listing then reads the chain."""
 
 
 class Authorizer:

@@ -25,7 +25,10 @@ _GRADIENT_TENSORS: Final = frozenset({"codes", "scales"})
 _CHECKPOINT_TENSORS: Final = frozenset({"weights", "first_moment", "second_moment", "step"})
 _MERGED_TENSORS: Final = frozenset({"merged.codes", "merged.scales"})
 _SAFETENSORS_START: Final = re.compile(rb'.{8}\{"[a-z_]', re.DOTALL)
-"""The size of the header, and the start of its JSON. In a shard, these bytes would be a token id above 6 million."""
+"""Matches a safetensors file: an 8-byte header size, and then JSON.
+
+A real shard does not match, because those JSON bytes would be a token id above 6 million.
+"""
 
 
 def may_be_shard(prefix: bytes) -> bool:

@@ -25,6 +25,7 @@ T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
 
 _WRITE_BYTES: Final = 1 << 20
+"""An upload is buffered in memory, and written to the store whenever the buffer reaches this size."""
 
 
 class BlobService:
@@ -63,11 +64,11 @@ class BlobService:
         charged_size = max(size, MIN_BLOB_BYTES)
         limits = self._jobs.get_limits(access, party)
         access.state.uploading_bytes[party] += charged_size
-        # Read the total now, so that uploads that begin later do not count. Otherwise all could refuse each other.
+        # Read the total now, so that uploads that begin later do not count. Otherwise all of them could be refused.
         uploading_bytes = access.state.uploading_bytes[party]
         try:
             known_size = None
-            if uploading_bytes > _WRITE_BYTES:  # Less than that waits in memory, and is checked when it is charged.
+            if uploading_bytes > _WRITE_BYTES:  # Small uploads fit in memory, so their quota is checked later.
                 known_size = await asyncio.to_thread(
                     self._database.blobs.check_upload, access.job.id, digest, party, size=uploading_bytes, limits=limits
                 )

@@ -32,7 +32,9 @@ _MAX_ENTRIES: Final = 4096
 _OUTAGE_SECONDS: Final = 300
 """While the chain is unreachable, a stale value is served for this much longer, so jobs survive a short outage."""
 _SLOW_READ_SECONDS: Final = 2
+"""How long a request waits for the chain before it falls back to a stale value."""
 _QUIET_JOB_POLLS: Final = 20
+"""A job without new events stays cached for this many poll intervals."""
 _HOT_KEY_BLOCKS: Final = 10
 _RARELY_CHANGING_SECONDS: Final = 600
 
@@ -86,7 +88,7 @@ class ChainCache:
             partition.threads.shutdown(wait=False, cancel_futures=True)
 
     async def get_job(self, job_id: str, max_age: float | None = None) -> Job | None:
-        """Return a job, or None if the chain does not know it. One without new events may be older than `max_age`."""
+        """Return a job, or None if it is unknown. A job without new events may be older than `max_age`."""
         cached = self.peek_job(job_id)
         if max_age != FRESH and cached is not None and self.watcher.get_changed_block(job_id) <= cached.block:
             max_age = max(max_age or 0, _QUIET_JOB_POLLS * self.client.network.poll_seconds)

@@ -35,8 +35,9 @@ from sentinel_market.protocol.market import NO_CHECKPOINT, Job, RoundRecord
 from sentinel_market.protocol.messages import topic_stage
 
 _PREFIX_BYTES: Final = 16
+"""The number of a blob's leading bytes that `may_be_shard` is given."""
 _RECENT_RECORDS: Final = 4
-"""After a loss of the storage, the updates of this many records are looked for again."""
+"""Each refresh rechecks the updates of this many records, because lost updates may have been uploaded again."""
 
 
 async def require_readable(coordinator: Coordinator, access: JobAccess, digest: str) -> None:
@@ -79,7 +80,7 @@ async def _is_released(coordinator: Coordinator, access: JobAccess, digest: str)
         return True
 
     # The workers of a running swarm need only the newest record, and must not wait while a long history is read.
-    # The cached job usually has that record already, and a fresh read may have to wait for its turn.
+    # The cached job usually has that record already, and fresh reads are rate-limited.
     for max_age in (None, FRESH):
         job = await coordinator.chain.get_job(job.id, max_age) or job
         read_at = time.monotonic()
@@ -101,7 +102,7 @@ async def _is_shard(coordinator: Coordinator, access: JobAccess, digest: str) ->
     if digest not in access.state.paid.shards:
         return False
     # Training is deterministic. A submitter who has seen the digests of an unpaid run could post the job again, and
-    # list them as shards. So the content must fit too.
+    # list them as shards to download the results for free. So the blob must also look like a shard.
     blobs = coordinator.blobs
     return may_be_shard(await blobs.run_in_thread(blobs.store.read_prefix, access.job.id, digest, _PREFIX_BYTES))
 
@@ -136,7 +137,8 @@ def _add_checkpoints(coordinator: Coordinator, job: Job, paid: PaidBlobs, checkp
 def _list_paid_updates(coordinator: Coordinator, job: Job, record: RoundRecord) -> list[str]:
     """Return the blobs of the updates that a record pays. Updates that are not stored are skipped.
 
-    In a swarm that is one update of each worker, however many steps it has. Its `previous` leads to nothing paid.
+    A single replica has one update per step, and `previous` links them. A swarm's record pays only one update of
+    each worker, so `previous` is not followed there.
     """
     blobs, digests = [], [work.newest_update for work in record.work]
     num_updates = min((work.steps for work in record.work), default=0) if job.terms.rules.runs_ahead else 1

@@ -31,6 +31,7 @@ _JOB_READS_PER_SECOND: Final = 50
 """Refreshing the open jobs costs at most this many chain reads, however many jobs there are."""
 _MAX_LISTINGS_FOR_INSTANT_REFRESH: Final = 50
 _TURN_SECONDS: Final = 60
+"""The interval at which older open jobs rotate through the list. See `select_listed`."""
 
 
 class DirectoryService:
@@ -64,7 +65,7 @@ class DirectoryService:
         earlier, last = self._instances.get((account, listing.role), ("", ""))
         if instance not in ("", last):
             self._instances[account, listing.role] = last, instance
-            if instance == earlier:  # After a restart, the earlier process never comes back.
+            if instance == earlier:  # Two processes alternate, which a restart cannot explain.
                 raise HTTPException(409, "another machine runs with the same hot key; stop one of the two")
         await asyncio.to_thread(self._database.listings.put, listing, expires_at=int(time.time()) + LISTING_SECONDS)
         self._invalidate_listings_if_few()

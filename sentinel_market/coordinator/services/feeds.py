@@ -37,6 +37,7 @@ from sentinel_market.protocol.messages import (
 from sentinel_market.utils.errors import MalformedError
 
 _RECENT_BYTES: Final = 32 << 20
+"""The size of the in-memory cache of recent messages, for all jobs together."""
 
 
 @dataclass
@@ -148,7 +149,7 @@ class FeedService:
             page = page or await self._read_database(job_id, after, topic)
             if changed_block is not None:
                 page = page.model_copy(update={"changed_block": self._watcher.get_changed_block(job_id)})
-            # A lower position means that the reader must start again.
+            # A position below `after` means that messages were lost, so the reader must start again.
             has_news = page.envelopes or page.position < after or changed_block not in (None, page.changed_block)
             if has_news or wait == 0 or self._is_stopping:
                 return page

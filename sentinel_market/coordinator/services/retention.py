@@ -2,7 +2,7 @@
 
 - Activations and their gradients are deleted when a confirmed *round record* (the transaction that ends a round)
   covers their step. In a swarm, that record deletes all that the workers sent in its round, merged or not.
-- Once in `checkpoint_steps`, when the checkpoint of a confirmed record has arrived, the updates and checkpoints before
+- Every `checkpoint_steps`, when the checkpoint of a confirmed record has arrived, the updates and checkpoints before
   it are deleted. A merged update counts as a part of the checkpoint to which it leads. The best checkpoint stays.
 - If the job pays for `keep_history`, neither rule deletes an update or a checkpoint.
 - The blobs of a job that ends without being accepted are deleted at once, and the rest of it after a day.
@@ -48,13 +48,13 @@ log = logging.getLogger(__name__)
 
 _JOB_READS_PER_SECOND: Final = 10
 _MAX_HELD_OUT_LOSSES: Final = 10_000
-"""This many losses of each verifier are read, so a flood of them costs little."""
+"""The most held-out losses that are read per verifier, which bounds the cost of spam."""
 _SWEEP_SECONDS: Final = 3600
 """Ended jobs are checked this often. A blob younger than this stays, because a message that needs it may still come."""
 _MAX_HEADER_BYTES: Final = 1 << 19
-"""The header of an update lists the losses of up to 4,096 microbatches."""
+"""The bytes that are read to classify a blob. An update's header lists the losses of up to 4,096 microbatches."""
 _ENDED_ROUNDS: Final = 2
-"""A late update can arrive after its round's record. So each record releases the runs of this many rounds."""
+"""The number of a swarm's past rounds that each record cleans up. A late update can arrive after its round's record."""
 _SWEEP_RETRY_SECONDS: Final = 300
 _ERROR_PAUSE_SECONDS: Final = 30
 
@@ -64,7 +64,7 @@ class _Pruning:
     """The progress of pruning one job's history.
 
     Attributes:
-        base: The digest of the record up to whose checkpoint the history is pruned.
+        base: The digest of a record. The history before its checkpoint is already pruned.
         steps: The steps in that checkpoint.
         seen: The digest of the newest record that was considered.
     """

@@ -16,7 +16,7 @@ from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.waits import MAX_RECORD_TIMES, Wait, explain_wait, find_progress_time, is_stalled
 
 _COUNT_SHARE: Final = 0.05
-"""Anybody can ask for the count, so it takes at most this share of the time."""
+"""The largest share of wall time spent on counting stalled jobs. Anybody can request the count, so it is cached."""
 
 
 class StallService:

@@ -1,7 +1,7 @@
 """Store and serve the statuses of a job's workers and verifiers. `api/jobs.py` uses it.
 
-Every participant renews its status and reads the others several times in a contact period. So a renewal is one UPDATE,
-and reads come from memory, which notifications keep current.
+Every participant renews its status and reads the others several times in `contact_seconds`. So a renewal is one
+UPDATE, and reads come from memory, which notifications keep current.
 """
 
 from __future__ import annotations

@@ -21,6 +21,7 @@ from sentinel_market.network.transport.api import MAX_WAIT_SECONDS, UNKNOWN_BLOC
 log = logging.getLogger(__name__)
 
 _ALL_JOBS: Final = ""
+"""The key of a change that may affect any job."""
 _TIME_JUMP_SECONDS: Final = 60
 """If two blocks are this far apart, any job may have passed a deadline between them."""
 
@@ -58,6 +59,7 @@ class ChainWatcher:
             self._is_read_due.clear()
             changes = {_ALL_JOBS: UNKNOWN_BLOCK}
             try:
+                # A waiting client asks at least once per long poll, so a longer silence means that none is left.
                 if time.monotonic() - self._asked_at < 2 * MAX_WAIT_SECONDS:
                     changes = await asyncio.to_thread(self._read_changes)
             except Exception as error:  # noqa: BLE001 (no answer of a node may end this task)

@@ -67,7 +67,7 @@ class Market(ContractClient):
         return decode_lease(self._reader.call(call, block=block))
 
     def list_held_leases(self, account: str, *, block: int | None = None) -> list[Lease]:
-        """Return the leases that an account holds now, in all jobs. Each reserves its job's stake."""
+        """Return the leases that an account holds now, in all jobs. Each lease reserves some of its stake."""
         structs = self._reader.call(self.functions.listHeldLeases(account), block=block)
         return [decode_lease(struct) for struct in structs]
 
@@ -147,7 +147,7 @@ class Market(ContractClient):
         return LeaseId(**receipt.get_event("SlotClaimed").args["id"])
 
     def leave_slot(self, job_id: str, lease: LeaseId) -> TransactionReceipt:
-        """Give up a slot. While the job is open, that reverts in the first `Deployment.min_hold_period`."""
+        """Give up a slot. In an open job, this reverts until `Deployment.min_hold_period` after the claim."""
         call = self.functions.leaveSlot(bytes.fromhex(job_id), asdict(lease))
         return self._transactor.send(call, intent=f"leave slot {lease.slot}")
 
@@ -172,7 +172,7 @@ class Market(ContractClient):
 
     def _fetch_record_once(self, job: Job, digest: str, block: int) -> tuple[RoundRecord, int]:
         round_closed = self._reader.get_contract(self.NAME).events.RoundClosed
-        # All of a block's records together could exceed the size limit of an answer.
+        # Filter by the digest, because all of a block's records could exceed the size limit of a response.
         events = self._reader.logs.fetch([round_closed], first_block=block, last_block=block, indexed=[job.id, digest])
         for event in events:
             record = decode_record(event.args["record"])

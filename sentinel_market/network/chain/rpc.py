@@ -46,6 +46,7 @@ MAX_ANSWER_BYTES: Final = 32 << 20
 POOL_LAG: Final = 16
 """The nodes behind one load balancer may differ by this many blocks."""
 _PAUSES: Final = (0.1, 0.3, 0.8)
+"""The seconds to wait after each pass in which all endpoints have failed."""
 _GZIP_MAGIC: Final = b"\x1f\x8b"
 _HEX_DATA: Final = re.compile("0x(?:[0-9a-fA-F]{2})*+")
 _METHODS_THAT_REVERT: Final = ("eth_call", "eth_estimateGas", "eth_sendRawTransaction", "eth_sendTransaction")
@@ -283,7 +284,7 @@ class FallbackProvider(JSONBaseProvider):
                     self._preferred_endpoint = endpoint
                 if refusal is None:
                     return result
-                # Stay with a node that refuses a transaction, because the caller next asks it for that hash.
+                # Stay with a node that refuses a transaction, because the caller then looks its hash up there.
                 if isinstance(refusal, RpcError) and method != "eth_sendRawTransaction":
                     self.next_endpoint()
                 raise refusal

@@ -34,7 +34,7 @@ def deposit_stake(chain: ChainClient, amount: int, *, hot_key: str, limit: int |
         limit: The most stake that the key may reserve. None leaves it to `choose_hot_key_limit`.
 
     Raises:
-        ConfigError: Another hot key is registered. Ours may have been replaced because it was stolen.
+        ConfigError: Another hot key is registered. It is not overwritten, because `hot_key` may be stolen.
     """
     account = chain.vault.get_account(chain.address)
     if account.hot_key not in (None, hot_key):

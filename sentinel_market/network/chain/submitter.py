@@ -16,6 +16,7 @@ from sentinel_market.protocol.market import Job
 from sentinel_market.utils.errors import ConfigError
 
 _RECENT_JOBS: Final = 200
+"""The number of the newest jobs that `find_funded_jobs` searches."""
 
 JobState = Literal["waiting", "running", "closing", "ended", "done"]
 

@@ -36,7 +36,7 @@ from sentinel_market.utils.errors import ChainUnavailableError, TransactionRejec
 log = logging.getLogger(__name__)
 
 GAS_MARGIN_PERCENT: Final = 130
-"""The gas limit exceeds the estimate, because the state may change before the transaction is mined."""
+"""The gas limit as a percentage of the estimate. The state may change before the transaction is mined."""
 GAS_EXTRA: Final = 60_000
 """A constant amount of gas on top of the margin."""
 MAX_TRANSACTION_GAS: Final = 2**24
@@ -128,7 +128,7 @@ class Transactor:
         Args:
             function: A function with bound arguments, such as `market.functions.claimSlot(job, 3, worker)`.
             intent: Its description, such as "claim slot 3", for errors.
-            once: Set it for a call that would take effect twice. For example, a command is killed after its deposit
+            once: Set it for a call that is not idempotent. For example, a command is killed after its deposit
                 was mined, and the user runs it again. The second call has the same target and calldata, so it returns
                 the first one's receipt and deposits nothing. That lasts until the user has seen the result: until
                 this method returns or, with a plan, until the plan is acknowledged.
@@ -229,7 +229,7 @@ class Transactor:
         try:
             gas = self._eth.estimate_gas(request)
         except RevertError as error:
-            # A node that lags may lack our last transaction. So the revert counts only if the newest block repeats it.
+            # A node that lags may lack our last transaction. So the revert counts only if it recurs at the head.
             try:
                 self._eth.call(request, self._provider.head())
             except RevertError:

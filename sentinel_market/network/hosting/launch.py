@@ -47,6 +47,7 @@ _TICK_SECONDS: Final = 0.25
 _LOG_TIME: Final = re.compile(r"^[0-9-]{10} [0-9:]{8} ")
 _REFILL_SECONDS: Final = 60
 _TEST_CHAIN_WEI: Final = 10**27
+"""The operator's gas balance on the test chain."""
 _FIRST_TEST_CHAIN_ID: Final = 7 * 10**9
 _TEST_CHAIN_POLL_SECONDS: Final = 1.0
 _PORT_SECONDS: Final = 5.0
@@ -178,7 +179,7 @@ def _wait_for_programs(
 ) -> None:
     """Poll until each program is ready. Raises ConfigError if a program ends.
 
-    A slow machine may need any time, so there is no limit. Each program's newest log line shows what it is doing.
+    There is no timeout, because machines differ in speed. Each program's newest log line shows what it is doing.
     """
     last_lines = {name: read_tail(log_dir / f"{name}.log", 1) for name in names}
     while last_lines:

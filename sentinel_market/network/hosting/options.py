@@ -43,7 +43,7 @@ _FIXED: Final = (
     "slashable_minutes",
     "confirmations",
 )
-"""These options cannot change. They have gone into the deployment, or into its first transactions."""
+"""The options that cannot change after the first start, because the deployment has used them."""
 _TEST_TOKEN_DEFAULTS: Final = {"min_stake": "0.1", "grace_minutes": 20, "slashable_minutes": 40}
 
 

@@ -168,7 +168,7 @@ class Anvil:
             self._provider.request("anvil_setBalance", address, hex(wei))
 
     def stop(self) -> None:
-        """End the node for good. All that its clients have seen is saved already."""
+        """Stop the node permanently. Every block that a client has seen is already saved."""
         self._proxy.close()
         with self._lock:
             self._end_process()

@@ -15,7 +15,7 @@ class RpcProxy(ThreadingHTTPServer):
     """Serves JSON-RPC on a free port of loopback, in threads of its own, until `close`.
 
     Args:
-        answer: Maps a request's body to that of its response. ChainUnavailableError becomes status 503.
+        answer: Maps a request body to a response body. ChainUnavailableError becomes status 503.
     """
 
     request_queue_size = 128
@@ -42,7 +42,7 @@ class _Handler(BaseHTTPRequestHandler):
             super().handle()
 
     def do_POST(self) -> None:
-        if "Origin" in self.headers:  # Browsers send it with every POST, so no web page can control the chain.
+        if "Origin" in self.headers:  # Refuse browsers, so that no web page can control the chain.
             self.send_error(403)
             return
         try:

@@ -56,7 +56,7 @@ log = logging.getLogger(__name__)
 
 _TOKEN_RENEWAL_SECONDS: Final = 60
 _FAUCET_SECONDS: Final = 120
-"""The faucet answers when its transactions are mined, and after the requests that came earlier."""
+"""The extra timeout of a faucet request, which waits for earlier requests and for its transactions to be mined."""
 _MAX_STEP_ENVELOPE_BYTES: Final = 8192
 _MAX_ACCOUNT_VIEW_BYTES: Final = 1 << 19
 _MAX_JOB_VIEW_BYTES: Final = 1 << 22
@@ -171,7 +171,7 @@ class CoordinatorClient:
         self._account = account
         self._token = (0.0, "")  # The signing time and the token are one tuple, so that threads see a matching pair.
         self._clock_offset = 0.0  # The coordinator's clock is ahead of this machine's by this many seconds.
-        self._instance = secrets.token_hex(8)  # The coordinator finds two copies of a key by this id.
+        self._instance = secrets.token_hex(8)  # Lets the coordinator detect two processes with the same key.
 
     def limit_bandwidth(self, bits_per_second: int | None) -> None:
         """Throttle the blob transfers, in each direction. Messages and statuses are exempt."""
