@@ -630,7 +630,8 @@ class Client:
         # The first record only accepts the job. From the second record on, the verifiers have a checkpoint.
         needs_start_checkpoint = bool(spec.start.checkpoint) and job.rounds <= 1
         if needs_start_checkpoint and not blobs and not self.coordinator.has_blob(job.id, spec.start.checkpoint):
-            # Only the process that posted the job has that checkpoint. The job file would mark the upload as complete.
+            # Only the process that posted the job has that checkpoint. Do not upload the job file without it, because
+            # verifiers begin as soon as they see the job file.
             raise CoordinatorUnavailableError(
                 f"the upload of job {job.number} is not complete; run the command that posted it again"
             )

@@ -48,7 +48,7 @@ def _describe_drop(history: JobHistory, record: RoundRecord, lease: LeaseId) -> 
 
 
 def _describe_first_cut(history: JobHistory) -> list[str]:
-    """Return a line for the first round that has not waited for all replicas. A job may have thousands of them."""
+    """Return a line for the first round that ended without a late replica. Later rounds would flood the terminal."""
     for round_ in history.rounds:
         num_merged = len(round_.record.work) // history.job.terms.stages
         num_planned = len(round_.plan.replicas)

@@ -25,7 +25,7 @@ from sentinel_market.utils.text import short_address
 
 _TIME_LEFT_POLL_SECONDS: Final = 10
 _LAST_LOSS_SECONDS: Final = 120
-"""The last held-out loss is measured after the job has ended. It is awaited this long."""
+"""The shortest timeout for the last held-out loss, which is measured after the job has ended."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -102,6 +102,7 @@ def find_absent_verifiers(job: Job, statuses: Sequence[SeenStatus], *, contact_s
     """Return the verifiers of an unfinished job that have refused it, or are out of contact."""
     if job.recorded_steps == job.terms.steps:
         return ()
+    # As in `protocol.waits`, a verifier is present if its status is at most half of `contact_seconds` old.
     present = [
         account
         for account, seen in verifier_statuses(job, statuses).items()

@@ -88,11 +88,11 @@ class ShardUpload:
         if self._newest is None or not coordinator.has_blob(job.id, self._newest):
             if self._newest is not None:
                 log.warning("Job %d: the coordinator has lost shards of the data. Uploading them again.", job.number)
-            # A replica can lag far behind, but none reads more than one update beyond its share.
+            # Start at the slowest replica's batch. No replica reads more than one update beyond its share of the steps.
             record, replicas = market.newest_record(job), job.terms.replicas
             lowest = 0 if record is None else min(record.cursors, default=0)
             batches = range(lowest * replicas, job.terms.steps + replicas * self._spec.training.local_steps)
-            first = list_shards(self._spec, self._corpus, range(1))  # A swarm's newcomers qualify on this batch.
+            first = list_shards(self._spec, self._corpus, range(1))  # New swarm workers are tested on batch 0.
             self._pending = deque(first + list_shards(self._spec, self._corpus, batches))
         deadline = time.monotonic() + seconds
         while self._pending:

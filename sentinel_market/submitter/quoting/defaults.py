@@ -30,6 +30,7 @@ from sentinel_market.train.rewards.sandbox import SANDBOX_VERSION
 _MIN_STEP_TIMEOUT_SECONDS: Final = 30
 _MAX_STEP_TIMEOUT_SECONDS: Final = 86_400
 _TIMEOUT_SECONDS: Final = 120
+"""The default total delay after which a worker is dropped, before its time to catch up is added."""
 _CHECKPOINT_SHARE: Final = 1 / 20
 """The share of the time in which a verifier uploads checkpoints, besides the last and the best checkpoint."""
 _MIN_CHECKPOINT_ROUNDS: Final = 3
@@ -38,8 +39,9 @@ _MIN_CHECKPOINT_ROUNDS: Final = 3
 Each upload lets the coordinator delete older blobs, which a submitter may still be downloading.
 """
 _MAX_CATCH_UP_SECONDS: Final = 3000
+"""The longest time that a new worker should need to load a checkpoint and apply the later updates."""
 NEGLIGIBLE_SECONDS: Final = 600
-"""Neither audits nor synchronous steps are given up to shorten a job that takes less than this."""
+"""A job shorter than this is not worth speeding up with fewer audits or with local steps."""
 
 
 def plan_job_training(
@@ -80,7 +82,10 @@ def _choose_activation_bits(workload: JobWorkload, batch_size: int, bits: Gradie
 def make_job(
     workload: JobWorkload, spec: TrainSpec, options: Options, *, rounds: RoundsSection, num_audits: int
 ) -> JobSpec:
-    """Return the job file. `num_audits` is a default. The default evaluation shrinks until the verifier keeps up."""
+    """Return the job file. `num_audits` applies unless the options set it.
+
+    Unless the options set `eval_sequences`, it is halved until the verifier can evaluate in time.
+    """
     verification = VerificationSection(audit=options.audit, num_audits=given_or(options.num_audits, num_audits))
     job = JobSpec.from_train_spec(spec, rounds=rounds, verification=verification)
     if options.eval_sequences is None:

@@ -28,6 +28,7 @@ from sentinel_market.utils.errors import ConfigError, Obstacle
 from sentinel_market.utils.text import format_count, format_gigabytes
 
 _STANDARD_BATCH_SIZE: Final = 8
+"""The batch size of the reference step by which machines are compared."""
 _TIME_VALUE: Final = usual_hourly_price(gpu_bytes=0)
 """An hour of waiting counts as this much money, so that a very slow machine ranks low even if it is free."""
 _PLAUSIBLE_FACTOR: Final = 10

@@ -68,7 +68,11 @@ def _list_drawbacks(request: JobRequest, plan: JobPlan) -> tuple[bool, bool, int
 
 
 def _list_classes(request: JobRequest, verifiers: Sequence[Listing]) -> list[ComputeClass]:
-    """Return the verifiers' classes that the options allow. The first class wins a tie, and explains a refusal."""
+    """Return the verifiers' classes that the options allow.
+
+    Classes with workers come first, and native before portable. The first class wins a tie, and its error is shown if
+    no class can run the job.
+    """
     workers = request.rules.list_online("worker")
     if not workers:
         raise ConfigError(
@@ -112,7 +116,7 @@ def _plan_in_class(request: JobRequest, compute_class: ComputeClass, eligible: S
     options = request.options
     verifiers = collect("verifier", eligible, pricing.count_verifiers(options))
     workers = collect("worker", request.rules.list_online("worker"), given_or(options.stages, 1) * options.replicas)
-    # The yardstick is a verifier's machine, because the network's owner admits verifiers, and anybody can be a worker.
+    # Compare costs with a verifier's machine. Verifiers are admitted, whereas anybody can list a false worker.
     workload = _make_workload(request, compute_class, verifiers.take()[0].machine)
     verifiers = listings.rank_verifiers(request, verifiers, workload)
     workers, medians = listings.rank_workers(workers, workload)
@@ -147,7 +151,8 @@ def _staff(
             if not any((unfit_verifiers | unfit_workers).values()):
                 _require_acceptable(request, plan)
                 return plan
-        # Even the smallest microbatch does not help. Verifiers are replaced first, because they set the workers' waits.
+        # No microbatch size fits all machines. Replace verifiers first, because a slow verifier makes workers wait,
+        # which raises their price and can make them seem unfit.
         if any(unfit_verifiers.values()):
             verifiers = verifiers.without(unfit_verifiers)
         else:

@@ -111,7 +111,7 @@ def find_price_excess(options: Options, name: str, price: int) -> Obstacle | Non
 
 
 def _choose_auction(options: Options, price: int, ceiling: int) -> tuple[int, int]:
-    """Return the opening and the highest price. A default gives way to a price that the options set."""
+    """Return the opening and the highest price. If the options set only one, the other adapts to it."""
     opening_price = _parse_amount_option(options, "opening_price")
     highest_price = _parse_amount_option(options, "highest_price")
     if opening_price is None:
@@ -151,7 +151,9 @@ def choose_stake(plan: JobPlan, options: Options, rules: NetworkRules) -> int:
     # The lower median keeps a single false listing from raising the stake.
     price = worker_price(spec, plan.median_workers[:1] or plan.workers[-1:])
     if not spec.rules.has_last_audit:
-        price *= 2  # Only the slash deters, so the stake must cover the price at which the auction usually ends.
+        # Without an audit in every round, only the stake deters cheating. So it must cover the pay at the auction's
+        # highest price, which is usually twice the opening price.
+        price *= 2
     earnings = price * math.ceil(spec.training.steps / spec.parallelism.replicas)
     return given_or(_parse_amount_option(options, "stake"), max(rules.min_stake, min(rules.bounds.max_stake, earnings)))
 

@@ -22,10 +22,11 @@ _USUAL_ROUND_SECONDS: Final = 300
 _MIN_ROUND_STEPS: Final = 8
 """The fewest steps of a usual round. Each round has an audit, so shorter rounds would replay much of the training."""
 _SLOW_VERIFIER_FACTOR: Final = 2
+"""A verifier is slow if its audit takes more than this many times as long as a worker's step."""
 
 
 def write_spec(request: JobRequest, compute_class: ComputeClass, workload: JobWorkload) -> TrainSpec:
-    """Return a spec in which each step hides nearly all of the previous gradient's upload."""
+    """Return a spec in which a step's computation overlaps at least 90 % of the previous gradient's upload."""
 
     def can_send(batch_size: int, bits: GradientBits) -> bool:
         return 0.9 * workload.upload_seconds(bits) <= workload.compute_seconds(batch_size)
@@ -36,10 +37,11 @@ def write_spec(request: JobRequest, compute_class: ComputeClass, workload: JobWo
 
 
 def add_rounds(workload: JobWorkload, spec: TrainSpec, options: Options) -> JobSpec:
-    """Return the job file. A round has five minutes or eight steps, whichever is longer, and a job at least ten rounds.
+    """Return the job file, with its rounds and audits.
 
-    If a slow verifier would hold up the workers, the job gets the longest rounds and no random draws. Each round keeps
-    its last audit, which makes skipping steps unprofitable.
+    A round lasts five minutes or eight steps, whichever is longer. It is shortened to give the job ten rounds.
+    If a slow verifier would hold up the workers, the job gets the longest rounds and no random audits. Each round
+    still ends with one audit, which makes skipping steps unprofitable.
     """
     training = spec.training
     step_seconds = workload.step_seconds(training.batch_size, training.bits)
@@ -61,7 +63,8 @@ def add_rounds(workload: JobWorkload, spec: TrainSpec, options: Options) -> JobS
     if options.round_steps:
         return job
 
-    # Workers leave if a record takes too long. So a round's audits may fill only half of the time that is to spare.
+    # Workers leave if a record takes too long. So shorten the round until its checking time is at most halfway
+    # between the checking time of a one-step round and the workers' limit.
     num_audits = job.verification.num_audits
     limit = (workload.round_checking_seconds(make(1, num_audits)) + max_stall_seconds(job)) / 2
     while job.rounds.steps > 1 and workload.round_checking_seconds(job) > limit:

@@ -59,7 +59,7 @@ def _name_longest_wait(plan: JobPlan) -> str:
     """Split the time in which a worker does not compute by its causes, and return the largest."""
     spec, workload = plan.spec, plan.workload
     batch_size, bits = spec.training.batch_size, spec.training.bits
-    # Each of these times of a step has one more cause of delay than the time before it.
+    # Each step time below adds one cause of delay, so the differences give the time lost to each cause.
     unlimited = replace(workload, hardware=workload.worker.model_copy(update=UNLIMITED_LINK))
     computing = workload.compute_seconds(batch_size)
     with_disk = max(computing, disk_seconds(workload.streaming))

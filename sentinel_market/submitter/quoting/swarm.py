@@ -26,12 +26,15 @@ from sentinel_market.train.planning.hyperparameters import OVERHEAD_SHARE
 from sentinel_market.utils.errors import SpecError
 
 _CHOICES: Final = (1, 2, 5, 10, 20, 30, 50, 100, 200, 300, 500, 700, 1000, 2000, 5000)
+"""The candidate numbers of local steps."""
 _MIN_ROUNDS: Final = 20
-"""The replicas learn from each other only once in a round."""
+"""The fewest rounds that local steps must leave, because the replicas synchronize only once per round."""
 _MIN_SPEEDUP: Final = 2
-"""Local steps learn less from a token, so they must be this many times faster than synchronous ones."""
+"""The speedup over synchronous steps that local steps must reach, because they learn less per token."""
 _COMPUTE_PER_WAIT: Final = 4
+"""The target ratio of a synchronous step's computing time to its waiting time."""
 _MIN_CUT_SECONDS: Final = 60
+"""The shortest default *cut*: the time limit after which a round ends without its late replicas."""
 
 
 def write_spec(request: JobRequest, compute_class: ComputeClass, workload: JobWorkload) -> TrainSpec:
@@ -41,7 +44,7 @@ def write_spec(request: JobRequest, compute_class: ComputeClass, workload: JobWo
 
 
 def add_rounds(workload: JobWorkload, spec: TrainSpec, options: Options) -> JobSpec:
-    """Return the job file. A round has one update of each replica, and its cut admits workers that are half as fast."""
+    """Return the job file. A round has one update of each replica, and waits for workers that are half as fast."""
     training = spec.training
     cut = 2 * CUT_MARGIN * training.local_steps * workload.step_seconds(training.batch_size, training.bits)
     seconds = max(_MIN_CUT_SECONDS, math.ceil(cut))
@@ -78,7 +81,7 @@ def _draft_spec(request: JobRequest, compute_class: ComputeClass, workload: JobW
 
 
 def _choose_local_steps(request: JobRequest, workload: JobWorkload, compute_class: ComputeClass) -> int:
-    """Return 1 unless local steps are much faster, and then the fewest that are nearly as fast as any.
+    """Return the fewest local steps that come close to the best speed, or 1 if local steps gain too little.
 
     More local steps save records and transfers, but make each audit longer.
     """
