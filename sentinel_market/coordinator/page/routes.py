@@ -77,9 +77,10 @@ async def get_market(page: _PageDep, coordinator: CoordinatorDep) -> Response:
     """Return the network's terms, its machines and compute classes, the newest jobs, and the leaderboard."""
     listings = await coordinator.directory.get_listings()
     open_jobs = await coordinator.directory.get_open_jobs()
+    # The cache is not thread-safe, so read it here and not in `build`.
+    jobs = [coordinator.chain.peek_job(job_id) for job_id in open_jobs.jobs]
 
     def build() -> MarketView:
-        jobs = [coordinator.chain.peek_job(job_id) for job_id in open_jobs.jobs]
         return page.reader.read_market(listings, [job for job in jobs if job is not None])
 
     return await page.market_cache.get_response("market", build)
