@@ -7,7 +7,7 @@ from typing import Literal
 
 from lab.harness.network import LabNetwork
 from sentinel_market.protocol.messages import UpdateMessage, VoteMessage
-from sentinel_market.submitter.history import JobHistory
+from sentinel_market.submitter.history import JobHistory, read_pages
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -78,6 +78,7 @@ class Outage:
     def _signed_steps(self, history: JobHistory, name: str) -> list[int]:
         """Return the steps, counted from 1, of a worker's updates or of the records for which a verifier has voted."""
         key = self._network.identities[name].hot
-        messages = [signed.message for signed in history.read_messages() if signed.signer == key]
+        pages = read_pages(history.coordinator, history.job)
+        messages = [signed.message for page in pages for signed in page.messages if signed.signer == key]
         updates = [message.cursor + 1 for message in messages if isinstance(message, UpdateMessage)]
         return updates + [sum(message.record.cursors) for message in messages if isinstance(message, VoteMessage)]

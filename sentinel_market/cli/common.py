@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
@@ -29,6 +30,7 @@ if TYPE_CHECKING:  # These are slow to import, so a command imports them only wh
 
 DEVICE_HELP: Final = "PyTorch device: cpu, cuda or cuda:1 (NVIDIA, AMD), or mps (Apple). GPUs are untested."
 DEFAULT_DEVICE_HELP: Final = f"{DEVICE_HELP} Default: a GPU, if the machine has one."
+PATH: Final = click.Path(path_type=Path)
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import click
 
-from sentinel_market.cli.common import CommandContext, command
+from sentinel_market.cli.common import PATH, CommandContext, command
 from sentinel_market.coordinator.settings import GB, MESSAGES_PER_GB, GatewaySettings
 from sentinel_market.utils.logs import start_logging
 from sentinel_market.utils.startup import end_startup
@@ -30,7 +30,7 @@ from sentinel_market.utils.startup import end_startup
     help="Address to listen on. Use :: for all IPv4 and IPv6 interfaces.",
 )
 @click.option("--port", default=8700, show_default=True, type=click.IntRange(0, 65535), help="The port.")
-@click.option("--dir", "directory", type=click.Path(path_type=Path), help="Directory for the database and the blobs.")
+@click.option("--dir", "directory", type=PATH, help="Directory for the database and the blobs.")
 @click.option(
     "--database",
     envvar="SENTINEL_DATABASE",
@@ -56,8 +56,8 @@ from sentinel_market.utils.startup import end_startup
     help="Maximum storage per job awaiting acceptance. A submitter gets 4 times this, and all together 16 times.",
 )
 @click.option("--max-blob-gb", default=16, show_default=True, type=click.IntRange(1), help="Maximum size of a blob.")
-@click.option("--tls-certificate", type=click.Path(path_type=Path), metavar="FILE", help="The certificate chain (PEM).")
-@click.option("--tls-key", type=click.Path(path_type=Path), metavar="FILE", help="Its private key (PEM).")
+@click.option("--tls-certificate", type=PATH, metavar="FILE", help="The certificate chain (PEM).")
+@click.option("--tls-key", type=PATH, metavar="FILE", help="Its private key (PEM).")
 @click.option(
     "--trusted-proxy",
     "trusted_proxies",

@@ -12,7 +12,7 @@ from typing import Any
 
 import click
 
-from sentinel_market.cli.common import CommandContext, subcommand
+from sentinel_market.cli.common import PATH, CommandContext, subcommand
 from sentinel_market.cli.output import format_fields, format_table, to_json
 from sentinel_market.cli.tune import continue_job
 from sentinel_market.network.chain.submitter import (
@@ -128,13 +128,13 @@ def watch(context: CommandContext, *, number: int, key: str, once: bool) -> None
 
 @subcommand(job_group, "pull", example="sentinel job pull 1 my-model")
 @_job_number
-@click.argument("folder", type=click.Path(path_type=Path))
+@click.argument("folder", type=PATH)
 @_key
 @click.option("--merge", is_flag=True, help="Save the merged model instead of only the adapter.")
 @click.option(
     "--record", type=int, metavar="NUMBER", help="Download the checkpoint of this round record instead of the latest."
 )
-@click.option("--base", type=click.Path(path_type=Path), help="Local copy of a base model that is not on the Hub.")
+@click.option("--base", type=PATH, help="Local copy of a base model that is not on the Hub.")
 @click.option(
     "--chat", is_flag=True, help="Mark the result as a chat model, if the job was posted from another machine."
 )

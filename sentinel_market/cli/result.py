@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from sentinel_market.cli.common import DEFAULT_DEVICE_HELP, CommandContext, command, subcommand
+from sentinel_market.cli.common import DEFAULT_DEVICE_HELP, PATH, CommandContext, command, subcommand
 from sentinel_market.utils.errors import ChainMismatchError, ChainUnavailableError, ConfigError
 from sentinel_market.utils.text import escape_controls
 
@@ -95,7 +95,7 @@ def verify(context: CommandContext, folder: Path, *, chain: bool) -> int:
 
 @subcommand(model, "merge", example="sentinel model merge my-model my-merged-model")
 @_folder
-@click.argument("out", type=click.Path(path_type=Path))
+@click.argument("out", type=PATH)
 @_base
 def merge_adapter(context: CommandContext, folder: Path, out: Path, base: Path | None) -> None:
     """Merge a LoRA adapter into its base model, and save the result to a new directory."""
@@ -110,7 +110,7 @@ def merge_adapter(context: CommandContext, folder: Path, out: Path, base: Path |
 
 @subcommand(model, "export", example="sentinel model export my-model my-gguf --type q8_0")
 @_folder
-@click.argument("out", type=click.Path(path_type=Path))
+@click.argument("out", type=PATH)
 @click.option(
     "--type",
     "weight_type",
@@ -121,7 +121,7 @@ def merge_adapter(context: CommandContext, folder: Path, out: Path, base: Path |
 )
 @click.option(
     "--converter",
-    type=click.Path(path_type=Path),
+    type=PATH,
     help="Path to llama.cpp's convert_hf_to_gguf.py. Default: the one on the PATH.",
 )
 @_base

@@ -10,14 +10,13 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from sentinel_market.cli.common import add_options
+from sentinel_market.cli.common import PATH, add_options
 from sentinel_market.cli.options import format_flags
 from sentinel_market.train.config.fields import get_options
 from sentinel_market.train.config.options import TrainOptions
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
-_PATH: Final = click.Path(path_type=Path)
 _NOT_REPEATED: Final = ("steps", "epochs", "verifiers")
 """The options left out of a resume command. A resumed run trains the remaining steps, and may need new verifiers."""
 
@@ -56,9 +55,9 @@ class RunFlags:
 def add_run_flags(function: Function) -> Function:
     """Add the flags that both commands have."""
     flags = (
-        click.option("--out", type=_PATH, help="Output directory, which must be new or empty. Default: MODEL-tuned."),
+        click.option("--out", type=PATH, help="Output directory, which must be new or empty. Default: MODEL-tuned."),
         click.option("--merge", is_flag=True, help="Save the merged model instead of only the adapter."),
-        click.option("--config", type=_PATH, metavar="FILE", help="TOML file with options, which flags override."),
+        click.option("--config", type=PATH, metavar="FILE", help="TOML file with options, which flags override."),
         click.option("--dry-run", "plan_only", is_flag=True, help="Print the plan and exit."),
         click.option("--yes", "-y", is_flag=True, help="Skip the confirmation prompt."),
         click.option(

@@ -36,6 +36,7 @@ from sentinel_market.train.engine.self_test import COMPILE_SECONDS, require_impl
 from sentinel_market.train.engine.stage import Stage
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.train.estimates.memory import RESIDENT
+from sentinel_market.train.estimates.workload import download_bytes
 from sentinel_market.train.models.layout import ParameterSpec
 from sentinel_market.utils.errors import ConfigError, DeviceError, JobUnavailableError, ProcessFailedError
 from sentinel_market.utils.files import require_working_disks
@@ -229,7 +230,7 @@ class JobProcess:
         only_stage = self._indices[0] if len(self._indices) == 1 else None
         timeout: float = _DOWNLOAD_SECONDS
         if self._policy is not None and self._policy.max_bandwidth is not None:
-            timeout += 8 * sum(file.size for file in spec.model.files) / self._policy.max_bandwidth
+            timeout += 8 * download_bytes(spec.model) / self._policy.max_bandwidth
         self._call(first, rank.fetch_base_model, spec, only_stage, self._policy, timeout=timeout)
         if len(self._children) > 1:
             # NCCL connects at its first collective, so the file must live as long as the ranks.

@@ -306,11 +306,8 @@ class Report:
 
     def to_struct(self) -> dict[str, Any]:
         """Return the Solidity struct `Report`."""
-        return {
+        return asdict(self) | {
             "job": bytes.fromhex(self.job),
-            "accused": asdict(self.accused),
-            "key": self.key,
-            "reporter": self.reporter,
             "violation": bytes.fromhex(self.violation),
             "evidence": bytes.fromhex(self.evidence),
         }

@@ -150,11 +150,6 @@ class JobHistory:
         for replica, cursors in self._open_steps():
             self.metrics |= read_metrics(replica, cursors, self._stated)
 
-    def read_messages(self) -> Iterator[Signed[Message]]:
-        """Read the whole feed again, without checking who signed. Raises CoordinatorUnavailableError."""
-        for page in read_pages(self.coordinator, self.job):
-            yield from page.messages
-
     @property
     def spec(self) -> JobSpec:
         """The job file. Raises CoordinatorUnavailableError while the coordinator does not have it."""

@@ -7,15 +7,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Final
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import BaseModel, ConfigDict, Field
 
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Address, Domain, LeaseId, RoundRecord
 from sentinel_market.protocol.rounds import plan_round
 from sentinel_market.submitter.records import RecordedRound, UnauditedSteps, paid_steps
 from sentinel_market.train.config.spec import Digest, StartSection
-from sentinel_market.utils.errors import ConfigError
-from sentinel_market.utils.text import escape_controls
+from sentinel_market.train.output.record import parse_result_file
 
 RECEIPT_FILE: Final = "receipt.json"
 
@@ -92,10 +91,6 @@ def read_receipt(folder: Path) -> Receipt | None:
     path = folder / RECEIPT_FILE
     if not path.is_file():
         return None
-    try:
-        receipt = Receipt.model_validate_json(path.read_bytes())
-    except ValidationError as error:
-        reason = escape_controls(error.errors()[0]["msg"][:200])
-        raise ConfigError(f"{path} is damaged ({reason}); get the folder again") from None
+    receipt = parse_result_file(path, Receipt)
     receipt.spec.checked()
     return receipt

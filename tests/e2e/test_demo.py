@@ -123,7 +123,7 @@ def test_the_output_names_each_event_once_and_the_logs_hold_no_secret(demo: Fini
     assert "Traceback" not in logs
     for name in ("worker-3", "verifier-1"):
         keystore = Keystore(demo.folder / "homes" / name / "keys")
-        assert keystore._decrypt_file(keystore.path(name, "hot"), name, PASSWORD).hex() not in logs
+        assert keystore.open_hot(name, PASSWORD)._key.to_bytes().hex() not in logs
 
 
 def test_the_files_are_of_use_without_the_network(demo: FinishedDemo, tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from sentinel_market.coordinator.storage.limits import Party, Role, StorageLimit
 from sentinel_market.protocol.costs.storage import Usage
 
 _DELETE_BATCH_SIZE: Final = 1000
-_SELECT_BLOB: Final = select(BLOBS).where(BLOBS.c.job == bindparam("job"), BLOBS.c.digest == bindparam("digest"))
+_SELECT_BLOB: Final = select(BLOBS).filter_by(job=bindparam("job"), digest=bindparam("digest"))
 _SELECT_UPLOAD: Final = select(UPLOADS).filter_by(
     job=bindparam("job"), digest=bindparam("digest"), party=bindparam("party")
 )
@@ -88,7 +88,7 @@ class BlobRepository:
                 if row is not None and row.party != party.address:
                     charge_party(connection, job_id, Party(Role(row.role), row.party), usage=Usage(-row.size, 0))
                     charge_party(connection, job_id, party, usage=Usage(row.size, 0))
-                    statement = update(BLOBS).where(BLOBS.c.job == job_id, BLOBS.c.digest == digest)
+                    statement = update(BLOBS).filter_by(job=job_id, digest=digest)
                     connection.execute(statement.values(role=party.role.value, party=party.address))
 
     def has_uploaded(self, job_id: str, digest: str, party: Party) -> bool:
@@ -104,9 +104,8 @@ class BlobRepository:
 
     def list_worker_blobs(self, job_id: str) -> dict[str, dict[str, int]]:
         """Return the size of each blob that a worker is charged for, by the worker's key and the blob's digest."""
-        query = select(BLOBS).where(BLOBS.c.job == job_id, BLOBS.c.role == Role.WORKER.value)
+        query = select(BLOBS).filter_by(job=job_id, role=Role.WORKER.value)
         sizes: dict[str, dict[str, int]] = {}
-        with self._engine.begin() as connection:
-            for row in connection.execute(query):
-                sizes.setdefault(row.party, {})[row.digest] = row.size
+        for row in self._engine.fetch(query):
+            sizes.setdefault(row.party, {})[row.digest] = row.size
         return sizes

@@ -32,7 +32,7 @@ class JobRepository:
 
     def get_or_create(self, job_id: str, submitter: str) -> bytes | None:
         """Return the file of a job, if it has one. A new job gets an empty feed with a random id."""
-        query = select(JOBS.c.file).where(JOBS.c.job == job_id)
+        query = select(JOBS.c.file).filter_by(job=job_id)
         with self._engine.begin() as connection:
             row = connection.execute(query).first()
             if row is None:
@@ -48,7 +48,7 @@ class JobRepository:
 
     def exists(self, job_id: str) -> bool:
         """Return whether a job is stored."""
-        return bool(self._engine.fetch(select(JOBS.c.job).where(JOBS.c.job == job_id)))
+        return bool(self._engine.fetch(select(JOBS.c.job).filter_by(job=job_id)))
 
     def list_ids(self) -> list[str]:
         """Return the ids of all stored jobs."""
@@ -61,7 +61,7 @@ class JobRepository:
     def mark_accepted(self, job_id: str) -> None:
         """Mark a job as accepted, which exempts it from the quotas for unaccepted jobs."""
         with self._engine.begin() as connection:
-            connection.execute(update(JOBS).where(JOBS.c.job == job_id).values(is_accepted=True))
+            connection.execute(update(JOBS).filter_by(job=job_id).values(is_accepted=True))
 
     def list_unaccepted_with_blobs(self) -> list[str]:
         """Return the ids of the jobs that store blobs, and are not known to be accepted."""
@@ -71,7 +71,7 @@ class JobRepository:
     def is_reported(self, job_id: str) -> bool:
         """Return whether a job's feed holds a report."""
         with self._engine.begin() as connection:
-            return connection.scalar(select(JOBS.c.reported_at).where(JOBS.c.job == job_id)) is not None
+            return connection.scalar(select(JOBS.c.reported_at).filter_by(job=job_id)) is not None
 
     def list_reported(self, limit: int) -> list[str]:
         """Return the ids of the jobs whose feeds hold a report, with the most recently reported first."""
@@ -81,7 +81,7 @@ class JobRepository:
     def get_file(self, job_id: str) -> bytes | None:
         """Return a job's file, or None if nobody has uploaded it."""
         with self._engine.begin() as connection:
-            file: bytes | None = connection.scalar(select(JOBS.c.file).where(JOBS.c.job == job_id))
+            file: bytes | None = connection.scalar(select(JOBS.c.file).filter_by(job=job_id))
             return file
 
     def put_file(self, job_id: str, data: bytes, *, max_submitter_bytes: int | None = None) -> None:
@@ -90,9 +90,7 @@ class JobRepository:
         Raises:
             StorageLimitError: Its submitter has already uploaded more than `max_submitter_bytes`.
         """
-        query = select(PARTY_USAGE.c.size).where(
-            PARTY_USAGE.c.job == job_id, PARTY_USAGE.c.role == Role.SUBMITTER.value
-        )
+        query = select(PARTY_USAGE.c.size).filter_by(job=job_id, role=Role.SUBMITTER.value)
         with self._engine.begin() as connection:
             lock_submitter(connection, job_id)
             size = sum(connection.scalars(query))
@@ -101,13 +99,13 @@ class JobRepository:
                     f"the job file plans for {max_submitter_bytes:,} bytes of data and checkpoints, and the submitter "
                     f"has uploaded {size:,}; close the job, and post it again"
                 )
-            connection.execute(update(JOBS).where(JOBS.c.job == job_id).values(file=data))
+            connection.execute(update(JOBS).filter_by(job=job_id).values(file=data))
 
     def delete(self, job_id: str) -> None:
         """Delete a job with its feed and its statuses, and free its space."""
         with self._engine.begin() as connection:
             lock_submitter(connection, job_id)
-            size = sum(connection.scalars(select(PARTY_USAGE.c.size).where(PARTY_USAGE.c.job == job_id)))
+            size = sum(connection.scalars(select(PARTY_USAGE.c.size).filter_by(job=job_id)))
             charge_submitter(connection, job_id, -size)
             for table in (JOBS, MESSAGES, BLOBS, UPLOADS, PARTY_USAGE, STATUSES):
-                connection.execute(delete(table).where(table.c.job == job_id))
+                connection.execute(delete(table).filter_by(job=job_id))

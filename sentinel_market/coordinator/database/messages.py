@@ -74,7 +74,7 @@ class MessageRepository:
 
     def get(self, job_id: str, digest: str) -> Envelope | None:
         """Return the message with this digest, or None."""
-        query = select(MESSAGES).where(MESSAGES.c.job == job_id, MESSAGES.c.digest == digest).limit(1)
+        query = select(MESSAGES).filter_by(job=job_id, digest=digest).limit(1)
         with self._engine.begin() as connection:
             row = connection.execute(query).first()
         return None if row is None else Envelope(text=row.text, signature=row.signature)
@@ -100,7 +100,7 @@ class MessageRepository:
             connection.execute(_INSERT, _build_row(signed, author, appended) | {"expires": expires})
             charge_party(connection, job_id, author, usage=usage)
             if isinstance(signed.message, ReportMessage):
-                connection.execute(update(JOBS).where(JOBS.c.job == job_id).values(reported_at=int(time.time())))
+                connection.execute(update(JOBS).filter_by(job=job_id).values(reported_at=int(time.time())))
             self._engine.notify(connection, appended)
             return appended
 

@@ -132,16 +132,17 @@ class ProgressRepository:
             .where(MESSAGES.c.job == job_id, MESSAGES.c.kind == "update", MESSAGES.c.cursor >= since)
             .group_by(MESSAGES.c.party)
         )
-        return {row[0]: row[1] for row in self._engine.fetch(query)}
+        return dict(self._engine.fetch(query))
 
     def _list_messages(
         self, job_id: str, kind: str, limit: int, *conditions: ColumnElement[bool]
-    ) -> list[tuple[str, str]]:
+    ) -> Sequence[tuple[str, str]]:
         query = (
             select(MESSAGES.c.party, MESSAGES.c.text)
-            .where(MESSAGES.c.job == job_id, MESSAGES.c.kind == kind, *conditions)
+            .filter_by(job=job_id, kind=kind)
+            .where(*conditions)
             # `+ 0` keeps SQLite from using the primary key for the order, which would scan the whole feed.
             .order_by(MESSAGES.c.position + 0)
             .limit(limit)
         )
-        return [(party, text) for party, text in self._engine.fetch(query)]
+        return self._engine.fetch(query)

@@ -28,13 +28,11 @@ _SMALL_JOB_BYTES: Final = 64 * 10**6
 """A job this small is exempt from the limit for all unaccepted jobs, so that nobody can keep every submitter out."""
 
 # These statements run in every training step. They are built once, because building costs more than running them.
-_SUBMITTER: Final = select(JOBS.c.submitter).where(JOBS.c.job == bindparam("job_id")).scalar_subquery()
-_LOCK_SUBMITTER: Final = (
-    select(SUBMITTER_USAGE.c.size).where(SUBMITTER_USAGE.c.submitter == _SUBMITTER).with_for_update()
-)
+_SUBMITTER: Final = select(JOBS.c.submitter).filter_by(job=bindparam("job_id")).scalar_subquery()
+_LOCK_SUBMITTER: Final = select(SUBMITTER_USAGE.c.size).filter_by(submitter=_SUBMITTER).with_for_update()
 _CHARGE_SUBMITTER: Final = (
     update(SUBMITTER_USAGE)
-    .where(SUBMITTER_USAGE.c.submitter == _SUBMITTER)
+    .filter_by(submitter=_SUBMITTER)
     .values(size=SUBMITTER_USAGE.c.size + bindparam("added_size"))
 )
 _IS_IN_ROLE: Final = (PARTY_USAGE.c.job == bindparam("job_id")) & (PARTY_USAGE.c.role == bindparam("party_role"))

@@ -214,7 +214,7 @@ class History:
 
     def find_case(self, case_id: str) -> JobCase | None:
         """Return the case with this id, or None."""
-        job_ids = [row.job for row in self._fetch(select(INDEX_EVENTS.c.job).filter_by(case=case_id).limit(1))]
+        job_ids = self._engine.fetch_column(select(INDEX_EVENTS.c.job).filter_by(case=case_id).limit(1))
         if not job_ids:
             reports = self._database.progress.list_reports()
             job_ids = [report.job for report in reports if self._digest_report(report) == case_id]
@@ -228,7 +228,7 @@ class History:
         is_involved = INDEX_JOBS.c.job.in_(totals.where(is_reported | INDEX_TOTALS.c.kind.in_(("slashed", "reporter"))))
         has_reported = INDEX_JOBS.c.job.in_({report.job for report in reports if report.reporter == account})
         query = select(INDEX_JOBS.c.job).where(is_involved | has_reported).order_by(INDEX_JOBS.c.number.desc())
-        cases = self._iterate_cases([row.job for row in self._fetch(query.limit(limit))])
+        cases = self._iterate_cases(self._engine.fetch_column(query.limit(limit)))
         return [entry for entry in cases if account in (entry.worker, entry.case.report.reporter)][:limit]
 
     def _iterate_cases(self, job_ids: Sequence[str]) -> Iterator[JobCase]:

@@ -67,7 +67,7 @@ class IndexStore:
         pasts = {}
         with self._engine.begin() as connection:
             for job_id in job_ids:
-                claims = select(INDEX_EVENTS).where(INDEX_EVENTS.c.job == job_id, INDEX_EVENTS.c.kind == "claimed")
+                claims = select(INDEX_EVENTS).filter_by(job=job_id, kind="claimed")
                 rows = connection.execute(claims)
                 pasts[job_id] = JobPast(
                     {LeaseId(row.slot, row.lease): (row.account, int(row.amount)) for row in rows},
@@ -121,7 +121,7 @@ class IndexStore:
             removal = delete(INDEX_EVENTS).where(INDEX_EVENTS.c.block > new_head.block).returning(INDEX_EVENTS)
             events = [decode_event(row) for row in connection.execute(removal)]
             self._add_to_totals(connection, events, sign=-1)
-            connection.execute(delete(INDEX_TOTALS).where(INDEX_TOTALS.c.events == 0))
+            connection.execute(delete(INDEX_TOTALS).filter_by(events=0))
             never_posted = [event.job for event in events if event.kind == "posted"]
             connection.execute(delete(INDEX_JOBS).where(INDEX_JOBS.c.job.in_(never_posted)))
             _mark_stale(connection, {event.job for event in events})
@@ -143,7 +143,7 @@ class IndexStore:
                     # A job can end without an event, so a running job is read again at its end time.
                     stale_at = None if job.ends_at <= head.time else job.ends_at
                     values = {"state": to_json(job).decode(), "stale_at": stale_at}
-                connection.execute(update(INDEX_JOBS).where(INDEX_JOBS.c.job == job_id).values(values))
+                connection.execute(update(INDEX_JOBS).filter_by(job=job_id).values(values))
 
     def _move_head(self, connection: Connection, head: IndexHead, new_head: IndexHead) -> bool:
         """Compare and swap the head, and return whether that succeeded. Its row stays locked until the commit."""
@@ -179,7 +179,7 @@ class IndexStore:
 
 def read_head(connection: Connection, deployment: str) -> IndexHead | None:
     """Return the last indexed block, or None if this deployment has no index yet."""
-    row = connection.execute(select(INDEX_HEAD).where(INDEX_HEAD.c.deployment == deployment)).first()
+    row = connection.execute(select(INDEX_HEAD).filter_by(deployment=deployment)).first()
     if row is None:
         return None
     return IndexHead(block=row.block, block_hash=row.block_hash, time=row.time)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 
 from pydantic.alias_generators import to_snake
 
@@ -60,19 +61,19 @@ class Deployment:
 
 def read_deployment(reader: ChainReader) -> Deployment:
     """Read the constants from the contracts."""
-    block = reader.block_number()
+    read = partial(reader.call, block=reader.block_number())
     market = reader.get_contract("Market").functions
     court = reader.get_contract("Court").functions
-    bounds = reader.call(market.bounds(), block=block)
+    bounds = read(market.bounds())
     return Deployment(
-        min_stake=reader.call(market.minStake(), block=block),
-        min_deposit=reader.call(market.minDeposit(), block=block),
-        countersignatures=reader.call(court.countersignatures(), block=block),
-        acceptance_period=reader.call(market.acceptancePeriod(), block=block),
-        min_hold_period=reader.call(market.minHoldPeriod(), block=block),
-        grace_period=reader.call(market.gracePeriod(), block=block),
-        slashable_period=reader.call(market.slashablePeriod(), block=block),
-        coordinator=reader.call(market.coordinator(), block=block),
-        coordinator_fee_bps=reader.call(market.coordinatorFeeBps(), block=block),
+        min_stake=read(market.minStake()),
+        min_deposit=read(market.minDeposit()),
+        countersignatures=read(court.countersignatures()),
+        acceptance_period=read(market.acceptancePeriod()),
+        min_hold_period=read(market.minHoldPeriod()),
+        grace_period=read(market.gracePeriod()),
+        slashable_period=read(market.slashablePeriod()),
+        coordinator=read(market.coordinator()),
+        coordinator_fee_bps=read(market.coordinatorFeeBps()),
         bounds=Bounds(**{to_snake(name): value for name, value in bounds.items()}),
     )

@@ -46,16 +46,16 @@ class Market(ContractClient):
         except TransactionRejectedError:
             return None
 
-    def find_job_id(self, number: int, *, block: int | None = None) -> str | None:
+    def find_job_id(self, number: int) -> str | None:
         """Return the id of the job with this short number, or None if there is none."""
         if not 0 < number < 2**64:
             return None
-        job_id: bytes = self._reader.call(self.functions.jobByNumber(number), block=block)
+        job_id: bytes = self._reader.call(self.functions.jobByNumber(number))
         return job_id.hex() if any(job_id) else None
 
-    def job_count(self, *, block: int | None = None) -> int:
+    def job_count(self) -> int:
         """Return the number of posted jobs, which is also the number of the newest."""
-        return int(self._reader.call(self.functions.jobCount(), block=block))
+        return int(self._reader.call(self.functions.jobCount()))
 
     def list_jobs(self, *, block: int | None = None) -> list[str]:
         """Return the ids of the jobs that are not refunded, in no fixed order."""
@@ -104,11 +104,11 @@ class Market(ContractClient):
             blocks.append(parent_block)
         return [self._reader.block_time(block) for block in reversed(blocks)]
 
-    def compute_budget(self, terms: Terms, *, block: int | None = None) -> int:
+    def compute_budget(self, terms: Terms) -> int:
         """Return the cost of all steps at the highest price, with all fees."""
         struct = encode_terms(terms)
         require_in_range(self.functions.budgetOf.abi, struct)
-        return int(self._reader.call(self.functions.budgetOf(struct), block=block))
+        return int(self._reader.call(self.functions.budgetOf(struct)))
 
     def is_posting_job(self) -> bool:
         """Return whether this key has sent a job that is not in a block yet."""

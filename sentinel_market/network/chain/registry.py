@@ -24,13 +24,13 @@ class VerifierRegistry(ContractClient):
         """Return whether the owner has removed an account. It can never be admitted again."""
         return bool(self._reader.call(self.functions.removedAt(account), block=block))
 
-    def owner(self, *, block: int | None = None) -> str:
+    def owner(self) -> str:
         """Return the account that admits and removes verifiers."""
-        return str(self._reader.call(self.functions.owner(), block=block))
+        return str(self._reader.call(self.functions.owner()))
 
-    def pending_owner(self, *, block: int | None = None) -> str | None:
+    def pending_owner(self) -> str | None:
         """Return the account that has been offered the ownership and has not accepted it yet, or None."""
-        account: str = self._reader.call(self.functions.pendingOwner(), block=block)
+        account: str = self._reader.call(self.functions.pendingOwner())
         return None if account == ZERO_ADDRESS else account
 
     def admit(self, account: str) -> TransactionReceipt:

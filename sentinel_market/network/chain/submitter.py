@@ -79,15 +79,13 @@ def close_and_refund(sender: ChainClient, job: Job) -> Job:
     return sender.market.get_job(job.id)
 
 
-def collect_refund(chain: ChainClient, job: Job) -> int:
-    """Refund a job that is over, and withdraw the submitter's balance. Return the amount that was withdrawn."""
+def collect_refund(chain: ChainClient, job: Job) -> None:
+    """Refund a job that is over, and withdraw the submitter's balance."""
     if not job.refunded:
         with ignore_revert("AlreadyRefunded"):
             chain.market.refund_job(job.id)
-    balance = chain.vault.get_account(job.submitter).withdrawable(chain.head_time())
-    if balance:
+    if chain.vault.get_account(job.submitter).withdrawable(chain.head_time()):
         chain.vault.withdraw(job.submitter)
-    return balance
 
 
 def _iterate_newest_jobs(chain: ChainClient, limit: int) -> Iterator[Job]:

@@ -91,11 +91,11 @@ class Keystore:
 
     def open_hot(self, name: str, password: str) -> SigningKey:
         """Decrypt the hot key, without locking it."""
-        return SigningKey(self._decrypt_file(self.path(name, "hot"), name, password))
+        return self._decrypt_file(self.path(name, "hot"), name, password)
 
     def open_cold(self, name: str, password: str) -> SigningKey:
         """Decrypt the key of the account."""
-        return SigningKey(self._decrypt_file(self.path(name, "cold"), name, password))
+        return self._decrypt_file(self.path(name, "cold"), name, password)
 
     def lock(self, name: str) -> AbstractContextManager[None]:
         """Lock the hot key, because two processes with one key would sign conflicting messages. This never waits."""
@@ -127,7 +127,7 @@ class Keystore:
         file = self._next_path(name)
         if not file.exists():
             _write_new_key(file, password, light=light)
-        return SigningKey(self._decrypt_file(file, name, password))
+        return self._decrypt_file(file, name, password)
 
     def rotate(self, name: str) -> Path:
         """Promote the next hot key, and return the file of the retired one."""
@@ -162,12 +162,12 @@ class Keystore:
     def _read_address(self, file: Path, name: str) -> str:
         return _parse_address(self._read_encrypted(file, name), file)
 
-    def _decrypt_file(self, file: Path, name: str, password: str) -> bytes:
+    def _decrypt_file(self, file: Path, name: str, password: str) -> SigningKey:
         return _decrypt_key(self._read_encrypted(file, name), file, password)
 
 
-def _decrypt_key(content: dict[str, Any], file: Path, password: str) -> bytes:
-    """Return the secret of an encrypted key. Raises a KeystoreError that names `file`."""
+def _decrypt_key(content: dict[str, Any], file: Path, password: str) -> SigningKey:
+    """Decrypt the content of a key file. Raises a KeystoreError that names `file`."""
     from eth_keyfile.keyfile import decode_keyfile_json
 
     try:
@@ -177,19 +177,20 @@ def _decrypt_key(content: dict[str, Any], file: Path, password: str) -> bytes:
     except (KeyError, TypeError, NotImplementedError) as error:
         raise KeystoreError(f"{file} is damaged ({error}); restore it from a backup") from None
     try:
-        address = SigningKey(secret).address
+        key = SigningKey(secret)
     except ValueError:
         raise KeystoreError(f"{file} holds no valid key; restore it from a backup") from None
-    if address != _parse_address(content, file):
+    if key.address != _parse_address(content, file):
         raise KeystoreError(f"{file} holds a key that does not match its address; restore it from a backup")
-    return secret
+    return key
 
 
 def _write_new_key(file: Path, password: str, *, light: bool) -> None:
     from eth_keyfile.keyfile import create_keyfile_json
 
+    secret = (1 + secrets.randbelow(CURVE_ORDER - 1)).to_bytes(32)  # A key is from 1 to the order minus 1.
     iterations = SCRYPT_N_LIGHT if light else SCRYPT_N
-    content = create_keyfile_json(_new_secret(), password.encode("utf-8"), kdf="scrypt", iterations=iterations)
+    content = create_keyfile_json(secret, password.encode("utf-8"), kdf="scrypt", iterations=iterations)
     write_atomically(file, json.dumps(content))
 
 
@@ -204,10 +205,3 @@ def _require_name(name: str) -> str:
     if not NAME_PATTERN.fullmatch(name):
         raise KeystoreError(f"{name!r} is not a key name: 1 to 32 lower-case letters, digits, dashes or underscores")
     return name
-
-
-def _new_secret() -> bytes:
-    while True:
-        secret = secrets.token_bytes(32)
-        if 0 < int.from_bytes(secret, "big") < CURVE_ORDER:
-            return secret

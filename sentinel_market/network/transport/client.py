@@ -199,16 +199,12 @@ class CoordinatorClient:
             self._count_chunk(self._uplink, num_bytes)
 
         digest = digest_blob(data)
-        self._require_success(self._request("PUT", f"/jobs/{job_id}/blobs/{digest}", body=data, pause=wait))
+        self._request("PUT", f"/jobs/{job_id}/blobs/{digest}", body=data, pause=wait)
         return digest
 
     def has_blob(self, job_id: str, digest: str) -> bool:
         """Return whether the coordinator says that it has a blob."""
-        response = self._request("HEAD", f"/jobs/{job_id}/blobs/{digest}")
-        if response.status == 404:
-            return False
-        self._require_success(response)
-        return True
+        return self._request("HEAD", f"/jobs/{job_id}/blobs/{digest}", missing_ok=True).status != 404
 
     def get_blob(self, job_id: str, digest: str, *, max_bytes: int) -> bytes | None:
         """Download a blob and check its digest. Return None if it is absent.
@@ -217,10 +213,11 @@ class CoordinatorClient:
             MalformedError: The coordinator sends more than `max_bytes`.
         """
         path = f"/jobs/{job_id}/blobs/{digest}"
-        response = self._request("GET", path, max_bytes=max_bytes, pause=partial(self._count_chunk, self._downlink))
+        response = self._request(
+            "GET", path, max_bytes=max_bytes, pause=partial(self._count_chunk, self._downlink), missing_ok=True
+        )
         if response.status == 404:
             return None
-        self._require_success(response)
         if response.body is None:
             raise MalformedError(f"the blob {digest[:16]} is larger than {max_bytes:,} bytes")
         if digest_blob(response.body) != digest:
@@ -231,7 +228,7 @@ class CoordinatorClient:
 
     def put_job_file(self, job_id: str, data: bytes) -> None:
         """Upload the job file that the job's terms name."""
-        self._require_success(self._request("PUT", f"/jobs/{job_id}/file", body=data))
+        self._request("PUT", f"/jobs/{job_id}/file", body=data)
 
     def get_job_file(self, job: Job) -> JobSpec | None:
         """Download a job's file, which is public. Return None if it is absent.
@@ -239,21 +236,22 @@ class CoordinatorClient:
         Raises:
             SpecError: The file is not valid, or contradicts the job's terms.
         """
-        response = self._request("GET", f"/jobs/{job.id}/file", max_bytes=MAX_JOB_FILE_BYTES)
+        response = self._request("GET", f"/jobs/{job.id}/file", max_bytes=MAX_JOB_FILE_BYTES, missing_ok=True)
         if response.status == 404:
             return None
-        self._require_success(response)
         if response.body is None or digest_blob(response.body) != job.terms.job_file:
             raise CoordinatorUnavailableError(f"the coordinator at {self.url} sent a wrong file for job {job.number}")
         return parse_job_file(response.body, job.terms)
 
     def post_message(self, job_id: str, envelope: Envelope) -> None:
         """Append a message to the feed, unless it is there already. The caller must upload its blobs first."""
-        self._require_success(self._request("POST", f"/jobs/{job_id}/feed", body=envelope.to_bytes()))
+        self._request("POST", f"/jobs/{job_id}/feed", body=envelope.to_bytes())
 
     def get_message(self, job_id: str, digest: str) -> Signed[Message] | None:
         """Return a worker's message by its digest, or None if the feed lacks it."""
-        response = self._request("GET", f"/jobs/{job_id}/feed/{digest}", max_bytes=_MAX_STEP_ENVELOPE_BYTES)
+        response = self._request(
+            "GET", f"/jobs/{job_id}/feed/{digest}", max_bytes=_MAX_STEP_ENVELOPE_BYTES, missing_ok=True
+        )
         if response.status == 404:
             return None
         envelope = self._parse_response(response, Envelope, "a message")
@@ -286,8 +284,7 @@ class CoordinatorClient:
             path += f"&topic={topic}"
         if changed_block is not None:
             path += f"&changed_block={changed_block}"
-        response = self._request("GET", path, max_bytes=MAX_PAGE_BYTES, wait=wait)
-        page = self._parse_response(response, FeedResponse, "a feed")
+        page = self._get_json(path, FeedResponse, "a feed", max_bytes=MAX_PAGE_BYTES, wait=wait)
         messages = []
         for text, signature in page.envelopes:
             with contextlib.suppress(MalformedError, ValidationError):
@@ -304,41 +301,42 @@ class CoordinatorClient:
 
     def get_statuses(self, job_id: str) -> tuple[SeenStatus, ...]:
         """Return the newest status of each key in a job. Its parties and all accounts with stake may read them."""
-        response = self._request("GET", f"/jobs/{job_id}/statuses", max_bytes=_MAX_STATUSES_BYTES)
-        return self._parse_response(response, JobStatuses, "a list of statuses").statuses
+        return self._get_json(
+            f"/jobs/{job_id}/statuses", JobStatuses, "a list of statuses", max_bytes=_MAX_STATUSES_BYTES
+        ).statuses
 
     def get_reported_jobs(self) -> tuple[str, ...]:
         """Return the ids of the stored jobs that have a report. Only admitted verifiers and the owner may ask."""
-        response = self._request("GET", "/reported-jobs", max_bytes=128 * MAX_REPORTED_JOBS)
-        return self._parse_response(response, ReportedJobs, "a list of jobs").jobs
+        return self._get_json("/reported-jobs", ReportedJobs, "a list of jobs", max_bytes=128 * MAX_REPORTED_JOBS).jobs
 
     def get_drops(self, account: str) -> tuple[Drop, ...]:
         """Return an account's newest drops, from its view on the public page. They are for display only."""
-        response = self._request("GET", f"/api/accounts/{account}", max_bytes=_MAX_ACCOUNT_VIEW_BYTES)
-        return self._parse_response(response, AccountDrops, "an account").drops
+        return self._get_json(
+            f"/api/accounts/{account}", AccountDrops, "an account", max_bytes=_MAX_ACCOUNT_VIEW_BYTES
+        ).drops
 
     def get_seconds_left(self, job_number: int) -> int | None:
         """Return a job's time left as the public page shows it, or None if the page has no estimate."""
-        response = self._request("GET", f"/api/jobs/{job_number}", max_bytes=_MAX_JOB_VIEW_BYTES)
-        return self._parse_response(response, TimeLeft, "a job").seconds_left
+        return self._get_json(f"/api/jobs/{job_number}", TimeLeft, "a job", max_bytes=_MAX_JOB_VIEW_BYTES).seconds_left
 
     def put_listing(self, listing: Listing) -> None:
         """Publish the listing of this account. It expires after LISTING_SECONDS."""
         path = f"/listings/{listing.role}?instance={self._instance}"
-        self._require_success(self._request("PUT", path, body=listing.to_bytes()))
+        self._request("PUT", path, body=listing.to_bytes())
 
     def delete_listing(self, role: ListedRole) -> None:
         """Withdraw the listing of this account."""
-        self._require_success(self._request("DELETE", f"/listings/{role}"))
+        self._request("DELETE", f"/listings/{role}")
 
     def get_listings(self) -> tuple[Listing, ...]:
         """Return the workers and verifiers that are online. The list is public."""
-        response = self._request("GET", "/listings", max_bytes=MAX_LISTINGS * MAX_LISTING_BYTES)
-        return self._parse_response(response, Listings, "a list of machines").listings
+        return self._get_json(
+            "/listings", Listings, "a list of machines", max_bytes=MAX_LISTINGS * MAX_LISTING_BYTES
+        ).listings
 
     def get_caps(self) -> StorageCaps:
         """Return the operator's limits on what a job stores."""
-        return self._parse_response(self._request("GET", "/caps", max_bytes=1024), StorageCaps, "a list of limits")
+        return self._get_json("/caps", StorageCaps, "a list of limits", max_bytes=1024)
 
     def get_open_jobs(self, *, after: str = "", wait: float = 0) -> OpenJobs:
         """Return the jobs that need workers.
@@ -349,25 +347,26 @@ class CoordinatorClient:
         """
         wait = max(0, min(wait, MAX_WAIT_SECONDS))
         path = f"/open-jobs?after={after}&wait={wait:.3f}"
-        response = self._request("GET", path, max_bytes=128 * MAX_OPEN_JOBS, wait=wait)
-        return self._parse_response(response, OpenJobs, "a list of jobs")
+        return self._get_json(path, OpenJobs, "a list of jobs", max_bytes=128 * MAX_OPEN_JOBS, wait=wait)
 
     def send_speed_test(self, num_bytes: int) -> None:
         """Upload up to MAX_SPEED_TEST_BYTES random bytes, which the coordinator drops. The account needs stake."""
-        self._require_success(self._request("POST", "/speed-test", body=secrets.token_bytes(num_bytes)))
+        self._request("POST", "/speed-test", body=secrets.token_bytes(num_bytes))
 
     def use_faucet(self, *, account: str, hot_key: str) -> None:
         """Request test tokens for an account, and gas for both keys. Only a test network has a faucet."""
         body = FaucetRequest(account=account, hot_key=hot_key).to_bytes()
-        self._require_success(self._request("POST", "/faucet", body=body, wait=_FAUCET_SECONDS))
+        self._request("POST", "/faucet", body=body, wait=_FAUCET_SECONDS)
 
     def _count_chunk(self, throttle: Throttle, num_bytes: int) -> None:
         throttle.wait(num_bytes)
         if self.on_transfer is not None:
             self.on_transfer(num_bytes)
 
+    def _get_json(self, path: str, model: type[_Model], description: str, *, max_bytes: int, wait: float = 0) -> _Model:
+        return self._parse_response(self._request("GET", path, max_bytes=max_bytes, wait=wait), model, description)
+
     def _parse_response(self, response: Response, model: type[_Model], description: str) -> _Model:
-        self._require_success(response)
         try:
             return model.from_bytes(response.body or b"")
         except MalformedError:
@@ -384,13 +383,21 @@ class CoordinatorClient:
         max_bytes: int = 0,
         wait: float = 0,
         pause: Callable[[int], None] | None = None,
+        missing_ok: bool = False,
     ) -> Response:
+        """Send a request, and raise an error unless it succeeds. With `missing_ok`, a 404 is returned too."""
         send = partial(self._http.request, method, path, body=body, max_bytes=max_bytes, wait=wait, pause=pause)
         response = send(headers=self._build_headers())
         if response.status == 401 and self._key is not None:
             self._adopt_time(response.date)
             response = send(headers=self._build_headers())
-        return response
+        if response.status in (200, 204) or (missing_ok and response.status == 404):
+            return response
+        if 400 <= response.status < 500 or response.status == 507:
+            raise RequestRefusedError(
+                response.status, f"the coordinator at {self.url} refuses ({response.status}): {response.reason}"
+            )
+        raise CoordinatorUnavailableError(f"the coordinator at {self.url} fails ({response.status}): {response.reason}")
 
     def _adopt_time(self, date: bytes) -> None:
         """Date the access tokens by the coordinator's clock. Nothing else needs the two clocks to agree."""
@@ -409,12 +416,3 @@ class CoordinatorClient:
             token = sign_access_token(self._key, self._domain, self._account or self._key.address, now=now)
             self._token = (now, token)
         return {"Authorization": f"Bearer {token}"}
-
-    def _require_success(self, response: Response) -> None:
-        if response.status in (200, 204):
-            return
-        if 400 <= response.status < 500 or response.status == 507:
-            raise RequestRefusedError(
-                response.status, f"the coordinator at {self.url} refuses ({response.status}): {response.reason}"
-            )
-        raise CoordinatorUnavailableError(f"the coordinator at {self.url} fails ({response.status}): {response.reason}")

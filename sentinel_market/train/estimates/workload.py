@@ -236,9 +236,9 @@ def stored_base_bytes(model: ModelSection, stages: int = 1) -> int:
     return max(layers_per_stage(model.num_layers, stages)) * model.frozen_layer_bytes() + num_tables * table_bytes
 
 
-def download_bytes(model: ModelSection, stages: int = 1) -> int:
-    """Estimate the download of the largest stage. A model that each machine quantizes comes in its published size."""
-    return math.ceil(sum(file.size for file in model.files) * largest_share(model, stages))
+def download_bytes(model: ModelSection) -> int:
+    """Return the size of the model's files. A model that each machine quantizes comes in its published size."""
+    return sum(file.size for file in model.files)
 
 
 def count_evaluations(training: TrainingSection) -> int:

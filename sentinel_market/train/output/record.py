@@ -6,7 +6,7 @@ import hashlib
 import json
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, TypeVar
 
 from blake3 import blake3
 from pydantic import BaseModel, ConfigDict, ValidationError
@@ -23,6 +23,7 @@ SAMPLES_FILE: Final = "samples.jsonl"
 """Held-out prompts, with the answers of the model before and after training."""
 # The majority baseline is shown only if it reaches this share.
 _NOTABLE_MAJORITY: Final = 0.1
+_Model = TypeVar("_Model", bound=BaseModel)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -184,16 +185,21 @@ class RunRecord(BaseModel):
         return json.dumps(content, indent=1).encode() + b"\n"
 
 
+def parse_result_file(path: Path, model: type[_Model]) -> _Model:
+    """Parse an untrusted JSON file of a result. Raises ConfigError."""
+    try:
+        return model.model_validate_json(path.read_bytes())
+    except ValidationError as error:
+        reason = escape_controls(error.errors()[0]["msg"][:200])
+        raise ConfigError(f"{path} is damaged or from another version ({reason}); get the folder again") from None
+
+
 def read_record(folder: Path) -> RunRecord:
     """Read the record of a result. Raises ConfigError, or SpecError for a spec that contradicts itself."""
     path = folder / RECORD_FILE
     if not path.is_file():
         raise ConfigError(f"{folder} has no {RECORD_FILE}; name a folder that `sentinel tune` wrote")
-    try:
-        record = RunRecord.model_validate_json(path.read_bytes())
-    except ValidationError as error:
-        reason = escape_controls(error.errors()[0]["msg"][:200])
-        raise ConfigError(f"{path} is damaged or from another version ({reason}); get the folder again") from None
+    record = parse_result_file(path, RunRecord)
     record.spec.checked()
     if not 0 <= record.steps <= record.spec.training.steps:
         raise ConfigError(f"{path} is damaged (it claims {record.steps} steps); get the folder again")
