@@ -97,7 +97,7 @@ def inspect_job(participant: Participant, job: Job, spec: JobSpec, policy: JobPo
     with closing(ChildProcess(stopping=stopping)) as child:
         if not policy.listed_classes:  # Only a probe of the device can tell whether it has the job's class.
             implementation = None
-            if spec.compute_class.kind == "portable":  # An inspection needs no compiled kernels.
+            if spec.compute_class.is_portable:  # An inspection needs no compiled kernels.
                 implementation = replace(require_implementation(devices.name, stopping), compiled=False)
             entry = (spec.compute_class, devices.name, implementation)
             call_all([child], rank.enter_class, *entry, timeout=START_SECONDS, stopping=stopping)

@@ -126,7 +126,7 @@ def find_quorum(
             supporters[vote.message.record].append((vote.signer, vote.message.signature))
 
     threshold = snapshot.job.terms.threshold
-    for record in sorted(supporters, key=lambda record: (sum(record.cursors), len(record.dropped)), reverse=True):
+    for record in sorted(supporters, key=lambda record: (record.total_steps, len(record.dropped)), reverse=True):
         # Counting is cheaper than checking the signatures.
         if snapshot.count_verifiers({signer for signer, _ in supporters[record]}) < threshold:
             continue

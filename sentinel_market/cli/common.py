@@ -31,6 +31,7 @@ if TYPE_CHECKING:  # These are slow to import, so a command imports them only wh
 DEVICE_HELP: Final = "PyTorch device: cpu, cuda or cuda:1 (NVIDIA, AMD), or mps (Apple). GPUs are untested."
 DEFAULT_DEVICE_HELP: Final = f"{DEVICE_HELP} Default: a GPU, if the machine has one."
 PATH: Final = click.Path(path_type=Path)
+yes_option = click.option("--yes", "-y", is_flag=True, help="Skip the confirmation prompt.")
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import click
 
 from sentinel_market.cli.case import print_cases, read_cases
-from sentinel_market.cli.common import CommandContext, command
+from sentinel_market.cli.common import CommandContext, command, yes_option
 from sentinel_market.cli.output import format_fields
 from sentinel_market.cli.prompts import confirm
 from sentinel_market.utils.errors import ConfigError
@@ -37,7 +37,7 @@ def admit(context: CommandContext, verifier: str) -> None:
 
 @command("remove", example="sentinel network remove $ADDRESS", dry_run_flag=True)
 @click.argument("verifier", metavar="ADDRESS|NAME")
-@click.option("--yes", "-y", is_flag=True, help="Skip the confirmation prompt.")
+@yes_option
 def remove(context: CommandContext, verifier: str, yes: bool) -> None:
     """Permanently remove a verifier, as the network's owner.
 

@@ -16,10 +16,8 @@ CHECK_FAILED = 6
 """The exit code of `model verify` for a folder that fails a check."""
 _MAX_LINES = 20
 """The most problems that `model verify` prints."""
-_folder = click.argument("folder", type=click.Path(path_type=Path))
-_base = click.option(
-    "--base", type=click.Path(path_type=Path), help="Local copy of a base model that is not on the Hub."
-)
+_folder = click.argument("folder", type=PATH)
+_base = click.option("--base", type=PATH, help="Local copy of a base model that is not on the Hub.")
 
 
 @click.group()

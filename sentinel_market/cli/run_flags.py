@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from sentinel_market.cli.common import PATH, add_options
+from sentinel_market.cli.common import PATH, add_options, yes_option
 from sentinel_market.cli.options import format_flags
 from sentinel_market.train.config.fields import get_options
 from sentinel_market.train.config.options import TrainOptions
@@ -59,7 +59,7 @@ def add_run_flags(function: Function) -> Function:
         click.option("--merge", is_flag=True, help="Save the merged model instead of only the adapter."),
         click.option("--config", type=PATH, metavar="FILE", help="TOML file with options, which flags override."),
         click.option("--dry-run", "plan_only", is_flag=True, help="Print the plan and exit."),
-        click.option("--yes", "-y", is_flag=True, help="Skip the confirmation prompt."),
+        yes_option,
         click.option(
             "--report-to",
             type=click.Choice(["tensorboard", "wandb"]),

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import click
 
-from sentinel_market.cli.common import CommandContext, command
+from sentinel_market.cli.common import CommandContext, command, yes_option
 from sentinel_market.cli.output import format_paragraph
 from sentinel_market.cli.prompts import confirm
 from sentinel_market.utils.amounts import brief_amount, exact_amount, show_amount
@@ -17,7 +17,7 @@ from sentinel_market.utils.amounts import brief_amount, exact_amount, show_amoun
 @click.argument("amount", metavar="AMOUNT|all")
 @click.argument("recipient", metavar="ADDRESS|NAME")
 @click.option("--key", metavar="NAME", help="Key to send from, if you have several.")
-@click.option("--yes", "-y", is_flag=True, help="Skip the confirmation prompt.")
+@yes_option
 def send(context: CommandContext, *, amount: str, recipient: str, key: str | None, yes: bool) -> None:
     """Send funds from the wallet. `all` includes the balance, and starts unbonding the free stake.
 

@@ -128,8 +128,7 @@ def require_funds(chain: ChainClient, identity: Identity, *, money: int, needs_h
 
 def has_open_job(chain: ChainClient, submitter: str) -> bool:
     """Return whether an account has paid for a job that is not closed."""
-    jobs = map(chain.market.get_job, chain.market.list_jobs())
-    return any(job.submitter == submitter and not job.is_closed for job in jobs)
+    return any(job.submitter == submitter and not job.is_closed for job in chain.market.iter_jobs())
 
 
 def prepare_stake(chain: ChainClient, identity: Identity, *, role: ListedRole, wanted_stake: int | None) -> StakePlan:

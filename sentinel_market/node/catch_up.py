@@ -141,7 +141,7 @@ class CheckpointSource:
         passed: list[RoundRecord] = []
         base: str | None
         for record in takewhile(lambda record: any(record.cursors), records):
-            base, base_steps = self._read_stage_digest(record.checkpoint, stage), sum(record.cursors)
+            base, base_steps = self._read_stage_digest(record.checkpoint, stage), record.total_steps
             if self._has(base):
                 break
             passed.append(record)
@@ -180,7 +180,7 @@ class CheckpointSource:
 
     def _find_steps(self, record: RoundRecord) -> range:
         """Return the job's steps that a record adds."""
-        stop = sum(record.cursors)
+        stop = record.total_steps
         return range(stop - count_paid_steps(record, self.spec.parallelism.stages), stop)
 
     def _list_updates(self, record: RoundRecord, stage: int) -> list[tuple[str, range]]:

@@ -198,7 +198,7 @@ class Feed:
 
     def _is_recorded(self, message: Message) -> bool:
         if isinstance(message, VoteMessage):
-            return sum(message.record.cursors) < sum(self._cursors)
+            return message.record.total_steps < sum(self._cursors)
         if isinstance(message, CutMessage):
             return message.steps < sum(self._cursors)
         if isinstance(message, PassMessage):

@@ -209,7 +209,7 @@ class JobProcess:
         """Start the children, and build the stages. Return the trained parameters of each stage."""
         spec = self.spec
         implementation = None
-        if spec.compute_class.kind == "portable":
+        if spec.compute_class.is_portable:
             implementation = require_implementation(self.rank_devices[0], self.stopping)
         self._cleanup.enter_context(BACKGROUND_COMPILER.paused())
         for device in self.rank_devices:
@@ -264,7 +264,7 @@ def max_pass_seconds(spec: JobSpec) -> float:
 def choose_rank_devices(spec: JobSpec, devices: Devices) -> list[str]:
     """Return the device of each rank. The class fixes the tensor parallelism, and the owner chooses FSDP2."""
     count = spec.compute_class.tensor_parallel
-    is_native_lora = spec.compute_class.kind != "portable" and spec.model.method == "lora"
+    is_native_lora = not spec.compute_class.is_portable and spec.model.is_lora
     has_plain_steps = spec.training.sampling is None and spec.training.local_steps == 1
     if count == 1 and is_native_lora and has_plain_steps:  # FSDP2 supports only these jobs.
         count = devices.count

@@ -6,7 +6,6 @@ model serves only the submitters that the owner names, because a job's checkpoin
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -16,7 +15,7 @@ from sentinel_market.node.hours import WorkingHours
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import ANY_SUBMITTER, Machine, is_private_submitter
 from sentinel_market.train.config.spec import ComputeClass, ModelSection
-from sentinel_market.train.models.architecture import with_architecture
+from sentinel_market.train.models.architecture import normalize_architecture
 from sentinel_market.train.models.base_model import with_config
 from sentinel_market.train.models.hub import HubUnreachableError, download_small_files, is_served_without_token
 from sentinel_market.train.models.store import is_public_model
@@ -146,7 +145,7 @@ def require_public_model(model: ModelSection) -> None:
         return
     published = with_config(ModelSection(name=model.name, method="full"), download_small_files(model, ["config.json"]))
     # Normalize both configurations with the local transformers, whose defaults may differ from the submitter's.
-    if with_architecture(model, json.loads(model.architecture)).architecture != published.architecture:
+    if normalize_architecture(model).architecture != published.architecture:
         raise ConfigError(f"it gives {model.name} other settings than its config.json on the Hub has")
 
 

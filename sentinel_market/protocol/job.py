@@ -269,10 +269,9 @@ def is_slashable(compute_class: ComputeClass, named_ids: Collection[str], *, tes
     A CPU class always slashes, and so does the portable class on a network with a test token. Any other class slashes
     only if its id is among `named_ids`.
     """
-    kind = compute_class.kind
-    if kind == "portable" and test_token:
+    if compute_class.is_portable and test_token:
         return True
-    return kind == "cpu" or compute_class.id in named_ids
+    return compute_class.kind == "cpu" or compute_class.id in named_ids
 
 
 def require_current_version(version: int) -> None:

@@ -70,11 +70,11 @@ class Machine(Hardware):
     ) -> tuple[ComputeClass, ...]:
         """Ignore a portable class that has no speed, because every estimate divides by the speed."""
         has_speed = info.data.get("portable_flops", 0) >= MIN_RATE
-        return tuple(item for item in classes if has_speed or item.kind != "portable")
+        return tuple(item for item in classes if has_speed or not item.is_portable)
 
     def class_flops(self, compute_class: ComputeClass) -> int:
         """Return its FLOP/s in one of its classes, at the default precision of that class."""
-        return self.flops(compute_class.default_precision, portable=compute_class.kind == "portable")
+        return self.flops(compute_class.default_precision, portable=compute_class.is_portable)
 
 
 class Listing(JsonModel):

@@ -94,6 +94,11 @@ class RoundRecord:
     faulty: Annotated[tuple[LeaseId, ...], Field(max_length=MAX_SLOTS)] = ()
     last: bool
 
+    @property
+    def total_steps(self) -> int:
+        """The steps of all replicas that this record and the earlier records have paid."""
+        return sum(self.cursors)
+
     def to_struct(self) -> dict[str, Any]:
         """Return the Solidity struct `RoundRecord`. The verifiers sign it, and `Market.closeRound` takes it."""
         return {

@@ -135,7 +135,7 @@ def plan_round(job_id: str, spec: JobSpec, record: RoundRecord | None, record_di
         return RoundPlan(job=job_id, parent=job_id, checkpoint=None, cursors=(0,) * num_replicas, replicas=())
     _require_fits(spec, record)
 
-    remaining = spec.training.steps - sum(record.cursors)
+    remaining = spec.training.steps - record.total_steps
     replicas = []
     working = [] if record.last else choose_replicas(spec, record.roster, record.cursors)
     for replica in working:
@@ -207,7 +207,7 @@ def _require_fits(spec: JobSpec, record: RoundRecord) -> None:
     if (
         len(record.roster) != num_stages * num_replicas
         or len(record.cursors) != num_replicas
-        or sum(record.cursors) > spec.training.steps
+        or record.total_steps > spec.training.steps
         or len(set(members)) != len(members)
         or has_member_in_wrong_stage
     ):

@@ -173,7 +173,7 @@ class JobHistory:
     @property
     def steps_seen(self) -> int:
         """The recorded steps, and those that workers have published since."""
-        recorded = sum(self.rounds[-1].record.cursors) if self.rounds else 0
+        recorded = self.rounds[-1].record.total_steps if self.rounds else 0
         published = sum(cursors.stop - cursors.start for _, cursors in self._open_steps())
         return min(self.job.terms.steps, recorded + published)
 
@@ -228,7 +228,7 @@ class JobHistory:
         if not self.rounds:
             return None
         record = self.rounds[-1].record
-        if not record.last or sum(record.cursors) >= self.job.terms.steps:
+        if not record.last or record.total_steps >= self.job.terms.steps:
             return None
         return next((vote.failure for vote in self._list_votes(self.rounds[-1]) if vote.failure), None)
 
@@ -315,7 +315,7 @@ class JobHistory:
         parent = self._open_plan.parent if self._open_plan else self.job.id
         if parent == self.job.newest_record:
             return
-        for record in self.chain.market.list_records(self.job, after=parent if self.rounds else ""):
+        for record in self.chain.market.list_records(self.job, after=parent):
             plan = self._open_plan or plan_round(self.job.id, self.spec, None, self.job.id)
             if record.parent != plan.parent:
                 self._handle_reorg()
@@ -330,7 +330,7 @@ class JobHistory:
         self.rounds.append(round_)
         self._round_of_parent[round_.record.parent] = round_
         if round_.record.checkpoint != NO_CHECKPOINT:
-            self._checkpoints.add((sum(round_.record.cursors), round_.record.checkpoint))
+            self._checkpoints.add((round_.record.total_steps, round_.record.checkpoint))
         for replica in round_.plan.replicas:
             cursors = round_.cursors(replica)
             run = self._runs.get(replica.run, _RecordedRun(replica.members, cursors, round_.number - 1))

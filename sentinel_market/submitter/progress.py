@@ -158,7 +158,7 @@ class SampleReader:
         record = next((record for record in reversed(history.records) if record.work), None)
         if spec.training.sampling is None or record is None:
             return self._sample
-        step = sum(record.cursors)
+        step = record.total_steps
         if not is_sample_due(spec, step, self._tried_step):
             return self._sample
         self._tried_step = step

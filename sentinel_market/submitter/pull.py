@@ -75,7 +75,7 @@ def pull_result(
     with staging_folder(folder) as staging:
         _save_checkpoint(history, staging, number)
         best_steps = _write_best(history, staging / BEST_FOLDER, run, base_folder=base_folder)
-        run = run.model_copy(update={"best_steps": best_steps, "merged": merge and run.model.method == "lora"})
+        run = run.model_copy(update={"best_steps": best_steps, "merged": merge and run.model.is_lora})
         receipt.write(staging)
         write_result(staging, run, history.metrics_until(number), base_folder=base_folder)
     return read_record(folder)
@@ -111,8 +111,8 @@ def _make_receipt(history: JobHistory, record: int) -> Receipt:
 
 def _make_run_record(history: JobHistory, receipt: Receipt, source: RunSources) -> RunRecord:
     """Return the trainer's record of a receipt's checkpoint, still without files."""
-    metrics, steps = history.metrics_until(len(receipt.records)), sum(receipt.records[-1].cursors)
-    first_steps = next((sum(record.cursors) for record in receipt.records if record.work), 0)
+    metrics, steps = history.metrics_until(len(receipt.records)), receipt.records[-1].total_steps
+    first_steps = next((record.total_steps for record in receipt.records if record.work), 0)
     # If the coordinator has lost messages, the known steps may begin late or end early.
     # A swarm has metrics only for the last step of each round.
     first = metrics.get(first_steps - 1 if receipt.spec.rules.merges_updates else 0, {})

@@ -98,7 +98,7 @@ def read_recorded_metrics(round_: RecordedRound, stated: StatedMetrics) -> dict[
     if len(round_.plan.cursors) == 1:
         return replicas[0] if replicas else {}
     merged = [metrics for updates in replicas for metrics in updates.values()]
-    return {sum(round_.record.cursors) - 1: average_metrics(merged)} if merged else {}
+    return {round_.record.total_steps - 1: average_metrics(merged)} if merged else {}
 
 
 def read_metrics(replica: ReplicaPlan, cursors: range, stated: StatedMetrics) -> dict[int, StepMetrics]:

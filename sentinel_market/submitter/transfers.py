@@ -127,7 +127,7 @@ def fetch_start(history: JobHistory) -> tuple[StartSection, tuple[bytes, ...]]:
 def fetch_adapter(history: JobHistory) -> Adapter:
     """Download the adapter of a job's newest checkpoint. Raises ConfigError if it has none."""
     job, model = history.job, history.spec.model
-    if model.method != "lora":
+    if not model.is_lora:
         raise ConfigError(f"job {job.number} trains all weights, and has no adapter; pass its result as the model")
     if not job.recorded_steps or not history.checkpoint_records:
         raise ConfigError(f"job {job.number} has no checkpoint yet; wait with `sentinel job watch {job.number}`")

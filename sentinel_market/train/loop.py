@@ -240,7 +240,7 @@ class LocalRun:
         source, base_folder = prepare_base(self.spec, self._source, merge=merge)
         with staging_folder(folder) as staging:
             best_steps = self._write_best(staging / BEST_FOLDER, state, source=source, base_folder=base_folder)
-            changes = {"best_steps": best_steps, "merged": merge and self.spec.model.method == "lora"}
+            changes = {"best_steps": best_steps, "merged": merge and self.spec.model.is_lora}
             record = _make_record(state, self.steps, state.checkpoint, source=source).model_copy(update=changes)
             _write_checkpoint(staging, record, state, blobs=blobs, base_folder=base_folder)
         is_complete = self.is_finished and not self._reward_failed  # A reward can fail in the last evaluation.
@@ -367,7 +367,7 @@ def _build_stages(spec: TrainSpec, plan: LocalPlan) -> list[StageModel]:
     """Build all stages on the device. They stream their layers if the free or the planned memory requires it."""
     device = plan.device
     with class_settings(spec.compute_class.threads):
-        if spec.compute_class.kind == "portable":
+        if spec.compute_class.is_portable:
             enter_implementation(device, require_implementation(device))
         plans = list_local_plans(spec, on_gpu=not is_cpu(device))
         group = require_free_memory(plans, device, max_device_bytes=plan.memory.device_bytes).group

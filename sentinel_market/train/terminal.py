@@ -64,7 +64,7 @@ class Terminal:
             self.print_paragraph(warning)
         total_steps = record.spec.start.steps + record.spec.training.steps
         self.print(f"The model after step {record.end.steps} of {total_steps} is in {folder}")
-        if record.model.method == "lora" and not record.model.is_on_hub:
+        if record.model.is_lora and not record.model.is_on_hub:
             self.print_paragraph("adapter_config.json has the absolute path of the base model, which sharing reveals.")
         if record.has_best:
             self.print(

@@ -67,10 +67,10 @@ def require_served_class(offered: OfferedClasses, verifiers: Sequence[Listing], 
     served = {compute_class for listing in verifiers for compute_class in listing.machine.classes}
     if not served or not served.isdisjoint(offered.speeds):
         return
-    if all(compute_class.kind != "portable" for compute_class in offered.speeds):
+    if not any(compute_class.is_portable for compute_class in offered.speeds):
         reason = f"the portable class is {offered.portable_status}"
         way_out = f"see `sentinel doctor --device {device}`, or use another --device"
-    elif any(compute_class.kind == "portable" for compute_class in served):
+    elif any(compute_class.is_portable for compute_class in served):
         reason = "their portable class has other library versions"
         way_out = "install the network's version with the `pip install` line on its web page"
     else:

@@ -57,8 +57,7 @@ def read_status(chain: ChainClient, settings: Settings, accounts: Sequence[Ident
     """Return the status of each identity or address at the newest block. That needs no password."""
     block = chain.block_number()
     time = chain.reader.block_time(block)
-    open_jobs = [chain.market.get_job(job_id, block=block) for job_id in chain.market.list_jobs(block=block)]
-    open_jobs.sort(key=lambda job: job.number)
+    open_jobs = sorted(chain.market.iter_jobs(block=block), key=lambda job: job.number)
     running_jobs = [job for job in open_jobs if job.is_accepted and not job.has_ended]
     reserve = gas_reserve(chain)
 

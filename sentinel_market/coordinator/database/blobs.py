@@ -12,7 +12,7 @@ from typing import Final
 
 from sqlalchemy import bindparam, delete, insert, select, update
 
-from sentinel_market.coordinator.database.engine import DatabaseEngine
+from sentinel_market.coordinator.database.engine import Repository
 from sentinel_market.coordinator.database.tables import BLOBS, UPLOADS
 from sentinel_market.coordinator.database.usage import charge_party, lock_submitter, require_space
 from sentinel_market.coordinator.storage.limits import Party, Role, StorageLimits
@@ -25,11 +25,8 @@ _SELECT_UPLOAD: Final = select(UPLOADS).filter_by(
 )
 
 
-class BlobRepository:
+class BlobRepository(Repository):
     """Records who has uploaded each blob, and who is charged for it. Each method is one transaction."""
-
-    def __init__(self, engine: DatabaseEngine) -> None:
-        self._engine = engine
 
     def check_upload(self, job_id: str, digest: str, party: Party, *, size: int, limits: StorageLimits) -> int | None:
         """Return the charged size of a known blob. For a new blob, check that `size` bytes fit and return None.
@@ -97,7 +94,7 @@ class BlobRepository:
 
     def list_digests(self, job_id: str, *, stored_before: int | None = None) -> list[str]:
         """Return the digests of a job's blobs, optionally only the blobs uploaded before a block time."""
-        query = select(BLOBS.c.digest).where(BLOBS.c.job == job_id)
+        query = select(BLOBS.c.digest).filter_by(job=job_id)
         if stored_before is not None:
             query = query.where(BLOBS.c.stored_at < stored_before)
         return self._engine.fetch_column(query)

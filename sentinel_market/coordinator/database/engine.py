@@ -119,6 +119,13 @@ class DatabaseEngine:
                 self.sees_all_writes = False
 
 
+class Repository:
+    """The base class of the queries on one kind of row."""
+
+    def __init__(self, engine: DatabaseEngine) -> None:
+        self._engine = engine
+
+
 def _open_postgres(url: str) -> Engine:
     from sentinel_market.coordinator.database import postgres
 

@@ -10,7 +10,7 @@ import secrets
 
 from sqlalchemy import delete, select, update
 
-from sentinel_market.coordinator.database.engine import DatabaseEngine
+from sentinel_market.coordinator.database.engine import Repository
 from sentinel_market.coordinator.database.tables import (
     BLOBS,
     JOBS,
@@ -24,11 +24,8 @@ from sentinel_market.coordinator.database.usage import charge_submitter, lock_su
 from sentinel_market.coordinator.storage.limits import Role, StorageLimitError
 
 
-class JobRepository:
+class JobRepository(Repository):
     """Stores the jobs that this coordinator serves. Each method is one transaction."""
-
-    def __init__(self, engine: DatabaseEngine) -> None:
-        self._engine = engine
 
     def get_or_create(self, job_id: str, submitter: str) -> bytes | None:
         """Return the file of a job, if it has one. A new job gets an empty feed with a random id."""

@@ -46,9 +46,9 @@ class ListingRepository:
 
     def withdraw(self, account: str, role: str, *, now: int) -> None:
         """Let a listing expire now, if it is current."""
-        is_current = (LISTINGS.c.account == account, LISTINGS.c.role == role, LISTINGS.c.expires_at > now)
+        statement = update(LISTINGS).filter_by(account=account, role=role).where(LISTINGS.c.expires_at > now)
         with self._engine.begin() as connection:
-            connection.execute(update(LISTINGS).where(*is_current).values(expires_at=now))
+            connection.execute(statement.values(expires_at=now))
 
     def find_last(self, accounts: Collection[str]) -> list[LastListing]:
         """Return the listings of these accounts, whether they are online or not, newest first."""

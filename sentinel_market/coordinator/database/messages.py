@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from sqlalchemy import ColumnElement, bindparam, func, insert, select, true, update
 
-from sentinel_market.coordinator.database.engine import DatabaseEngine
+from sentinel_market.coordinator.database.engine import Repository
 from sentinel_market.coordinator.database.notifications import NewMessage
 from sentinel_market.coordinator.database.tables import JOBS, MESSAGES
 from sentinel_market.coordinator.database.usage import JobDeletedError, charge_party, lock_submitter, require_space
@@ -62,11 +62,8 @@ _SELECT_TENSOR_TOPICS: Final = select(MESSAGES.c.topic).where(
 _HAS_EXPIRING_BLOB: Final = MESSAGES.c.expires == true()
 
 
-class MessageRepository:
+class MessageRepository(Repository):
     """Stores the feed of each job. Each method is one transaction."""
-
-    def __init__(self, engine: DatabaseEngine) -> None:
-        self._engine = engine
 
     def exists(self, signed: Signed[Message]) -> bool:
         """Return whether this signer's message is in its job's feed."""
@@ -211,7 +208,7 @@ def fill_page(feed_id: str, messages: Iterable[tuple[int, str, str]], *, end: in
 
 def _find_cursor(message: Message) -> int | None:
     if isinstance(message, VoteMessage):
-        return sum(message.record.cursors)
+        return message.record.total_steps
     return message.cursor if isinstance(message, StepMessage) else None
 
 

@@ -12,7 +12,7 @@ from typing import Final, Literal
 
 from sqlalchemy import ColumnElement, func, select
 
-from sentinel_market.coordinator.database.engine import DatabaseEngine
+from sentinel_market.coordinator.database.engine import Repository
 from sentinel_market.coordinator.database.tables import JOBS, MESSAGES
 from sentinel_market.protocol.history import Round
 from sentinel_market.protocol.market import Job, Report
@@ -35,11 +35,8 @@ _MAX_VOTES: Final = 300
 _MAX_VOTE_BYTES: Final = 2 << 20
 
 
-class ProgressRepository:
+class ProgressRepository(Repository):
     """Reads the losses, votes and findings of jobs from their feeds. Each method is one transaction."""
-
-    def __init__(self, engine: DatabaseEngine) -> None:
-        self._engine = engine
 
     def list_training_curve(
         self, job_id: str, metric: Literal["loss", "reward"], max_points: int

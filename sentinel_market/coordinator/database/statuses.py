@@ -7,7 +7,7 @@ from typing import Final
 
 from sqlalchemy import Connection, bindparam, delete, select, update
 
-from sentinel_market.coordinator.database.engine import DatabaseEngine
+from sentinel_market.coordinator.database.engine import Repository
 from sentinel_market.coordinator.database.notifications import NewStatus, StoredStatus
 from sentinel_market.coordinator.database.tables import STATUSES
 from sentinel_market.coordinator.database.usage import JobDeletedError, lock_submitter
@@ -18,11 +18,8 @@ _SELECT_STATUSES: Final = select(STATUSES).where(_IS_IN_JOB).order_by(STATUSES.c
 _RENEW: Final = update(STATUSES).where(_IS_IN_JOB, STATUSES.c.key == bindparam("sender"))
 
 
-class StatusRepository:
+class StatusRepository(Repository):
     """Stores one status for each key in a job. Each method is one transaction."""
-
-    def __init__(self, engine: DatabaseEngine) -> None:
-        self._engine = engine
 
     def renew(self, job_id: str, stored: StoredStatus) -> bool:
         """Replace the status of a key. Return False if it has none."""

@@ -104,7 +104,7 @@ def _interpret_round(
     record, previous = decode_record(log.args["record"]), past.newest_round
     steps_before = 0 if previous is None else previous.steps
     # The contract checks a record's work but not its cursors, so the work bounds the steps that are counted.
-    steps = max(0, min(sum(record.cursors) - steps_before, sum(work.steps for work in record.work)))
+    steps = max(0, min(record.total_steps - steps_before, sum(work.steps for work in record.work)))
     num_stages = max(1, len(record.roster) // max(1, len(record.cursors)))
     past.newest_round = Round(
         number=0 if previous is None else previous.number + 1,

@@ -147,12 +147,10 @@ class IndexStore:
 
     def _move_head(self, connection: Connection, head: IndexHead, new_head: IndexHead) -> bool:
         """Compare and swap the head, and return whether that succeeded. Its row stays locked until the commit."""
-        is_unchanged = (
-            INDEX_HEAD.c.deployment == self._deployment,
-            INDEX_HEAD.c.block == head.block,
-            INDEX_HEAD.c.block_hash == head.block_hash,
+        statement = update(INDEX_HEAD).filter_by(
+            deployment=self._deployment, block=head.block, block_hash=head.block_hash
         )
-        return connection.execute(update(INDEX_HEAD).where(*is_unchanged).values(asdict(new_head))).rowcount == 1
+        return connection.execute(statement.values(asdict(new_head))).rowcount == 1
 
     def _add_to_totals(self, connection: Connection, events: Iterable[Event], *, sign: int) -> None:
         """Add or subtract events. Python does the sums, because SQLite's integers have only 64 bits."""

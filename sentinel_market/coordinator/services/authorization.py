@@ -248,7 +248,7 @@ class Authorizer:
 
 def count_slots(job: Job, key: str) -> int:
     """Return how many slots of a job a key holds now."""
-    return sum(not slot.vacant and slot.newest is not None and slot.newest.key == key for slot in job.slots)
+    return sum(holder.key == key for holder in job.holders.values())
 
 
 def _fits_job(message: Message, job: Job) -> bool:

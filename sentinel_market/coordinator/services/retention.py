@@ -153,11 +153,11 @@ async def _prune_history(coordinator: Coordinator, job_id: str, pruning: _Prunin
 
     def prune() -> None:
         for record in coordinator.chain.client.market.iter_records(confirmed, after=pruning.base):
-            if sum(record.cursors) < due_steps:
+            if record.total_steps < due_steps:
                 return
             if _has_checkpoint(coordinator, job_id, record.checkpoint):
                 _delete_before(coordinator, confirmed, record)
-                pruning.base, pruning.steps = coordinator.chain.domain.record_digest(record), sum(record.cursors)
+                pruning.base, pruning.steps = coordinator.chain.domain.record_digest(record), record.total_steps
                 return
 
     await coordinator.blobs.run_in_thread(prune)
@@ -178,11 +178,11 @@ def _delete_before(coordinator: Coordinator, job: Job, record: RoundRecord) -> N
     """Delete the updates and the checkpoints that precede a record. Keep the best checkpoint and the job's start."""
     messages = coordinator.database.messages
     if not job.terms.rules.merges_updates:  # Otherwise `_delete_expired` has deleted the workers' updates.
-        updates = messages.release_updates(job.id, sum(record.cursors))
+        updates = messages.release_updates(job.id, record.total_steps)
         _discard(coordinator, job.id, _select_blobs(coordinator, job.id, updates, is_update))
 
     needed = {record.checkpoint, *_list_best_checkpoints(coordinator, job)}
-    released = messages.release_checkpoints(job.id, sum(record.cursors), kept=needed)
+    released = messages.release_checkpoints(job.id, record.total_steps, kept=needed)
     obsolete = expand_indexes(coordinator, job.id, released) - expand_indexes(coordinator, job.id, needed)
     parts = _select_blobs(coordinator, job.id, obsolete - list_inputs(coordinator, job), is_part_of_checkpoint)
     _discard(coordinator, job.id, parts, indexes=messages.list_indexes(job.id))

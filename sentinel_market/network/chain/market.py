@@ -61,6 +61,11 @@ class Market(ContractClient):
         """Return the ids of the jobs that are not refunded, in no fixed order."""
         return [job_id.hex() for job_id in self._reader.call_paged(self.functions.listJobs, block=block)]
 
+    def iter_jobs(self, *, block: int | None = None) -> Iterator[Job]:
+        """Yield the jobs that are not refunded, in no fixed order. Each takes one request."""
+        for job_id in self.list_jobs(block=block):
+            yield self.get_job(job_id, block=block)
+
     def get_lease(self, job_id: str, lease: LeaseId, *, block: int | None = None) -> Lease:
         """Return a lease. The contract reverts with UnknownLease if the block does not have it."""
         call = self.functions.getLease(bytes.fromhex(job_id), asdict(lease))

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from functools import cache
 from string import Formatter
@@ -118,11 +118,9 @@ def build_rejection(name: str, values: dict[str, Any], intent: str = "") -> Tran
 def decode_revert(data: bytes, *, intent: str = "", fallback: str = "") -> TransactionRejectedError:
     """Decode revert data. `intent` describes the failed call, and `fallback` is the message for unknown data."""
     entry = errors_by_selector().get(data[:4])
-    try:
-        if entry is not None:
+    if entry is not None:
+        with suppress(DecodingError, ValueError, OverflowError):
             return build_rejection(entry["name"], decode_values(entry["inputs"], data[4:]), intent)
-    except (DecodingError, ValueError, OverflowError):
-        pass
     return TransactionRejectedError("Reverted", _with_intent(fallback or "the contract gave no reason", intent))
 
 

@@ -54,8 +54,7 @@ def deposit_stake(chain: ChainClient, amount: int, *, hot_key: str, limit: int |
 
 def withdraw_all_due(chain: ChainClient, account: str) -> int:
     """Refund the account's ended jobs, and withdraw its balance and its unbonded stake. Return the amount."""
-    block = chain.block_number()
-    jobs = [chain.market.get_job(job_id, block=block) for job_id in chain.market.list_jobs(block=block)]
+    jobs = chain.market.iter_jobs(block=chain.block_number())
     ended = [job for job in jobs if job.submitter == account and is_over(job)]
     for job in ended:
         with ignore_revert("AlreadyRefunded"):

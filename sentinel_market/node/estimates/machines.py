@@ -113,7 +113,7 @@ def find_verifier_delay(spec: JobSpec, machine: Machine) -> Obstacle | None:
     elif workload.checkpoint_seconds() > workload.max_checkpoint_seconds(spec):
         upload = format_duration(workload.checkpoint_seconds())
         reason = f"{upload} for the upload of a checkpoint {link}"
-        way_out = "use a lower --lora-rank" if spec.model.method == "lora" else "use --method lora, or a smaller model"
+        way_out = "use a lower --lora-rank" if spec.model.is_lora else "use --method lora, or a smaller model"
     else:
         return None
     return Obstacle(f"too slow, with {reason}", way_out)

@@ -112,7 +112,7 @@ def find_exclusion(request: JobRequest, listing: Listing, compute_class: Compute
         )
     # All fields of the class are compared, because a listing could pair a real id with a false name.
     if compute_class not in listing.machine.classes:
-        way_out = "try again later" if compute_class.kind == "portable" else "use --compute-class portable"
+        way_out = "try again later" if compute_class.is_portable else "use --compute-class portable"
         return Obstacle(f"not of the compute class {compute_class}", way_out)
     return None
 

@@ -85,7 +85,7 @@ def _list_classes(request: JobRequest, verifiers: Sequence[Listing]) -> list[Com
             "name one of `sentinel network verifiers` with --compute-class, or remove that option"
         )
     staffed = _collect_classes(workers)
-    return sorted(classes, key=lambda item: (item not in staffed, item.kind == "portable"))
+    return sorted(classes, key=lambda item: (item not in staffed, item.is_portable))
 
 
 def _collect_classes(members: Sequence[Listing]) -> list[ComputeClass]:
@@ -94,12 +94,12 @@ def _collect_classes(members: Sequence[Listing]) -> list[ComputeClass]:
 
 def _require_capable_class(request: JobRequest, compute_class: ComputeClass) -> None:
     """Raise ConfigError if no machine of this class could compute the job."""
-    if compute_class.kind == "portable":
+    if compute_class.is_portable:
         require_portable(request.model)
         if request.options.precision == "bf16":
             raise ConfigError("the portable class has its own arithmetic, and no bf16; use --precision fp32")
     if compute_class.tensor_parallel > 1:
-        if request.model.method != "lora":
+        if not request.model.is_lora:
             raise ConfigError(f"the compute class {compute_class} trains only adapters; use --method lora")
         if given_or(request.options.local_steps, 1) > 1:
             raise ConfigError(f"the compute class {compute_class} takes no local steps; use --local-steps 1")

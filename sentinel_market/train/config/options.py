@@ -284,9 +284,9 @@ class TrainOptions(spec.Hyperparameters):
         if request is None:
             return True
         if request == PORTABLE:
-            return compute_class.kind == "portable"
+            return compute_class.is_portable
         if request == NATIVE:
-            return compute_class.kind != "portable"
+            return not compute_class.is_portable
         return compute_class.id.startswith(request.lower()) or request in (compute_class.name, str(compute_class))
 
     def _check_objective(self) -> None:

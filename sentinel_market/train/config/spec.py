@@ -162,6 +162,11 @@ class ModelSection:
         return bool(self.digest)
 
     @property
+    def is_lora(self) -> bool:
+        """Whether LoRA adapters are trained on a frozen base model."""
+        return self.method == "lora"
+
+    @property
     def settings(self) -> Mapping[str, Any]:
         """The parsed `architecture`, or nothing if that is malformed. The values are not validated."""
         return _parse_architecture(self.architecture)
@@ -173,7 +178,7 @@ class ModelSection:
 
     def frozen_layer_bytes(self, precision: Precision = "fp32") -> int:
         """Estimate the bytes of the base model's matrices in one block. With bf16, a GPU holds at most 16 bits."""
-        num_weights = self.layer_weights - (self.layer_trained if self.method == "lora" else 0)
+        num_weights = self.layer_weights - (self.layer_trained if self.is_lora else 0)
         if self.quantization != "none":
             return num_weights * 9 // 16  # NF4 has 36 bytes for 64 weights. gpt-oss in MXFP4 is within 4 % of that.
         return num_weights * (self.base_bits if precision == "fp32" else 16) // 8
@@ -181,7 +186,7 @@ class ModelSection:
     def trained_in_stage(self, stages: int) -> int:
         """Estimate the trained parameters of the largest of `stages` pipeline stages. `models.layout` is exact."""
         in_layers = max(layers_per_stage(self.num_layers, stages)) * self.layer_trained
-        if self.method == "lora":
+        if self.is_lora:
             return in_layers + 2 * len(self.trainable_tokens) * self.dim
         num_tables = 2 if stages == 1 else 1  # These are the embedding and the head.
         if self.has_tied_embeddings:
@@ -384,6 +389,11 @@ class ComputeClass:
         return self.kind not in ("cpu", "portable")
 
     @property
+    def is_portable(self) -> bool:
+        """Whether this is the portable class, which gives the same bits on different kinds of device."""
+        return self.kind == "portable"
+
+    @property
     def default_precision(self) -> Precision:
         """The precision of a run in this class, unless the user chooses one."""
         return "bf16" if self.is_gpu else "fp32"
@@ -479,15 +489,15 @@ class TrainSpec:
             problems.append(f"the data has {self.data.shards} shards; {training.objective} cannot read any")
         if OBJECTIVES[training.objective].needs_whole_model:
             objective = f"the objective {training.objective}"
-            if self.model.method != "lora":
+            if not self.model.is_lora:
                 problems.append(
                     f"{objective} trains only adapters of a pretrained model; name one, and use --method lora"
                 )
             if self.parallelism.stages > 1:
                 problems.append(f"stages is {self.parallelism.stages}; {objective} needs --stages 1")
-        if self.compute_class.kind == "portable" and training.precision != "fp32":
+        if self.compute_class.is_portable and training.precision != "fp32":
             problems.append(f"precision is {training.precision}; the portable class needs --precision fp32")
-        if self.compute_class.tensor_parallel > 1 and self.model.method != "lora":
+        if self.compute_class.tensor_parallel > 1 and not self.model.is_lora:
             problems.append("a class with tensor parallelism trains only adapters; use --method lora")
         if not (self.model.name + self.model.revision).isprintable():
             problems.append("the name of the model has characters that cannot be printed")

@@ -39,7 +39,7 @@ def require_trainable_spec(spec: TrainSpec) -> None:
     """Raise ConfigError unless the spec's model can be trained with its stages, compute class and objective."""
     model, objective = spec.model, spec.training.objective
     require_trainable(model, spec.parallelism.stages)
-    is_portable = spec.compute_class.kind == "portable"
+    is_portable = spec.compute_class.is_portable
     if is_portable:
         require_portable(model)
     if spec.training.sampling is not None:

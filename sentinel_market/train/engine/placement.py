@@ -48,5 +48,5 @@ def make_stage(spec: TrainSpec, stage: int, device: str, *, group: int, max_kept
         spec.parallelism.stages,
         device=device,
         precision=spec.training.precision,
-        portable=spec.compute_class.kind == "portable",
+        portable=spec.compute_class.is_portable,
     )

@@ -61,7 +61,7 @@ _STYLES: Final[Mapping[str, _ShardingStyle]] = {
 
 def require_shardable(model: ModelSection, num_ranks: int, *, tensor_parallel: bool) -> None:
     """Raise ConfigError unless this many ranks can train this model together."""
-    if model.method != "lora":
+    if not model.is_lora:
         raise ConfigError("it trains all weights, and several devices train only adapters; use each device on its own")
     if not tensor_parallel:
         return

@@ -164,7 +164,7 @@ def kept_pass_bytes(spec: TrainSpec, stage: int) -> int:
 
 def group_sizes(spec: TrainSpec) -> list[int]:
     """Return the ways in which one device can hold a stage, the fastest first: RESIDENT, then ever smaller groups."""
-    if spec.model.method != "lora" or not spec.model.is_pretrained or spec.compute_class.tensor_parallel > 1:
+    if not spec.model.is_lora or not spec.model.is_pretrained or spec.compute_class.tensor_parallel > 1:
         return [RESIDENT]
     if spec.training.sampling is not None:
         return [RESIDENT]  # Streaming would read all layers again for each sampled token.
@@ -222,7 +222,7 @@ def generation_bytes(model: ModelSection, *, rows: int, length: int, precision: 
     """Return the device memory with which the whole model generates `rows` sequences of `length` tokens in all."""
     on_cpu = device_type == "cpu"
     layers, rest = _frozen_bytes(model, 0, 1, precision="fp32" if on_cpu else precision)
-    base = rest + sum(layers) if model.method == "lora" else 0
+    base = rest + sum(layers) if model.is_lora else 0
     bytes_per_weight = _FLOAT_BYTES
     if on_cpu:
         bytes_per_weight += _FLOAT_BYTES  # The vector from which the weights are loaded is in the same memory.
@@ -270,7 +270,7 @@ def _pass_bytes(spec: TrainSpec, stage: int, device_type: str, *, group: int = R
     model, precision = spec.model, spec.training.precision
     tokens = _microbatch_tokens(spec)
     layers = _num_layers(spec, stage)
-    portable = spec.compute_class.kind == "portable"
+    portable = spec.compute_class.is_portable
     activations = layers * _layer_bytes(spec, precision)
     if group != RESIDENT:
         # Each microbatch of the group keeps a few hidden states, and at most two attention masks.
@@ -330,9 +330,7 @@ def _sampled_row_bytes(model: ModelSection) -> int:
 
 def _layer_bytes(spec: TrainSpec, precision: Precision) -> int:
     """Return a microbatch's saved tensors in one layer: the attention mask, and the inputs of its operations."""
-    return _microbatch_tokens(spec) * _token_bytes(
-        spec.model, precision, portable=spec.compute_class.kind == "portable"
-    )
+    return _microbatch_tokens(spec) * _token_bytes(spec.model, precision, portable=spec.compute_class.is_portable)
 
 
 def _token_bytes(model: ModelSection, precision: Precision, *, portable: bool) -> int:

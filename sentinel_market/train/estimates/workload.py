@@ -107,7 +107,7 @@ class Workload:
     def num_passes(self) -> int:
         """The cost of a step in forward passes. Activation checkpointing and DPO's reference model each add one."""
         # LoRA computes no gradients of the frozen weights, which halves the backward pass.
-        backward = 1 if self.model.method == "lora" else 2
+        backward = 1 if self.model.is_lora else 2
         recomputed = 1 if self.activation_checkpointing else 0
         reference = 1 if OBJECTIVES[self.objective].uses_reference_model else 0
         return 1 + backward + recomputed + reference

@@ -95,7 +95,7 @@ def plan_generation(
         if needed <= available:
             return GenerationPlan(batches, needed)
     way_out = "use `sentinel model export` and llama.cpp" if is_cpu(device) else "use --device cpu"
-    if model.method == "lora" and model.quantization == "none":
+    if model.is_lora and model.quantization == "none":
         way_out += ", or train with --quantization nf4"
     raise InsufficientMemoryError(
         f"generating text needs {format_gigabytes(needed)} on {device}, which has {format_gigabytes(available)} free; "
@@ -144,11 +144,9 @@ class TextGenerator:
             model = replace(model, method="full", quantization="none", target_modules=(), trainable_tokens=())
         precision = choose_precision(record.spec, device)
         plan_generation(model, [1], 1, device=device, precision=precision)  # Fail before a long download.
-        if model.method == "lora":
+        if model.is_lora:
             require_base_model(model)
-        weights = flatten_tensors(
-            model, read_tensors(folder, ADAPTER_FILE if model.method == "lora" else FULL_MODEL_FILES)
-        )
+        weights = flatten_tensors(model, read_tensors(folder, ADAPTER_FILE if model.is_lora else FULL_MODEL_FILES))
         stop_ids = saved_stop_ids(folder)
         return cls(
             model,

@@ -109,7 +109,7 @@ def _describe_value(measured: TrainProgress | HeldOutPoint) -> str:
 
 
 class PaceEstimator:
-    """Estimates the time that is left from the steps that were done since the last wait."""
+    """Estimates a local run's time left from the pace of its steps."""
 
     def __init__(self) -> None:
         self._first_step: int | None = None
@@ -117,9 +117,6 @@ class PaceEstimator:
 
     def add_time_left(self, progress: P) -> P:
         """Return the progress with `seconds_left`, as soon as that can be estimated."""
-        if progress.wait is not None:
-            self._first_step = None
-            return replace(progress, seconds_left=None)
         if self._first_step is None:
             if progress.value is not None:
                 self._first_step = progress.step

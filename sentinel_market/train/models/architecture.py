@@ -70,6 +70,11 @@ def with_architecture(model: ModelSection, config_json: Mapping[str, Any]) -> Mo
     return _with_sizes(dataclasses.replace(model, architecture=json.dumps(settings, sort_keys=True)))
 
 
+def normalize_architecture(model: ModelSection) -> ModelSection:
+    """Return `model` with its architecture parsed again, and its sizes recomputed. Raises ConfigError."""
+    return with_architecture(model, json.loads(model.architecture))
+
+
 def require_valid_architecture(model: ModelSection) -> None:
     """Raise ConfigError unless the model of an untrusted spec can be built and has the sizes that it states."""
     if not re.fullmatch(r"([0-9a-f]{40})?", model.revision):  # The hub's client opens anything else as a path.
@@ -195,7 +200,7 @@ def _build_meta_model(model: ModelSection) -> Any:
                     config, attn_implementation=attention, experts_implementation="eager"
                 )
                 _register_saved_buffers(transformer)
-                if model.method == "lora":
+                if model.is_lora:
                     add_adapters(transformer, get_layers(transformer), model)
             _compute_buffers(transformer)
     except ConfigError:

@@ -6,7 +6,6 @@ and shapes that the run trains, and become the run's first checkpoint.
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -27,7 +26,7 @@ from sentinel_market.train.config.spec import (
 from sentinel_market.train.data.tokenization.chat_template import TemplateSource
 from sentinel_market.train.data.tokenizer import read_chat_template
 from sentinel_market.train.models import hub
-from sentinel_market.train.models.architecture import with_architecture
+from sentinel_market.train.models.architecture import normalize_architecture
 from sentinel_market.train.models.folder import read_json
 from sentinel_market.train.output.folder import MERGED_ADAPTER
 from sentinel_market.train.output.record import RECORD_FILE, read_record
@@ -193,7 +192,7 @@ def fit_model(model: ModelSection, adapter: Adapter) -> ModelSection:
     misfit = f"the adapter {adapter.name} does not fit {model.name}"
     way_out = f"if that is its base model, {_MERGE_FIRST}"
     try:
-        model = with_architecture(model, json.loads(model.architecture))
+        model = normalize_architecture(model)
         shapes = trained_shapes(model)
     except ConfigError:
         raise ConfigError(f"{misfit}, on which a run cannot adapt all of {list(targets)!a:.200}; {way_out}") from None

@@ -77,7 +77,7 @@ _BEST_NOTE: Final = f"The folder `{BEST_FOLDER}` has an earlier checkpoint, with
 def model_card(record: RunRecord) -> str:
     """Return Markdown that says how to use the model, with the figures of its run."""
     model = record.spec.model
-    is_adapter = model.method == "lora" and not record.merged
+    is_adapter = model.is_lora and not record.merged
 
     metadata = [f"library_name: {'peft' if is_adapter else 'transformers'}", "pipeline_tag: text-generation"]
     if model.is_on_hub:
@@ -162,7 +162,7 @@ def _as_code(text: str) -> str:
 
 
 def _describe_trained_part(spec: TrainSpec) -> str:
-    if spec.model.method == "lora":
+    if spec.model.is_lora:
         base = "" if spec.model.quantization == "none" else f", on the base in {spec.model.quantization.upper()}"
         return f"LoRA of rank {spec.model.lora_rank}{base}"
     return "all weights but the embedding" if has_frozen_embedding(spec) else "all weights"

@@ -60,7 +60,7 @@ def export_gguf(
     require_outside(folder, out)
     modelfile = make_modelfile(load_tokenizer(folder), chat=record.source.chat)
     with staging_folder(out) as staging, tempfile.TemporaryDirectory(dir=staging) as merged:
-        if record.model.method == "lora" and not record.merged:
+        if record.model.is_lora and not record.merged:
             merge_result(folder, Path(merged), base)
             folder = Path(merged)
         else:

@@ -22,7 +22,10 @@ from sentinel_market.train.config.metrics import StepMetrics
 from sentinel_market.train.config.spec import ModelSection, TrainSpec
 from sentinel_market.train.data.tokenization.chat_template import TemplateSource
 from sentinel_market.train.data.tokenizer import generation_config, load_tokenizer, saved_stop_ids
-from sentinel_market.train.models.architecture import require_valid_architecture, with_architecture
+from sentinel_market.train.models.architecture import (
+    normalize_architecture,
+    require_valid_architecture,
+)
 from sentinel_market.train.models.base_model import identify_weights, require_base_model, resolve_model
 from sentinel_market.train.models.layout import has_frozen_embedding
 from sentinel_market.train.output.blobs import read_checkpoints
@@ -124,7 +127,7 @@ def write_model(folder: Path, record: RunRecord, trained: Mapping[str, Tensor]) 
         trained: The trained tensors, by their names in a file.
     """
     model = record.model
-    if model.method == "lora":
+    if model.is_lora:
         write_adapter(folder / MERGED_ADAPTER if record.merged else folder, model, trained)
     if record.merged or model.method == "full":
         write_full_model(folder, model, trained)
@@ -193,7 +196,7 @@ def prepare_base(spec: TrainSpec, source: RunSources, *, merge: bool) -> tuple[R
     # A folder can also stand in for a model of the Hub.
     base = Path(source.model) if source.model and Path(source.model).is_dir() else None
     model, base_folder = find_base(named, base)
-    if (merge and model.method == "lora") or has_frozen_embedding(spec):
+    if (merge and model.is_lora) or has_frozen_embedding(spec):
         require_base_model(model)
     return replace(source, model=model.name), base_folder
 
@@ -216,7 +219,7 @@ def find_base(model: ModelSection, base: Path | None = None) -> tuple[ModelSecti
     if not named.revision and not Path(named.name).is_dir():
         raise ConfigError(f"the model's folder {named.name} is not on this machine; {way_out}")
     local, folder = resolve_model(named)
-    if local.architecture != with_architecture(model, json.loads(model.architecture)).architecture:
+    if local.architecture != normalize_architecture(model).architecture:
         raise ConfigError(f"{named.name} has a different config.json from the run's model; {way_out}")
     if identify_weights(local).digest != model.digest:
         raise ConfigError(f"{named.name} has different weights from the run's model; {way_out}")

@@ -34,7 +34,7 @@ def merge_result(folder: Path, out: Path, base: Path | None = None) -> RunRecord
     model = record.model
     if record.merged:
         raise ConfigError(f"{folder} is already merged; use it as it is")
-    if model.method != "lora":
+    if not model.is_lora:
         raise ConfigError(f"{folder} has no adapter, because all its weights were trained; use it as it is")
     require_outside(folder, out)
     require_empty_folder(out)

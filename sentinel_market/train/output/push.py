@@ -40,7 +40,7 @@ def push_model(folder: Path, repository: str, *, public: bool = False) -> str:
     is_export = (folder / GGUF_FILE).is_file() and (folder / MODELFILE).is_file()
     if not is_export:
         record = read_record(folder)
-        if record.model.method == "lora" and not record.merged and not record.model.is_on_hub:
+        if record.model.is_lora and not record.merged and not record.model.is_on_hub:
             raise ConfigError(
                 f"the base model of {folder} is a folder, so nobody could load the adapter from the Hub; "
                 f"run `sentinel model merge {folder} NEW_FOLDER`, and push that"

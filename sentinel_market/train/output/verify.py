@@ -79,7 +79,7 @@ def _compare_weights(folder: Path, record: RunRecord) -> Iterator[str]:
     checkpoints = read_checkpoints(folder, record.spec, record.checkpoint)
     trained = weights.trained_tensors(model, [checkpoint.weights for checkpoint in checkpoints])
     checked: set[Path] = set()
-    if model.method == "lora":
+    if model.is_lora:
         adapter = folder / MERGED_ADAPTER if record.merged else folder
         checked |= {adapter / weights.ADAPTER_FILE, adapter / weights.ADAPTER_CONFIG_FILE}
         yield from _compare_tensors(weights.read_tensors(adapter, weights.ADAPTER_FILE), trained.items())

@@ -31,7 +31,7 @@ def draft_workload(request: TrainRequest, compute_class: ComputeClass, hardware:
         objective=options.objective,
         sampling=request.sampling,
         local_steps=given_or(options.local_steps, 1),
-        portable=compute_class.kind == "portable",
+        portable=compute_class.is_portable,
     )
 
 
@@ -70,14 +70,14 @@ def fit_workload(spec: TrainSpec, hardware: Hardware, streaming: Streaming | Non
         microbatch_size=spec.training.microbatch_size,
         local_steps=spec.training.local_steps,
         activation_checkpointing=streaming is not None or needs_activation_checkpointing(spec, stage=0),
-        portable=spec.compute_class.kind == "portable",
+        portable=spec.compute_class.is_portable,
         streaming=streaming,
     )
 
 
 def find_memory_shortage(spec: TrainSpec, need: MemoryPlan, hardware: Hardware) -> Obstacle | None:
     """Return the kind of memory of which a machine has too little, or None if the plan fits."""
-    smaller = "--lora-rank" if spec.model.method == "lora" else "--batch-size"
+    smaller = "--lora-rank" if spec.model.is_lora else "--batch-size"
     if spec.training.microbatch_size > 1:
         smaller = "--microbatch-size"
     lora = "--method lora, " if spec.model.method == "full" and spec.model.is_pretrained else ""

@@ -94,7 +94,7 @@ def plan_locally(run: PreparedRun, training: TrainingSection | None = None) -> L
     """
     device = local_device(run.request.options)
     compute_class = _choose_class(run.request, device)
-    hardware = measure_hardware(device, portable=compute_class.kind == "portable")
+    hardware = measure_hardware(device, portable=compute_class.is_portable)
     spec, memory = _choose_spec(run.request, compute_class, hardware, training=training)
     if memory.group != RESIDENT:  # Few runs need this measurement.
         hardware = hardware.model_copy(update={"disk_speed": measure_disk_speed()})

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
@@ -19,7 +18,7 @@ from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.engine.checks import require_trainable, require_trainable_spec
 from sentinel_market.train.engine.inputs import read_corpus
 from sentinel_market.train.evaluation.samples import check_metrics, choose_answered, require_answer_memory
-from sentinel_market.train.models.architecture import with_architecture
+from sentinel_market.train.models.architecture import normalize_architecture
 from sentinel_market.train.models.base_model import has_weights, identify_weights, resolve_model
 from sentinel_market.train.output.adapter import Adapter, fit_model, read_adapter
 from sentinel_market.train.output.record import RunSources
@@ -194,7 +193,7 @@ def _apply_model_options(model: ModelSection, options: TrainOptions, *, name: st
         target_modules=tuple(sorted(set(options.target_modules or ()))),
         seq_len=given_or(options.seq_len, 0),
     )
-    return with_architecture(model, json.loads(model.architecture))
+    return normalize_architecture(model)
 
 
 def _require_callable_rewards(run: PreparedRun, spec: TrainSpec) -> None:

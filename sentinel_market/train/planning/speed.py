@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import fcntl
-import math
 import os
 import sys
 import tempfile
-import time
+import timeit
 from collections.abc import Callable
 from functools import cache
 from typing import Any, Final, TypeVar
@@ -133,9 +132,4 @@ def _time_passes(model: StageModel, num_sequences: int, precision: Precision, *,
 
 def time_fastest_run(task: Callable[[], object], repeats: int = _REPEATS) -> float:
     """Return the seconds of the fastest of several calls."""
-    fastest = math.inf
-    for _ in range(repeats):
-        start = time.perf_counter()
-        task()
-        fastest = min(fastest, time.perf_counter() - start)
-    return fastest
+    return min(timeit.repeat(task, repeat=repeats, number=1))

@@ -50,7 +50,7 @@ def _describe_model(plan: TrainPlan) -> list[str]:
     spec, model = plan.spec, plan.spec.model
     parameters = get_meta_model(model).named_parameters()
     num_parameters = sum(weight.numel() for key, weight in parameters if ".lora_" not in key)
-    trained = f"LoRA adapters of rank {model.lora_rank}" if model.method == "lora" else "all weights"
+    trained = f"LoRA adapters of rank {model.lora_rank}" if model.is_lora else "all weights"
     if not model.is_pretrained and not spec.start.steps:
         trained += ", from a random initialization"
     sentences = [

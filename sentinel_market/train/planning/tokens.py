@@ -51,7 +51,7 @@ def choose_trainable_tokens(
             raise ConfigError(f"{min(unknown)!r:.60} is not a token of {model.name}; spell it as in tokenizer.json")
         return tuple(sorted({vocabulary[name] for name in named}))
     token = Encoder(tokenizer).end_of_answer_id
-    if model.method != "lora" or not (corpus.train.targets == token).any():
+    if not model.is_lora or not (corpus.train.targets == token).any():
         return ()
     return (token,) if is_untrained(model, token, list(tokenizer.added_tokens_decoder)) else ()
 

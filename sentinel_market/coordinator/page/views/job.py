@@ -260,7 +260,7 @@ def _list_training_settings(spec: JobSpec) -> list[tuple[str, str]]:
     model = spec.model
     training = spec.training
     return [
-        ("Method", f"LoRA, rank {model.lora_rank}" if model.method == "lora" else "Full fine-tuning"),
+        ("Method", f"LoRA, rank {model.lora_rank}" if model.is_lora else "Full fine-tuning"),
         ("Objective", OBJECTIVES[training.objective].title),
         ("Batch size", f"{training.batch_size:,}"),
         ("Sequence length", f"{model.seq_len:,} tokens"),

@@ -252,8 +252,8 @@ def read_tools(cell: Any) -> tuple[dict[str, Any], ...]:
     """
     tools = []
     for raw in _as_list(cell):
-        function = raw.get("function", raw) if isinstance(raw, dict) else None
-        if not isinstance(function, dict) or not isinstance(function.get("name"), str):
+        function = _find_function(raw)
+        if function is None:
             raise RefuseDataError(
                 'has a tool without a name; write each as {"type": "function", "function": {"name": ...}}'
             )
@@ -381,9 +381,17 @@ def _as_list(cell: Any) -> list[Any]:
     return [parse_stored(item) for item in cell] if isinstance(cell, list) else [cell]
 
 
-def _read_call(raw: Any) -> ToolCall:
+def _find_function(raw: Any) -> dict[str, Any] | None:
+    """Return the function of a tool or a tool call, nested or not. Return None if it has no name."""
     function = raw.get("function", raw) if isinstance(raw, dict) else None
-    if not isinstance(function, dict) or not isinstance(function.get("name"), str):
+    if isinstance(function, dict) and isinstance(function.get("name"), str):
+        return function
+    return None
+
+
+def _read_call(raw: Any) -> ToolCall:
+    function = _find_function(raw)
+    if function is None:
         raise RefuseDataError(f"has a tool call that cannot be read; {_CALL_FORMAT}")
     others = function.keys() - {"name", "id", "call_id", "type", "index"}
     key = next((key for key in ("arguments", "parameters", "args", "input") if key in others), None)
