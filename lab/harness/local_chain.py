@@ -85,11 +85,11 @@ class LocalChain(Minter):
 
     def admit(self, network: Network, account: str) -> None:
         """Admit a verifier. The node impersonates the owner, so its key is not needed. The owner needs gas."""
-        registry = load_contract("VerifierRegistry", network.contracts["VerifierRegistry"])
-        get_owner = registry.functions.owner()
-        answer = self.provider.w3.eth.call({"to": registry.address, "data": encode_call(get_owner)})
+        contract = load_contract("VerifierRegistry", network.contracts["VerifierRegistry"])
+        get_owner = contract.functions.owner()
+        answer = self.provider.w3.eth.call({"to": contract.address, "data": encode_call(get_owner)})
         owner = decode_result(get_owner, answer)
-        self._send_as(owner, {"to": registry.address, "data": encode_call(registry.functions.admit(account))})
+        self._send_as(owner, {"to": contract.address, "data": encode_call(contract.functions.admit(account))})
 
     def advance_time(self, seconds: int) -> None:
         """Move the chain's clock, and mine a block with the new time."""

@@ -29,7 +29,7 @@ EXIT_CODES: Final[Mapping[int, str]] = {
 EXTRAS: Final[Mapping[str, str]] = {
     **dict.fromkeys(("datasets", "pyarrow"), "tune"),
     **dict.fromkeys(("alembic", "cryptography", "fastapi", "prometheus_client", "sqlalchemy"), "coordinator"),
-    **dict.fromkeys(("starlette", "uvicorn"), "coordinator"),
+    **dict.fromkeys(("cachetools", "starlette", "uvicorn"), "coordinator"),
     **dict.fromkeys(("boto3", "botocore"), "s3"),
     "psycopg": "postgres",
     "tensorboard": "tensorboard",
