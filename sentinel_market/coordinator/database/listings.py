@@ -7,7 +7,7 @@ so that the web page can still show the machine and its name.
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Final, NamedTuple
+from typing import Final
 
 from sqlalchemy import case, delete, or_, select, update
 
@@ -16,13 +16,6 @@ from sentinel_market.coordinator.database.tables import LISTINGS
 from sentinel_market.protocol.listing import LISTING_SECONDS, Listing
 
 _KEEP_SECONDS: Final = 90 * 86_400
-
-
-class LastListing(NamedTuple):
-    """The newest listing of an account in one role. Its machine is online until `expires_at`, in Unix seconds."""
-
-    listing: Listing
-    expires_at: int
 
 
 class ListingRepository:
@@ -50,15 +43,15 @@ class ListingRepository:
         with self._engine.begin() as connection:
             connection.execute(statement.values(expires_at=now))
 
-    def find_last(self, accounts: Collection[str]) -> list[LastListing]:
-        """Return the listings of these accounts, whether they are online or not, newest first."""
+    def find_last(self, accounts: Collection[str]) -> list[tuple[Listing, int]]:
+        """Return each listing of these accounts with the time at which it expires or has expired, newest first."""
         query = (
             select(LISTINGS.c.text, LISTINGS.c.expires_at)
             .where(LISTINGS.c.account.in_(list(accounts)))
             .order_by(LISTINGS.c.expires_at.desc())
         )
         rows = self._engine.fetch(query)
-        return [LastListing(Listing.model_validate_json(text), expires_at) for text, expires_at in rows]
+        return [(Listing.model_validate_json(text), expires_at) for text, expires_at in rows]
 
     def list_current(self, *, now: int, limit: int, verifiers: Collection[str]) -> list[Listing]:
         """Return the current listings of these verifiers, and then of workers, oldest first. Delete very old ones."""

@@ -40,7 +40,6 @@ _ROLES: Final = {"posted": "submitter", "claimed": "worker", **{role: role for r
 _MAX_CASE_MESSAGES: Final = 200
 _VOTES_PER_DROP: Final = 32
 """The number of votes that are searched for the reason of a drop."""
-_OVER_ALL_DAYS: Final = INDEX_TOTALS.c.day == ALL_DAYS
 
 
 @dataclass(frozen=True)
@@ -83,7 +82,7 @@ class History:
         """Return the jobs with a number below `before`. With `account`, only those in which it has a role."""
         conditions = [] if before is None else [INDEX_JOBS.c.number < before]
         if account is not None:
-            jobs = select(INDEX_TOTALS.c.job).where(INDEX_TOTALS.c.account == account, _OVER_ALL_DAYS)
+            jobs = select(INDEX_TOTALS.c.job).filter_by(account=account, day=ALL_DAYS)
             conditions.append(INDEX_JOBS.c.job.in_(jobs))
         return self._list_jobs(*conditions, limit=limit)
 
@@ -103,8 +102,7 @@ class History:
 
     def get_spec(self, job_id: str) -> JobSpec | None:
         """Return a job's settings for display, also in an older protocol version, or None if they are not stored."""
-        file = self._database.jobs.get_file(job_id)
-        return None if file is None else JobSpec.from_archive(file)
+        return JobSpec.from_archive(self._database.jobs.get_file(job_id) or b"")
 
     def list_events(self, job_id: str, *, limit: int = 50) -> list[Event]:
         """Return a job's newest events, without the individual payments."""
@@ -137,7 +135,7 @@ class History:
 
     def get_account(self, account: str) -> AccountHistory:
         """Return an account's totals over all jobs."""
-        query = select(INDEX_TOTALS).where(_OVER_ALL_DAYS).filter_by(account=account, job=ALL_JOBS)
+        query = select(INDEX_TOTALS).filter_by(day=ALL_DAYS, account=account, job=ALL_JOBS)
         amounts = {row.kind: int(row.amount) for row in self._fetch(query)}
         return AccountHistory(
             earned=sum(amounts.get(role, 0) for role in _PAID_ROLES), burnt_deposits=amounts.get("dropped", 0)
@@ -146,8 +144,8 @@ class History:
     def list_account_jobs(self, account: str, *, limit: int = 20) -> list[AccountJob]:
         """Return an account's roles, steps and earnings in its newest jobs."""
         jobs = self.list_jobs(limit=limit, account=account)
-        query = select(INDEX_TOTALS).where(_OVER_ALL_DAYS, INDEX_TOTALS.c.job.in_([job.id for job in jobs]))
-        totals = self._fetch(query.filter_by(account=account))
+        query = select(INDEX_TOTALS).where(INDEX_TOTALS.c.job.in_([job.id for job in jobs]))
+        totals = self._fetch(query.filter_by(account=account, day=ALL_DAYS))
         account_jobs = []
         for job in jobs:
             rows = [row for row in totals if row.job == job.id]
@@ -158,7 +156,7 @@ class History:
 
     def list_drops(self, account: str) -> list[Drop]:
         """Return a worker's newest drops, each with the reason from a vote for its record."""
-        jobs = select(INDEX_TOTALS.c.job).where(_OVER_ALL_DAYS).filter_by(account=account, kind="dropped")
+        jobs = select(INDEX_TOTALS.c.job).filter_by(day=ALL_DAYS, account=account, kind="dropped")
         record = INDEX_EVENTS.alias()
         is_its_record = (record.c.job == INDEX_EVENTS.c.job) & (record.c.transaction == INDEX_EVENTS.c.transaction)
         query = (
@@ -188,11 +186,11 @@ class History:
     def list_leaders(self, *, limit: int = 20) -> list[Leader]:
         """Return the workers that were paid the most. Banned accounts are left out."""
         other = INDEX_TOTALS.alias()
-        same_account = (other.c.account == INDEX_TOTALS.c.account, other.c.day == ALL_DAYS)
-        is_banned = select(other).where(*same_account, other.c.job == ALL_JOBS, other.c.kind == "slashed").exists()
+        totals = select(other).filter_by(account=INDEX_TOTALS.c.account, day=ALL_DAYS, job=ALL_JOBS)
+        is_banned = totals.filter_by(kind="slashed").exists()
         query = (
             select(INDEX_TOTALS)
-            .where(INDEX_TOTALS.c.kind == "worker", _OVER_ALL_DAYS, INDEX_TOTALS.c.job == ALL_JOBS)
+            .filter_by(kind="worker", day=ALL_DAYS, job=ALL_JOBS)
             .where(INDEX_TOTALS.c.steps > 0, ~is_banned)
             .order_by(INDEX_TOTALS.c.amount.desc(), INDEX_TOTALS.c.account)
         )
@@ -223,7 +221,7 @@ class History:
     def list_account_cases(self, account: str, *, limit: int = 50) -> list[JobCase]:
         """Return the cases that an account has reported, or in which it is accused."""
         reports = self._database.progress.list_reports()
-        totals = select(INDEX_TOTALS.c.job).where(INDEX_TOTALS.c.account == account, _OVER_ALL_DAYS)
+        totals = select(INDEX_TOTALS.c.job).filter_by(account=account, day=ALL_DAYS)
         is_reported = INDEX_TOTALS.c.job.in_({report.job for report in reports}) & (INDEX_TOTALS.c.kind == "claimed")
         is_involved = INDEX_JOBS.c.job.in_(totals.where(is_reported | INDEX_TOTALS.c.kind.in_(("slashed", "reporter"))))
         has_reported = INDEX_JOBS.c.job.in_({report.job for report in reports if report.reporter == account})
