@@ -29,8 +29,6 @@ from sentinel_market.utils.text import format_count, format_gigabytes
 
 _STANDARD_BATCH_SIZE: Final = 8
 """The batch size of the reference step by which machines are compared."""
-_TIME_VALUE: Final = usual_hourly_price(gpu_bytes=0)
-"""An hour of waiting counts as this much money, so that a very slow machine ranks low even if it is free."""
 _PLAUSIBLE_FACTOR: Final = 10
 """A worker is overpriced if it costs this many times as much as the verifier's machine at its usual price."""
 _LOAD_TOLERANCE: Final = 2
@@ -79,24 +77,27 @@ def rank_verifiers(request: JobRequest, verifiers: Ranking, workload: JobWorkloa
 
 
 def rank_workers(workers: Ranking, workload: JobWorkload) -> tuple[Ranking, list[Listing]]:
-    """Put the idle workers first, and then the cheap ones. Also return the one or two workers with the median cost.
+    """Put the idle workers first, and then the cheap ones. Overpriced workers come last.
 
-    Overpriced workers come last, and do not count for the median.
+    Returns:
+        The ranking, and the workers with a plausible price, cheapest first. Only those count for the median, so that
+        false listings can neither raise nor lower it at will.
     """
     costs = {item: _standard_cost(workload, item.machine, item.hourly_price) for item in workers.listings}
     usual_price = usual_hourly_price(workload.verifier.gpu_bytes)
     limit = _PLAUSIBLE_FACTOR * _standard_cost(workload, workload.verifier, usual_price)
     by_cost = sorted(workers.listings, key=lambda item: costs[item])
-    plausible = [item for item in by_cost if costs[item] <= limit]
-    medians = plausible[(len(plausible) - 1) // 2 : len(plausible) // 2 + 1]
+    min_hourly_price = usual_hourly_price(gpu_bytes=0) // _PLAUSIBLE_FACTOR
+    plausible = [item for item in by_cost if costs[item] <= limit and item.hourly_price >= min_hourly_price]
     ranked = sorted(by_cost, key=lambda item: (costs[item] > limit, item.is_busy))
-    return replace(workers, listings=ranked), medians
+    return replace(workers, listings=ranked), plausible
 
 
 def _standard_cost(workload: JobWorkload, machine: Machine, hourly_price: int) -> float:
     """Return a machine's hourly price times its seconds for a standard step. It only serves to compare machines."""
     seconds = replace(workload, hardware=machine).step_seconds(_STANDARD_BATCH_SIZE, bits=2)
-    return (hourly_price + _TIME_VALUE) * max(machines.MIN_STEP_SECONDS, seconds)
+    # Waiting counts as much as renting a CPU, so that a very slow machine ranks low even if it is free.
+    return (hourly_price + usual_hourly_price(gpu_bytes=0)) * max(machines.MIN_STEP_SECONDS, seconds)
 
 
 def find_exclusion(request: JobRequest, listing: Listing, compute_class: ComputeClass) -> Obstacle | None:

@@ -119,8 +119,8 @@ def _plan_in_class(request: JobRequest, compute_class: ComputeClass, eligible: S
     # Compare costs with a verifier's machine. Verifiers are admitted, whereas anybody can list a false worker.
     workload = _make_workload(request, compute_class, verifiers.take()[0].machine)
     verifiers = listings.rank_verifiers(request, verifiers, workload)
-    workers, medians = listings.rank_workers(workers, workload)
-    staff = partial(_staff, request, compute_class, verifiers=verifiers, medians=medians)
+    workers, plausible = listings.rank_workers(workers, workload)
+    staff = partial(_staff, request, compute_class, verifiers=verifiers, plausible=plausible)
     try:
         return staff(workers)
     except ConfigError:
@@ -138,12 +138,12 @@ def _staff(
     workers: Ranking,
     *,
     verifiers: Ranking,
-    medians: Sequence[Listing],
+    plausible: Sequence[Listing],
 ) -> JobPlan:
     """Plan for the best machines. If a machine cannot take the job, the next takes its place. Raises ConfigError."""
     while True:
         plans = _draft_plans(
-            request, compute_class, verifiers=verifiers.take(), workers=workers.take(), medians=medians
+            request, compute_class, verifiers=verifiers.take(), workers=workers.take(), plausible=plausible
         )
         for plan in plans:
             unfit_verifiers = {item: listings.find_verifier_obstacle(request, plan, item) for item in plan.verifiers}
@@ -190,7 +190,7 @@ def _draft_plans(
     *,
     verifiers: tuple[Listing, ...],
     workers: tuple[Listing, ...],
-    medians: Sequence[Listing],
+    plausible: Sequence[Listing],
 ) -> Iterator[JobPlan]:
     """Yield plans for the slowest of these workers and of these verifiers, with ever smaller microbatches."""
     worker = slowest_machine(workers, compute_class)
@@ -204,7 +204,8 @@ def _draft_plans(
     for draft in draft_specs(first, request.options, write=write_spec, fit=fit):
         add_rounds = swarm.add_rounds if first.is_swarm else solo.add_rounds
         spec = add_rounds(fit(draft), draft, request.options).checked()
-        able = tuple(item for item in medians if not listings.find_worker_misfit(spec, item, request.rules))
+        able = tuple(item for item in plausible if not listings.find_worker_misfit(spec, item, request.rules))
+        medians = able[(len(able) - 1) // 2 : len(able) // 2 + 1]  # An even number of workers has two medians.
         workload = job_workload(spec, worker, verifier)
-        plan = JobPlan(workload=workload, spec=spec, workers=workers, verifiers=verifiers, median_workers=able)
+        plan = JobPlan(workload=workload, spec=spec, workers=workers, verifiers=verifiers, median_workers=medians)
         yield swarm.fit_audits(request, plan) if first.is_swarm else plan

@@ -14,10 +14,12 @@ from sentinel_market.node.estimates import machines
 from sentinel_market.protocol.costs import rates
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.submitter import Options, Quote
+from sentinel_market.submitter.quoting.listings import Ranking, rank_workers
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.quote import make_quote
 from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.train.planning.tiny_model import tiny_model
+from sentinel_market.utils import amounts
 from sentinel_market.utils.errors import ConfigError
 from tests.support.localnet import UNIT
 from tests.unit.submitter.support import OFFLINE, chat_rows, listing, online_rules, summary_text
@@ -120,6 +122,24 @@ def test_one_false_listing_neither_inflates_the_budget_nor_shuts_the_honest_work
     honest = listing(1, is_busy=is_busy)
     quoted = quote(honest, listing(2, cents))
     assert price_of(quoted, honest) <= quoted.terms.highest_price <= 2 * price_of(quoted, honest)
+
+
+@pytest.mark.parametrize(("cents", "host_bytes"), [(0, 10**10), (1, 10**6)], ids=["free", "unfit"])
+def test_many_false_listings_do_not_shut_the_honest_worker_out(cents: int, host_bytes: int) -> None:
+    honest = listing(1, 50)
+    quoted = quote(honest, listing(2, 5), *(listing(number, cents, host_bytes=host_bytes) for number in range(3, 7)))
+    assert quoted.terms.highest_price >= price_of(quoted, honest)
+
+
+def test_prices_count_in_a_currency_with_few_decimals(monkeypatch: pytest.MonkeyPatch) -> None:
+    workload = quote(listing(1)).plan.workload
+    monkeypatch.setattr(amounts, "_in_use", amounts.Currency(symbol="USD", decimals=6))
+    honest = listing(1).model_copy(update={"hourly_price": 10**5})
+    overpriced = listing(2).model_copy(update={"hourly_price": 10**9})
+
+    _, plausible = rank_workers(Ranking(role="worker", needed=1, listings=[overpriced, honest]), workload)
+
+    assert plausible == [honest]
 
 
 def test_a_typo_among_the_allowed_workers_is_named() -> None:
