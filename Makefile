@@ -50,9 +50,11 @@ $(VENV)/.made:
 	@"$(PYTHON)" -m venv $(VENV) || { echo "The venv module of this Python does not work (on Debian: install python3-venv)." >&2; exit 1; }
 	@echo '$(CURDIR)' > $@
 
-$(VENV)/.runtime: $(VENV)/.made requirements/runtime.lock
+# pip is upgraded first, because the version that comes with Python 3.11 reads the package index slowly.
+$(VENV)/.runtime: $(VENV)/.made requirements/pip.lock requirements/runtime.lock
 	@echo "Installing the pinned runtime set into $(VENV): about 300 MB of wheels to download, with Node. With torch"
 	@echo "it takes 2 GB on disk and some minutes; later calls skip it."
+	@$(PIP) -r requirements/pip.lock
 	@$(PIP) --no-compile --no-deps -r requirements/runtime.lock
 	@touch $@
 
