@@ -71,7 +71,7 @@ $(VENV)/.bytecode: $(VENV)/.torch | $(VENV)/.package
 
 # The command `sentinel`, run from this checkout.
 $(VENV)/.package: $(VENV)/.torch pyproject.toml
-	@$(PIP) --no-deps --no-build-isolation --editable .
+	@out=$$($(PIP) --no-deps --no-build-isolation --editable . 2>&1) || { echo "$$out" >&2; exit 1; }
 	@touch $@
 
 # This comes after the other steps, because two of them must not write to the environment at once.
