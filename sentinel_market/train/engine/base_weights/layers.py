@@ -119,7 +119,7 @@ class _DecodingLinear(torch.autograd.Function):
     @staticmethod
     def backward(context: Any, gradient: Tensor) -> tuple[Tensor, None, None]:
         weight, scales = context.saved_tensors
-        width = _count_columns(weight, scales)
+        width = _decoded_width(weight, scales)
         chunks = _chunks(weight, width)
         if len(chunks) == 1:
             return gradient @ _decode(weight, scales, chunks[0], gradient.dtype), None, None
@@ -170,7 +170,7 @@ class _ExactLinear(torch.autograd.Function):
     def backward(context: Any, gradient: Tensor) -> tuple[Tensor, Tensor | None, None, None]:
         weight, scales, inputs = context.saved_tensors
         rounding = context.rounding
-        width = _count_columns(weight, scales)
+        width = _decoded_width(weight, scales)
         with _disable_current_modes():
             rows = gradient.reshape(-1, len(weight))
             if rounding.is_centered and rounding.center is None:
@@ -206,7 +206,7 @@ def _decode_block(weight: Tensor, scales: Tensor | None, rows: slice, columns: s
     return dequantize(codes, scales[rows, columns.start // size : columns.stop // size])
 
 
-def _count_columns(weight: Tensor, scales: Tensor | None) -> int:
+def _decoded_width(weight: Tensor, scales: Tensor | None) -> int:
     """Return the width of the decoded matrix. A quantized matrix has scales, and two values in each byte."""
     return weight.shape[1] if scales is None else 2 * weight.shape[1]
 
