@@ -106,7 +106,7 @@ def find_price_excess(options: Options, name: str, price: int) -> Obstacle | Non
     """Return an obstacle if a machine asks for a higher price than the option `name` allows."""
     limit = _parse_amount_option(options, name)
     if limit is not None and price > limit:
-        return Obstacle(f"asking more than {name}", "remove that option")
+        return Obstacle(f"asking more than --{name.replace('_', '-')}", "remove that option")
     return None
 
 

@@ -70,7 +70,7 @@ def test_a_slow_uplink_gets_fewer_bits() -> None:
         ([], {}, "no worker is online.*--local"),
         ([listing(1, max_stake=1)], {}, "not able to reserve a stake of .*: 1"),
         ([listing(1)], {"allowed_workers": [listing(2).account]}, "not among --allow-workers: 1"),
-        ([listing(1)], {"highest_price": "0.000000001"}, "asking more than highest_price: 1"),
+        ([listing(1)], {"highest_price": "0.000000001"}, "asking more than --highest-price: 1"),
         ([listing(1, host_bytes=10**6)], {}, "GB of free main memory: 1.*--stages.*--seq-len"),
     ],
 )
