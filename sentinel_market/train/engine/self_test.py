@@ -18,6 +18,7 @@ import sys
 import sysconfig
 import threading
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from importlib import metadata
 from pathlib import Path
@@ -256,7 +257,11 @@ def _identify_compiler(device: str) -> list[object]:
 
 def _test_implementation(device: str, implementation: Implementation, niceness: int = 0) -> str | None:
     """In a child, return the first reason against an implementation, or None if it passes."""
-    os.nice(niceness)
+    if niceness:
+        os.nice(niceness)
+        # Linux may share the CPU equally among sessions, and each child has its own. So lower the session too.
+        with suppress(OSError):
+            Path("/proc/self/autogroup").write_text(str(niceness))
     prepare_child(device)
     failure = _check_products(device, implementation)
     if failure is None and implementation.compiled:

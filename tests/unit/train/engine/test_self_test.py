@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -28,7 +29,7 @@ from sentinel_market.train.engine import self_test
 from sentinel_market.train.engine.self_test import SelfTest, run_self_test, worst_case_codes
 from sentinel_market.train.planning.speed import measure_portable_flops
 from sentinel_market.utils.errors import ConfigError, ProcessFailedError, StoppedError
-from sentinel_market.utils.isolation import fork_launcher
+from sentinel_market.utils.isolation import START_SECONDS, fork_launcher, run_isolated
 from tests.support.simulated_cuda import Gpu, call_on_gpu
 
 EAGER, COMPILED = Implementation(), Implementation(compiled=True)
@@ -87,6 +88,17 @@ def test_a_wrong_digest_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     assert self_test._test_implementation("cpu", EAGER) is None
     monkeypatch.setattr("sentinel_market.train.engine.sampling._random_numbers", lambda *args: torch.zeros(args[-1]))
     assert "steps/sampling" in str(self_test._test_implementation("cpu", EAGER))
+
+
+def read_autogroup_of_background_test() -> str:
+    with patch.object(self_test, "_check_products", return_value="the rest of the test is not needed"):
+        self_test._test_implementation("cpu", EAGER, niceness=19)
+    return Path("/proc/self/autogroup").read_text()
+
+
+@pytest.mark.skipif(not Path("/proc/self/autogroup").exists(), reason="this kernel does not schedule by session")
+def test_a_background_test_yields_the_cpu_to_other_sessions() -> None:
+    assert "nice 19" in run_isolated(read_autogroup_of_background_test, timeout=START_SECONDS)
 
 
 def run_with_compiler(compiler: Path) -> dict[str, Any]:
