@@ -93,7 +93,8 @@ class ViewReader:
 
     def read_job(self, number: int) -> JobDetailView:
         """Return the view of a job. While the chain stands still, the job is read from the index, without a roster."""
-        newest = self._history.list_jobs(before=number + 1, limit=1) if self._stalls.measure_halt() else []
+        before = min(number + 1, 2**53)  # A stranger's number can exceed the database's integers.
+        newest = self._history.list_jobs(before=before, limit=1) if self._stalls.measure_halt() else []
         indexed = next((job for job in newest if job.number == number), None)
         job = indexed or self._get_job(number)
         spec = self._history.get_spec(job.id)

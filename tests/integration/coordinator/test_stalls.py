@@ -112,6 +112,7 @@ def test_a_chain_that_stands_still_is_unhealthy_and_stalls_its_jobs(
                 view = httpx.get(f"{server.url}/api/jobs/{number}", trust_env=False).json()
             assert view["summary"]["state"] == "stalled"
             assert "no new block" in view["waits_for"]
+            assert httpx.get(f"{server.url}/api/jobs/{10**100}", trust_env=False, timeout=60).status_code == 404
         finally:
             parties.net.chain.rpc("evm_setIntervalMining", 1000)
         wait_until(lambda: find_coordinator_problem(server.url) is None)

@@ -269,7 +269,9 @@ def test_a_swarm_shows_the_outcome_of_each_slot(market: Market, browser: Browser
         party.chain.market.claim_slot(job_id, slot, party.account): party
         for slot, party in enumerate([worker] * 9 + [cheat] + [worker] * 22)
     }
-    blob, accused, admitted = market.client.put_blob(job_id, b"blob"), LeaseId(9, 1), set(list(holders)[:-1])
+    with market.connect(worker) as client:
+        blob = client.put_blob(job_id, b"blob")
+    accused, admitted = LeaseId(9, 1), set(list(holders)[:-1])
 
     def post(party: Party, message: Message) -> str:
         signed = sign_message(party.key, message)
