@@ -91,7 +91,7 @@ def test_a_busy_worker_counts_only_if_no_other_is_free() -> None:
 def test_only_verifiers_that_are_online_and_would_accept_are_chosen() -> None:
     with pytest.raises(ConfigError, match=OFFLINE):
         quote(listing(1), verifiers=[OFFLINE])
-    with pytest.raises(ConfigError, match="verifier_price"):
+    with pytest.raises(ConfigError, match="--verifier-price"):
         quote(listing(1), verifier_price="0")
 
 
