@@ -77,6 +77,7 @@ async def _is_released(coordinator: Coordinator, access: JobAccess, digest: str)
     if await asyncio.to_thread(coordinator.database.blobs.has_uploaded, job.id, digest, access.party):
         return True
     if await _is_shard(coordinator, access, digest):
+        paid.digests.add(digest)  # The content cannot change, so later downloads need not read it again.
         return True
 
     # The workers of a running swarm need only the newest record, and must not wait while a long history is read.
