@@ -240,12 +240,15 @@ class SamplingSection:
 
     Attributes:
         group_size: The completions of each prompt.
+        wave_size: The most completions that are sampled together. A step samples its batch in consecutive *waves*,
+            so only one wave's KV cache must fit the memory. Like the microbatch size, it can change the rounding.
         max_tokens: The most tokens of a completion, with its stop token.
         stop_tokens: The ids of the tokens that end a completion.
         rewards: The reward of a completion is the weighted sum of their scores.
     """
 
     group_size: GroupSize = 8
+    wave_size: BatchSize = 64
     temperature: Temperature = 1.0
     max_tokens: MaxTokens
     stop_tokens: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(min_length=1, max_length=8)]
