@@ -30,6 +30,7 @@ def add_adapters(transformer: Any, layers: nn.ModuleList, model: ModelSection) -
         ConfigError: The model lacks a target module or a trainable token.
     """
     from peft import LoraConfig, inject_adapter_in_model
+    from peft.tuners.lora import LoraLayer
 
     projections = _list_projections(layers)
     choices = [*projections, EXPERTS] if get_experts(layers) else projections
@@ -46,6 +47,10 @@ def add_adapters(transformer: Any, layers: nn.ModuleList, model: ModelSection) -
         task_type="CAUSAL_LM",
     )
     inject_adapter_in_model(config, transformer)
+    for module in layers.modules():
+        if isinstance(module, LoraLayer):
+            # peft would copy a 16-bit input to the adapter's fp32, and autocast would copy it back.
+            module.cast_input_dtype_enabled = False
     if model.trainable_tokens:
         transformer.peft_config["default"].trainable_token_indices = _add_token_rows(
             transformer, list(model.trainable_tokens)
