@@ -111,7 +111,7 @@ def _count_layers(spec: JobSpec, group: int, num_layers: int) -> dict[str, float
 
 
 def _time_kernel(launch: Launch) -> float:
-    name, inputs, outputs = launch
+    name, inputs, outputs, _ = launch
     read, written = (sum(operand.nbytes for operand in operands) for operands in (inputs, outputs))
     if name.startswith(("to_device", "to_host")):
         return written / _HOST_BANDWIDTH

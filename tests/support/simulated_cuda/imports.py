@@ -32,9 +32,10 @@ class _TorchLoader(SourceFileLoader):
     def exec_module(self, module: ModuleType) -> None:
         state.set_gpu(state.Gpu(**json.loads(os.environ[state.SETTINGS_VARIABLE])))
         super().exec_module(module)
-        from tests.support.simulated_cuda import kernels, runtime
+        from tests.support.simulated_cuda import graphs, kernels, runtime
 
         kernels.register()
+        graphs.register()
         runtime.replace_torch_cuda()
 
 

@@ -24,7 +24,12 @@ _VIEWS: Final = frozenset(
     {"as_strided", "view", "_reshape_alias", "unfold", "view_as_real", "view_as_complex", "set_", "is_set_to"}
 )
 _TAKES_HOST_INDICES: Final = frozenset({"index", "_index_put_impl_"})
-_WAITS_FOR_STREAM: Final = frozenset({"_local_scalar_dense", "nonzero", "equal", "masked_select", "_unique2"})
+_WAITS_FOR_STREAM: Final = frozenset(
+    {"_local_scalar_dense", "nonzero", "equal", "masked_select", "bincount"}
+    | {"_unique", "_unique2", "unique_dim", "unique_consecutive"}
+)
+# In deterministic mode, CUDA sorts the indices of these, and needs a contiguous target. It does not wait.
+_SORTS_INDICES: Final = frozenset({"_index_put_impl_", "index_copy_", "index_add_", "scatter_add_"})
 _GEMMS: Final = frozenset({"mm", "bmm", "addmm", "baddbmm"})
 _COMPARISONS: Final = frozenset({"eq", "ne", "lt", "le", "gt", "ge"})
 # Without values, only tensors up to these sizes are computed. Indices and masks decide the shapes of later tensors.
@@ -58,9 +63,16 @@ class _Kernel:
         inputs = _list_tensors([*args, *kwargs.values()])
         self._check_devices(inputs, kwargs)
         stream = runtime.current_stream()
+        if runtime.capture is not None and self._waits_for_stream(args, kwargs, inputs):
+            runtime.refuse_in_capture(str(self._operator))
         if stream is not runtime.DEFAULT_STREAM or self._name in _WAITS_FOR_STREAM:
-            stream.synchronize()
+            stream.run_all()
         targets = [kwargs[place] if isinstance(place, str) else args[place] for place in self._written]
+        graph = runtime.current_capture()
+        if graph is not None:
+            graph.save(_with_values(targets))
+        if self._name in _SORTS_INDICES and torch.are_deterministic_algorithms_enabled():
+            _count_contiguous_copy(args[0])
 
         is_computed = state.gpu.has_values or not any(map(_is_large, inputs))
         result = self._compute(args, kwargs, inputs) if is_computed else self._infer_layout(args, kwargs)
@@ -72,8 +84,31 @@ class _Kernel:
             result = targets[0] if len(targets) == 1 else tuple(targets)
         if not is_computed:
             self._fill_plausibly(result, args)
+        _check_types([*inputs, result])
         _record(self._name, inputs, [result])
+        if graph is not None and _with_values([result, targets]):
+            created = [] if targets else _with_values([result])
+            graph.add(self._replay, (args, kwargs, created), created)
         return result
+
+    def _replay(self, args: Sequence[Any], kwargs: dict[str, Any], created: list[Tensor]) -> None:
+        """Run a captured call again, and put its new tensors where those of the capture were."""
+        result = self(*args, **kwargs)
+        for target, value in zip(created, _with_values([result]), strict=False):
+            _host_view(target).copy_(_host_view(value))
+
+    def _waits_for_stream(self, args: Sequence[Any], kwargs: dict[str, Any], inputs: list[Tensor]) -> bool:
+        """Return whether CUDA's kernel reads a value or a shape from the device, or copies an argument to it."""
+        has_host_input = not all(tensor.is_cuda for tensor in inputs)
+        if self._name in _TAKES_HOST_INDICES:
+            return has_host_input or any(index.dtype == torch.bool for index in _list_tensors(args[1]))
+        if self._name == "where":
+            return has_host_input
+        if self._name == "repeat_interleave":
+            return kwargs.get("output_size") is None
+        if self._name in ("masked_fill_", "index_fill_"):
+            return isinstance(args[-1], Tensor) and args[-1].is_cuda
+        return self._name in _WAITS_FOR_STREAM
 
     def _check_devices(self, inputs: list[Tensor], kwargs: dict[str, Any]) -> None:
         runtime.require_context()
@@ -138,6 +173,21 @@ class _Kernel:
             _host_view(result).fill_(self._operator.overloadpacket(torch.zeros(()), other))
 
 
+def _check_types(values: Sequence[Any]) -> None:
+    if state.gpu.has_fp64:
+        return
+    if any(tensor.is_cuda and tensor.dtype == torch.float64 for tensor in _list_tensors(values)):
+        raise TypeError("The simulated device doesn't support float64")
+
+
+def _count_contiguous_copy(target: Tensor) -> None:
+    """Count the memory and the kernels that make a tensor contiguous and copy it back."""
+    if not target.is_contiguous():
+        copy = target.new_empty(target.shape)
+        _record("copy_", [target], [copy])
+        _record("copy_", [copy], [target])
+
+
 def _multiply_on_tensor_cores(a: Tensor, b: Tensor, out_dtype: torch.dtype) -> Tensor:
     if a.dtype != b.dtype or a.dtype not in (torch.float16, torch.bfloat16) or out_dtype != torch.float32:
         raise RuntimeError(f"The simulated tensor cores cannot multiply {a.dtype} and {b.dtype} into {out_dtype}")
@@ -152,10 +202,21 @@ def _copy(target: Tensor, source: Tensor, non_blocking: bool = False) -> Tensor:
     if source.is_cuda != target.is_cuda:
         is_async = non_blocking and (source if target.is_cuda else target).is_pinned()
         name = ("to_device" if target.is_cuda else "to_host") + ("_async" if is_async else "")
+    _check_types([source, target])
+    if name in ("to_device", "to_host"):
+        runtime.refuse_in_capture("a blocking copy between the host and the device")
     _record(name, [source], [target])
     if not state.gpu.has_values and (_is_large(source) or _is_large(target)):
         if not target.is_cuda:
             _clear(target)
+        return target
+
+    graph = runtime.current_capture()
+    if graph is not None:
+        if target.is_cuda:
+            graph.save([target])
+            _transfer(target, source)
+        graph.add(_copy, (target, source, non_blocking))
         return target
 
     stream = runtime.current_stream()
@@ -166,7 +227,7 @@ def _copy(target: Tensor, source: Tensor, non_blocking: bool = False) -> Tensor:
         stream.enqueue(partial(_transfer, target, _host_view(source).clone()))
     else:
         if name != "copy_" or not is_default_stream:
-            stream.synchronize()
+            stream.run_all()
         _transfer(target, source)
     return target
 
@@ -206,12 +267,15 @@ def _attend(
     scale: float | None = None,
     enable_gqa: bool = False,
 ) -> Tensor:
-    """Choose a kernel by torch's rules for an Ada card. The CPU's flash kernel stands for both fused ones."""
+    """Choose a kernel by torch's rules for Ada or Turing. The CPU's flash kernel stands for both fused ones."""
     backends = torch.backends.cuda
     is_flash = backends.flash_sdp_enabled() and attn_mask is None and query.itemsize == 2 and query.shape[-1] <= 256
     is_flash &= not is_causal or query.shape[-2] == key.shape[-2]
     is_efficient = backends.mem_efficient_sdp_enabled() and query.dtype != torch.float64
     is_efficient &= query.shape[:-2] == key.shape[:-2] and query.shape[-1] * query.itemsize % 16 == 0
+    if not state.gpu.has_bf16:
+        is_flash = False
+        is_efficient &= query.dtype != torch.bfloat16
     if attn_mask is not None and attn_mask.dtype == torch.bool:
         attn_mask = torch.zeros_like(attn_mask, dtype=query.dtype).masked_fill_(~attn_mask, -torch.inf)
     if query.ndim == 4 and query.shape[-1] == value.shape[-1] and (is_flash or is_efficient):
@@ -225,6 +289,11 @@ def _is_large(tensor: Tensor) -> bool:
     if tensor.is_floating_point():
         return tensor.numel() > _MAX_FLOATS
     return tensor.numel() > (_MAX_INDICES if tensor.dtype in (torch.int64, torch.bool) else _MAX_CODES)
+
+
+def _with_values(values: Iterable[Any]) -> list[Tensor]:
+    """Return the tensors whose values the device computes."""
+    return [tensor for tensor in _list_tensors(values) if state.gpu.has_values or not _is_large(tensor)]
 
 
 def _list_tensors(values: Iterable[Any]) -> list[Tensor]:

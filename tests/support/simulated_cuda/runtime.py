@@ -5,21 +5,25 @@ from __future__ import annotations
 import os
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from types import SimpleNamespace
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from weakref import WeakSet
 
 import torch
 
 from tests.support.simulated_cuda import state
 
+if TYPE_CHECKING:
+    from tests.support.simulated_cuda.graphs import CUDAGraph
+
 _allocated: Final = state.library_variable("allocated")
 _peak: Final = state.library_variable("peak")
 _streams: Final[WeakSet[Stream]] = WeakSet()
 _thread: Final = threading.local()
 _context_owner: int | None = None
+capture: CUDAGraph | None = None
+"""The graph that is being captured."""
 
 
 class Stream:
@@ -42,8 +46,12 @@ class Stream:
             while self.num_enqueued - len(self._copies) < position:
                 self._copies.popleft()()
 
-    def synchronize(self) -> None:
+    def run_all(self) -> None:
         self.run_until(self.num_enqueued)
+
+    def synchronize(self) -> None:
+        refuse_in_capture("a wait for a stream")
+        self.run_all()
 
     def wait_stream(self, stream: Stream) -> None:
         stream.synchronize()
@@ -68,6 +76,7 @@ class Event:
         self._position = self._stream.num_enqueued
 
     def synchronize(self) -> None:
+        refuse_in_capture("a wait for an event")
         self._stream.run_until(self._position)
 
     def wait(self, _stream: Stream | None = None) -> None:
@@ -81,14 +90,29 @@ def current_stream(_device: object = None) -> Stream:
     return getattr(_thread, "stream", DEFAULT_STREAM)
 
 
-@contextmanager
-def _use_stream(stream: Stream | None) -> Iterator[None]:
-    previous = current_stream()
-    _thread.stream = stream or previous
-    try:
-        yield
-    finally:
-        _thread.stream = previous
+def current_capture() -> CUDAGraph | None:
+    """Return the graph that captures the current stream, if any."""
+    return capture if capture is not None and capture.stream is current_stream() else None
+
+
+def refuse_in_capture(operation: str) -> None:
+    """Raise RuntimeError if a capture forbids this thread to wait for the device."""
+    if capture is not None:
+        capture.refuse(operation)
+
+
+class _StreamContext:
+    """Like torch's, and unlike a generator, it restores nothing if it is dropped without an exit."""
+
+    def __init__(self, stream: Stream | None) -> None:
+        self._stream = stream
+
+    def __enter__(self) -> None:
+        self._previous = current_stream()
+        _thread.stream = self._stream or self._previous
+
+    def __exit__(self, *_error: object) -> None:
+        _thread.stream = self._previous
 
 
 def _synchronize(_device: object = None) -> None:
@@ -122,8 +146,9 @@ def _is_available() -> bool:
 
 def _get_properties(_device: object = None) -> SimpleNamespace:
     _initialize()
+    major, minor = (8, 9) if state.gpu.has_bf16 else (7, 5)
     return SimpleNamespace(
-        name="Simulated GPU", major=8, minor=9, multi_processor_count=128, total_memory=state.gpu.memory_bytes
+        name="Simulated GPU", major=major, minor=minor, multi_processor_count=128, total_memory=state.gpu.memory_bytes
     )
 
 
@@ -151,7 +176,6 @@ def replace_torch_cuda() -> None:
         "_exchange_device": _constant(0),
         "_maybe_exchange_device": _constant(0),
         "get_device_properties": _get_properties,
-        "is_bf16_supported": _constant(True),
         "mem_get_info": _get_memory_info,
         "memory_allocated": lambda _device=None: _allocated.value,
         "memory_reserved": lambda _device=None: _allocated.value,
@@ -161,11 +185,11 @@ def replace_torch_cuda() -> None:
         "empty_cache": _constant(None),
         "Stream": Stream,
         "Event": Event,
-        "stream": _use_stream,
+        "stream": _StreamContext,
         "current_stream": current_stream,
         "default_stream": _constant(DEFAULT_STREAM),
         "synchronize": _synchronize,
-        "is_current_stream_capturing": _constant(False),
+        "is_current_stream_capturing": lambda: current_capture() is not None,
         # Random numbers come from the CPU's generator.
         "manual_seed": _constant(None),
         "manual_seed_all": _constant(None),

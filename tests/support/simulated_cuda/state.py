@@ -26,12 +26,17 @@ class Gpu:
 
     Attributes:
         memory_gib: Its memory. There is no fragmentation.
-        has_values: If false, operations on large tensors only allocate their results, which read as zeros.
+        has_values: If false, operations on large tensors only allocate their results, which read as zeros. A
+            CUDA graph computes only in its first replay.
         other_rounding: Use all freedom that IEEE 754 and torch leave. Sums have another order, ties go to the highest
             index, and a division by a host scalar multiplies by its reciprocal. All other float operations that the
             standard does not define, among them each multiply-add, are wrong in the last bit.
         tensor_core_bits: The significant bits at which `mm` and `bmm` with `out_dtype` truncate their sums.
         fp32_gemm_bits: The significant bits to which an fp32 GEMM rounds its operands: 11 for TF32, and 8 for bf16.
+        has_fp64: If false, no kernel or copy takes or returns fp64, as on a Mac.
+        has_bf16: If false, it is a Turing card such as the T4. It emulates bf16, for which it has no fused attention.
+        capture_fails: The capture of a CUDA graph fails after its first kernel.
+        replay_is_wrong: The replay of a CUDA graph adds 1 to its last result.
     """
 
     memory_gib: float = 24.0
@@ -39,6 +44,10 @@ class Gpu:
     other_rounding: bool = False
     tensor_core_bits: int = 24
     fp32_gemm_bits: int = 24
+    has_fp64: bool = True
+    has_bf16: bool = True
+    capture_fails: bool = False
+    replay_is_wrong: bool = False
 
     @property
     def memory_bytes(self) -> int:
@@ -65,11 +74,14 @@ class Launch(NamedTuple):
     Attributes:
         name: An aten operator without its overload, such as `mm` or `add_`. Copies are `copy_` on the device, and
             else `to_device` or `to_host`, with the suffix `_async` if they are non-blocking and use pinned memory.
+            The replay of a CUDA graph is `graph`, and the graph's kernels follow it. A capture launches nothing.
+        in_graph: Whether a CUDA graph has launched it, so that it took no time on the host.
     """
 
     name: str
     inputs: tuple[Operand, ...]
     outputs: tuple[Operand, ...]
+    in_graph: bool = False
 
 
 gpu = Gpu()
