@@ -11,21 +11,17 @@ import math
 from dataclasses import replace
 from typing import Any, Final
 
-from lab.harness.machines import MACHINES, TEST_RULES
+from lab.harness.machines import MACHINES, market_of
 from lab.harness.step_count import StepCount, count_steps
 from lab.harness.tables import print_table
-from sentinel_market.network.hosting.options import ShareOptions
 from sentinel_market.node.estimates.workload import JobWorkload
-from sentinel_market.protocol.costs.rates import usual_hourly_price
-from sentinel_market.protocol.listing import MAX_AMOUNT, Listing, Machine
-from sentinel_market.protocol.signing import to_checksum_address
+from sentinel_market.protocol.listing import Machine
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms, total_cost
-from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, NetworkRules
+from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.train.config.options import NATIVE, PORTABLE
 from sentinel_market.train.config.spec import (
-    ComputeClass,
     DataSection,
     ModelSection,
     Quantization,
@@ -40,7 +36,6 @@ from sentinel_market.utils.amounts import TEST_CURRENCY
 NUM_TOKENS: Final = 10_000_000
 SEQ_LEN: Final = 2048
 _NO_DIGEST: Final = "0" * 64
-_NUM_WORKERS: Final = 4
 _FITTING_ROUNDS: Final = 50
 
 
@@ -80,32 +75,6 @@ ROWS: Final[tuple[tuple[str, Quantization], ...]] = (
     ("Llama-3.3-70B", "nf4"),
 )
 """The model, and the form of its base."""
-
-
-def market_of(machine: Machine, verifier: Machine | None = None, *, num_workers: int = _NUM_WORKERS) -> NetworkRules:
-    """Return a network with the default fees and usual prices. Without a `verifier`, it has the workers' GPU."""
-    native = ComputeClass(id=_NO_DIGEST, name=machine.device, kind="cuda")
-    portable = ComputeClass(id="1" * 64, name="portable", kind="portable")
-    worker = machine.model_copy(update={"classes": (native, portable)})
-    verifier = worker if verifier is None else verifier.model_copy(update={"classes": (portable,)})
-    listings = [
-        Listing(
-            role="worker" if number else "verifier",
-            account=to_checksum_address(bytes([1 + number]) * 20),
-            machine=listed,
-            hourly_price=usual_hourly_price(listed.gpu_bytes),
-            max_stake=MAX_AMOUNT - 1,
-        )
-        for number, listed in enumerate([verifier] + [worker] * num_workers)
-    ]
-    gas_price, storage_price = ShareOptions().parse_prices(TEST_CURRENCY)
-    return replace(
-        TEST_RULES,
-        gas_price=gas_price,
-        storage_price=storage_price,
-        admitted=(listings[0].account,),
-        online=tuple(listings),
-    )
 
 
 def make_job_request(

@@ -9,8 +9,8 @@ import argparse
 from dataclasses import replace
 from typing import Any, Final
 
-from lab.bench.price_table import NUM_TOKENS, make_job_request, market_of
-from lab.harness.machines import MACHINES
+from lab.bench.price_table import NUM_TOKENS, make_job_request
+from lab.harness.machines import MACHINES, market_of
 from lab.harness.tables import print_table
 from sentinel_market.protocol.listing import Machine
 from sentinel_market.submitter.quoting.planner import plan_job

@@ -16,8 +16,8 @@ from dataclasses import replace
 from statistics import fmean
 from typing import Any, Final
 
-from lab.bench.price_table import llama_config, make_job_request, market_of
-from lab.harness.machines import MACHINES
+from lab.bench.price_table import llama_config, make_job_request
+from lab.harness.machines import MACHINES, market_of
 from lab.harness.tables import print_table
 from sentinel_market.network.hosting.options import ShareOptions
 from sentinel_market.node.estimates.deterrence import relies_on_slash

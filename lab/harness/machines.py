@@ -5,12 +5,17 @@ A GPU is assumed to sustain half of its published peak. All have a home link of 
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final
 
 from sentinel_market.network.chain.deployer import MAX_JOB_SLOTS
 from sentinel_market.network.chain.deployment import Bounds
-from sentinel_market.protocol.listing import Machine
+from sentinel_market.network.hosting.options import ShareOptions
+from sentinel_market.protocol.costs.rates import usual_hourly_price
+from sentinel_market.protocol.listing import MAX_AMOUNT, Listing, Machine
+from sentinel_market.protocol.signing import to_checksum_address
 from sentinel_market.submitter.quoting.request import NetworkRules
+from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.utils.amounts import TEST_CURRENCY
 
 PORTABLE_SLOWDOWN_ON_GPU: Final = 2.2
@@ -59,3 +64,29 @@ TEST_RULES: Final = NetworkRules(
     ),
 )
 """The constants of a test chain's contracts, without any member."""
+
+
+def market_of(machine: Machine, verifier: Machine | None = None, *, num_workers: int = 4) -> NetworkRules:
+    """Return a network with the default fees and usual prices. Without a `verifier`, it has the workers' GPU."""
+    native = ComputeClass(id="0" * 64, name=machine.device, kind="cuda")
+    portable = ComputeClass(id="1" * 64, name="portable", kind="portable")
+    worker = machine.model_copy(update={"classes": (native, portable)})
+    verifier = worker if verifier is None else verifier.model_copy(update={"classes": (portable,)})
+    listings = [
+        Listing(
+            role="worker" if number else "verifier",
+            account=to_checksum_address(bytes([1 + number]) * 20),
+            machine=listed,
+            hourly_price=usual_hourly_price(listed.gpu_bytes),
+            max_stake=MAX_AMOUNT - 1,
+        )
+        for number, listed in enumerate([verifier] + [worker] * num_workers)
+    ]
+    gas_price, storage_price = ShareOptions().parse_prices(TEST_CURRENCY)
+    return replace(
+        TEST_RULES,
+        gas_price=gas_price,
+        storage_price=storage_price,
+        admitted=(listings[0].account,),
+        online=tuple(listings),
+    )

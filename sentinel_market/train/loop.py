@@ -427,8 +427,10 @@ def plan_or_resume(run: PreparedRun, runs_folder: Path) -> LocalPlan:
         return plan
     training = state.spec.training
     microbatch_size = run.request.options.microbatch_size or training.microbatch_size
-    # The user may have corrected a reward function since.
-    training = replace(training, microbatch_size=microbatch_size, sampling=run.request.sampling)
+    sampling = run.request.sampling  # The user may have corrected a reward function since.
+    if sampling and training.sampling:
+        sampling = replace(sampling, wave_size=run.request.options.wave_size or training.sampling.wave_size)
+    training = replace(training, microbatch_size=microbatch_size, sampling=sampling)
     steps = state.spec.start.steps + _count_steps(state.spec, len(state.metrics))
     warning = (
         f"This run was interrupted, and resumes after step {steps:,}. "

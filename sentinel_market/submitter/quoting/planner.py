@@ -213,7 +213,8 @@ def _draft_plans(
         paces = tuple(seconds(worker) / seconds(item.machine) for item in workers)
         return replace(workload, chain_seconds=first.chain_seconds, paces=paces)
 
-    for draft in draft_specs(first, request.options, write=write_spec, fit=fit):
+    machines = [item.machine for item in workers + verifiers]
+    for draft in draft_specs(first, request.options, machines, write=write_spec, fit=fit):
         add_rounds = swarm.add_rounds if first.is_swarm else solo.add_rounds
         spec = add_rounds(fit(draft), draft, request.options).checked()
         able = tuple(item for item in plausible if not listings.find_worker_misfit(spec, item, request.rules))

@@ -34,7 +34,7 @@ _NOT_IN_RESULT: Final = (
     # The digest of the tokenized data already covers these options.
     *("held_out", "map", "prompt", "completion", "chat_template"),
     # These options concern only the machine or the metrics.
-    *("microbatch_size", "compute_class", "device", "metrics", "metric_examples"),
+    *("microbatch_size", "wave_size", "compute_class", "device", "metrics", "metric_examples"),
 )
 
 T = TypeVar("T")
@@ -187,6 +187,9 @@ class TrainOptions(spec.Hyperparameters):
     max_tokens: spec.MaxTokens | None = option(
         None, "Maximum completion length. Default: 256, and for metrics based on the references.", group=GRPO
     )
+    wave_size: spec.BatchSize | None = option(
+        None, "Maximum number of completions sampled together. Default: fits the memory.", group=GRPO, inherit="given"
+    )
 
     metrics: _Rewards = option(
         (),
@@ -308,7 +311,7 @@ class TrainOptions(spec.Hyperparameters):
             raise ConfigError(
                 f"the objective {self.objective} needs a reward; add --reward FILE.py:FUNCTION, or e.g. --reward number"
             )
-        grpo_options = self.non_defaults().keys() & {"rewards", "group_size", "temperature"}
+        grpo_options = self.non_defaults().keys() & {"rewards", "group_size", "temperature", "wave_size"}
         if grpo_options and not objective.uses_sampling:
             flag = get_options(type(self))[min(grpo_options)].flag
             raise ConfigError(

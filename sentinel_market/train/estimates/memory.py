@@ -245,7 +245,7 @@ def generation_bytes(model: ModelSection, *, rows: int, length: int, precision: 
     sized = replace(model, seq_len=length)
     # Each token of a padded batch has a row of the attention mask.
     token = _token_bytes(sized, precision, portable=False) + _FLOAT_BYTES * length
-    batch = rows * (_sampled_row_bytes(sized) + length * token)
+    batch = rows * (_sampled_row_bytes(sized, precision) + length * token)
     runtime = PROGRAM_BYTES if on_cpu else GPU_RUNTIME_BYTES
     return runtime + base + trained + _decoding_bytes(model, device_type, portable=False) + batch
 
@@ -333,21 +333,21 @@ def _tile_bytes(spec: TrainSpec) -> int:
 
 
 def _sampling_bytes(spec: TrainSpec, precision: Precision) -> int:
-    """Return the peak of sampling a step's completions, which ends before its passes begin. The cache may be fp32."""
+    """Return the peak of sampling one wave. All waves end before the step's passes begin."""
     if spec.training.sampling is None:
         return 0
-    rows = spec.training.batch_size
+    rows = min(spec.training.sampling.wave_size, spec.training.batch_size)
     # A pass over the prompts has the tokens of a microbatch, or two tokens of each row.
     mask = _FLOAT_BYTES * _microbatch_tokens(spec) * spec.model.seq_len
     prefill = (_layer_bytes(spec, precision) + mask) * math.ceil(2 * rows / _microbatch_tokens(spec))
-    return rows * _sampled_row_bytes(spec.model) + prefill
+    return rows * _sampled_row_bytes(spec.model, precision) + prefill
 
 
-def _sampled_row_bytes(model: ModelSection) -> int:
+def _sampled_row_bytes(model: ModelSection, precision: Precision) -> int:
     """Return the size of the KV cache of one full sequence, and of the distribution of its next token."""
     sizes = cache_sizes(model)
-    numbers = sizes.cache + _LAYER_CACHE_COPIES * sizes.attention + _DISTRIBUTION_COPIES * model.vocab_size
-    return _FLOAT_BYTES * numbers
+    cache = (_FLOAT_BYTES if precision == "fp32" else 2) * (sizes.cache + _LAYER_CACHE_COPIES * sizes.attention)
+    return cache + _FLOAT_BYTES * _DISTRIBUTION_COPIES * model.vocab_size
 
 
 def _layer_bytes(spec: TrainSpec, precision: Precision) -> int:

@@ -72,6 +72,7 @@ class Workload:
         held_out_length: The same for a held-out sequence.
         hardware: The machine that trains a stage.
         sampling: The settings of an objective that samples. Every completion counts with its greatest length.
+        cache_size: The elements in the KV cache of one full sequence.
         microbatch_size: The number of sequences in one forward pass.
         local_steps: The steps in one update of a swarm's replica.
         inner_optimizer: The optimizer of the local steps. It has no effect while `local_steps` is 1.
@@ -88,6 +89,7 @@ class Workload:
     precision: Precision
     objective: ObjectiveName
     sampling: SamplingSection | None = None
+    cache_size: int = 0
     microbatch_size: int = 1
     local_steps: int = 1
     inner_optimizer: Optimizer = "adamw"
@@ -165,20 +167,25 @@ class Workload:
         return max(seconds, num_microbatches * self.launch_seconds(machine))
 
     def sampling_seconds(self, num_prompts: int, num_completions: int, machine: Hardware) -> float:
-        """Return how long it takes to read the prompts once, and then to sample their completions in one batch.
+        """Return how long it takes to prefill the prompts and to sample their completions, wave after wave.
 
-        A batch is padded to its longest prompt, so each prompt counts with the greatest length that the spec allows.
+        A wave is padded to its longest prompt, so each prompt counts with the greatest length that the spec allows.
         """
         assert self.sampling is not None
         flops = self.flops(machine)
         reading = _WEIGHT_READING_TOKENS_ON_GPU if machine.has_gpu else _WEIGHT_READING_TOKENS_ON_CPU
         token_flops = forward_flops(self.model, self.model.seq_len) / self.model.seq_len
-        one_pass = (num_completions + reading) * token_flops / flops + self.decoding_seconds(machine)
+        num_waves = math.ceil(num_completions / self.sampling.wave_size)
+        # Each row reads its own KV cache. An element takes as long to read as a weight, which stands for 2 FLOPs.
+        row_flops = token_flops + 2 * reading * self.cache_size
+        pass_flops = num_completions / num_waves * row_flops + reading * token_flops
+        one_pass = pass_flops / flops + self.decoding_seconds(machine)
         # A pass has only one token per sequence, so Python's overhead can dominate on a CPU too.
         one_pass = max(one_pass, self.launch_seconds(machine), self.model.num_layers * self._layer_launch_seconds)
-        prefill = num_prompts * forward_flops(self.model, self.model.seq_len - self.sampling.max_tokens) / flops
+        num_prefills = num_prompts + num_waves - 1  # A group that spans two waves is prefilled in both.
+        prefill = num_prefills * forward_flops(self.model, self.model.seq_len - self.sampling.max_tokens) / flops
         # Grading time matters only if a hostile job makes it exceed the sampling time.
-        return max(prefill + self.sampling.max_tokens * one_pass, self.grading_seconds(num_completions))
+        return max(prefill + num_waves * self.sampling.max_tokens * one_pass, self.grading_seconds(num_completions))
 
     def grading_seconds(self, num_completions: int) -> float:
         """Return how long the built-in rewards need for completions and reference answers of the greatest length."""

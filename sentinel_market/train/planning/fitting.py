@@ -1,22 +1,34 @@
-"""Fits a run to a machine's memory, by smaller microbatches and by layer streaming."""
+"""Fits a run to a machine's memory, by smaller microbatches and waves, and by layer streaming."""
 
 from __future__ import annotations
 
+import math
+from bisect import bisect
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from sentinel_market.train.config.hardware import Hardware
 from sentinel_market.train.config.options import TrainOptions, given_or
 from sentinel_market.train.config.spec import ComputeClass, Optimizer, ParallelismSection, TrainSpec
-from sentinel_market.train.estimates.memory import MemoryPlan, needs_activation_checkpointing, streamed_bytes_per_step
+from sentinel_market.train.estimates.memory import (
+    MemoryPlan,
+    list_pipeline_plans,
+    needs_activation_checkpointing,
+    pipeline_state,
+    streamed_bytes_per_step,
+)
 from sentinel_market.train.estimates.workload import Streaming, Workload, stored_base_bytes
+from sentinel_market.train.models.architecture import cache_sizes
 from sentinel_market.train.planning.hyperparameters import choose_microbatch_size
 from sentinel_market.train.planning.plan import TrainRequest
 from sentinel_market.utils.errors import Obstacle
 from sentinel_market.utils.text import format_gigabytes
 
 W = TypeVar("W", bound=Workload)
+
+_USABLE_MEMORY_SHARE: Final = 0.9
+"""Waves fill this share of the free memory, so that a run can resume, or move to a similar card, with a little less."""
 
 
 def draft_workload(request: TrainRequest, compute_class: ComputeClass, hardware: Hardware) -> Workload:
@@ -38,11 +50,17 @@ def draft_workload(request: TrainRequest, compute_class: ComputeClass, hardware:
 
 
 def draft_specs(
-    workload: W, options: TrainOptions, *, write: Callable[[W], TrainSpec], fit: Callable[[TrainSpec], W]
+    workload: W,
+    options: TrainOptions,
+    machines: Sequence[Hardware],
+    *,
+    write: Callable[[W], TrainSpec],
+    fit: Callable[[TrainSpec], W],
 ) -> Iterator[TrainSpec]:
-    """Yield specs with ever smaller microbatches. A size that the options give is kept.
+    """Yield specs with ever smaller microbatches, each with the largest waves that fit. Given sizes are kept.
 
     Args:
+        machines: Each of them must hold a wave.
         write: Chooses the hyperparameters for a workload.
         fit: Returns the workload of a spec on the same machines.
     """
@@ -50,12 +68,41 @@ def draft_specs(
     while size:
         # Only a first draft tells whether layers are recomputed or streamed, which changes the time of a step.
         draft = write(replace(workload, microbatch_size=size))
+        if draft.training.sampling:
+            draft = with_wave_size(draft, options.wave_size or choose_wave_size(draft, machines))
         spec = write(replace(fit(draft), microbatch_size=size, inner_optimizer=workload.inner_optimizer))
         size = 0 if options.microbatch_size else spec.training.microbatch_size // 2
         # On a CPU, a smaller microbatch is faster than activation checkpointing. So skip a spec that needs
         # checkpointing, unless it is the last one (`size` is 0).
         if not size or workload.hardware.has_gpu or not needs_activation_checkpointing(spec, stage=0):
             yield spec
+
+
+def choose_wave_size(spec: TrainSpec, machines: Sequence[Hardware]) -> int:
+    """Return the size that splits a step into the fewest waves that fit all machines, as evenly as possible."""
+    batch_size = spec.training.batch_size
+    num_waves = math.ceil(batch_size / min(_max_wave_size(spec, machine) for machine in machines))
+    return math.ceil(batch_size / num_waves)
+
+
+def _max_wave_size(spec: TrainSpec, machine: Hardware) -> int:
+    """Return the most completions of a step that a machine can sample together, and at least 1."""
+
+    def needed_bytes(wave_size: int) -> int:
+        # These are the plans of a verifier, which needs a little more than a worker. The last one is the smallest.
+        plan = list_pipeline_plans(with_wave_size(spec, wave_size), pipeline_state(spec), on_gpu=machine.has_gpu)[-1]
+        return plan.device_bytes or plan.host_bytes
+
+    # Sampling reuses the memory of the training passes. Waves that are smaller than that would save nothing.
+    limit = max(needed_bytes(1), _USABLE_MEMORY_SHARE * (machine.gpu_bytes or machine.host_bytes))
+    return bisect(range(1, spec.training.batch_size + 1), limit, key=needed_bytes)
+
+
+def with_wave_size(spec: TrainSpec, wave_size: int) -> TrainSpec:
+    """Return a spec that samples, with waves of this size."""
+    training = spec.training
+    assert training.sampling
+    return replace(spec, training=replace(training, sampling=replace(training.sampling, wave_size=wave_size)))
 
 
 def fit_workload(spec: TrainSpec, hardware: Hardware, streaming: Streaming | None) -> Workload:
@@ -69,6 +116,7 @@ def fit_workload(spec: TrainSpec, hardware: Hardware, streaming: Streaming | Non
         precision=spec.training.precision,
         objective=spec.training.objective,
         sampling=spec.training.sampling,
+        cache_size=cache_sizes(spec.model).cache,
         microbatch_size=spec.training.microbatch_size,
         local_steps=spec.training.local_steps,
         inner_optimizer=spec.training.optimizer,
@@ -83,6 +131,8 @@ def find_memory_shortage(spec: TrainSpec, need: MemoryPlan, hardware: Hardware) 
     smaller = "--lora-rank" if spec.model.is_lora else "--batch-size"
     if spec.training.microbatch_size > 1:
         smaller = "--microbatch-size"
+    if spec.training.sampling:
+        smaller += " or --wave-size"
     lora = "--method lora, " if spec.model.method == "full" and spec.model.is_pretrained else ""
     way_out = f"use {lora}a smaller --seq-len or {smaller}, or a smaller model"
     if need.device_bytes > hardware.gpu_bytes:

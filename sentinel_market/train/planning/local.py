@@ -161,7 +161,7 @@ def _choose_spec(
             training or plan_training(fitted, request.shape, options), fitted.parallelism, compute_class
         )
 
-    drafts = draft_specs(workload, options, write=write, fit=partial(_fit, hardware=hardware))
+    drafts = draft_specs(workload, options, [hardware], write=write, fit=partial(_fit, hardware=hardware))
     # Drafts are made on demand, because each one measures the data's lengths, and the first usually fits.
     resident_specs, streamed_specs = tee(drafts if training is None else [write(workload)])
     for may_stream, specs in ((False, resident_specs), (True, streamed_specs)):

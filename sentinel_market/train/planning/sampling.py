@@ -30,7 +30,7 @@ def plan_sampling(
 ) -> SamplingSection | None:
     """Return how a run samples, or None if its objective does not.
 
-    Sampling uses the same stop tokens as generation with the trained model.
+    Sampling uses the same stop tokens as generation with the trained model. `fitting` chooses the wave size later.
 
     Args:
         folder: The folder of the model's tokenizer.

@@ -90,7 +90,10 @@ def _describe_training(spec: TrainSpec, shape: DataShape) -> list[str]:
         sentences.append(f"The objective is {training.describe_objective()}.")
     if sampling:
         sentences.append(f"Rewards: {'; '.join(map(str, sampling.rewards))}.")
-        sentences.append(f"Estimates assume that every completion reaches --max-tokens ({sampling.max_tokens}).")
+        sentences.append(
+            f"It samples in waves of up to {sampling.wave_size}. "
+            f"Estimates assume that every completion reaches --max-tokens ({sampling.max_tokens})."
+        )
     if OBJECTIVES[training.objective].uses_pairs:
         sentences.append("Each example is one pair.")
     if spec.start.steps:
