@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from typing import ClassVar
 
 import torch
 from torch import Tensor
@@ -20,7 +21,8 @@ class GraphedStep:
     """A function that is captured in its first call, checked in its second call, and only replayed after that.
 
     The graph keeps the memory of the function's temporary tensors until this object is dropped. The second call
-    needs that memory twice.
+    needs that memory twice. An autocast block around the first call must last until the last call, because the graph
+    reads the copies of the weights that autocast has cached.
 
     Args:
         step: Reads tensors that the caller overwrites in place between calls, and returns an integer tensor. To be
@@ -29,7 +31,8 @@ class GraphedStep:
         enabled: Whether `step` can be captured. If not, or if the device is not CUDA, each call runs it once.
     """
 
-    _has_failed = False  # This is shared by the whole process.
+    is_allowed: ClassVar[bool] = True
+    """Whether this process uses graphs. The first failure turns them off."""
 
     def __init__(self, step: Callable[[], Tensor], device: torch.device, *, enabled: bool) -> None:
         self._step = step
@@ -40,11 +43,11 @@ class GraphedStep:
 
     def __call__(self) -> Tensor:
         """Return the result of `step`, which is valid until the next call."""
-        if self._enabled and not GraphedStep._has_failed:
+        if self._enabled and GraphedStep.is_allowed:
             try:
                 return self._capture() if self._graph is None else self._replay(self._graph)
             except RuntimeError as error:
-                GraphedStep._has_failed = True
+                GraphedStep.is_allowed = False
                 self._graph = None
                 log.warning("A CUDA graph failed (%s), so sampling runs more slowly.", str(error).partition("\n")[0])
         return self._step()
@@ -54,7 +57,6 @@ class GraphedStep:
         result = self._step()
         self._graph = torch.cuda.CUDAGraph()
         stream = torch.cuda.Stream(self._device)  # type: ignore[no-untyped-call]
-        torch.clear_autocast_cache()  # The graph must not read copies of weights that autocast will free.
         try:
             # The outer context restores the stream, which `torch.cuda.graph` does not do after a failure.
             # With `thread_local`, other threads may use the device in the meantime.
@@ -64,8 +66,7 @@ class GraphedStep:
             ):
                 self._output = self._step()
         finally:
-            # These caches now point into the graph's memory, which no other code may use or keep.
-            torch.clear_autocast_cache()
+            # cuBLAS has put a workspace into the graph's memory, which no later kernel or graph may share.
             torch._C._cuda_clearCublasWorkspaces()
         return result
 

@@ -108,17 +108,6 @@ def test_the_check_finds_a_number_that_was_captured_as_a_constant() -> None:
 
 
 @on_gpu()
-def test_a_graph_outlives_the_weights_that_autocast_has_cached() -> None:
-    weight = torch.full((1, 1), 3.0, device="cuda", requires_grad=True)
-    step = GraphedStep(lambda: (weight @ weight).long(), weight.device, enabled=True)
-    with torch.autocast("cuda", torch.bfloat16):
-        step()
-        assert (weight @ weight).item() == 9
-        step()
-    assert step().item() == 9
-
-
-@on_gpu()
 def test_another_thread_may_use_the_device_during_a_capture() -> None:
     x = torch.tensor(1, device="cuda")
     with ThreadPoolExecutor() as pool, patch.object(graphs.log, "warning") as warning:
