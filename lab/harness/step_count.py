@@ -106,11 +106,12 @@ def _count_layers(spec: JobSpec, group: int, num_layers: int) -> dict[str, float
             stage.run_microbatches([Microbatch(tokens, tokens)] * max(1, group), training_config(spec), tokens.numel())
     seconds = {"gpu": 0.0, "loader": 0.0}
     for launch in launches:
-        seconds["loader" if launch.name.endswith("_async") else "gpu"] += _time_kernel(launch)
+        seconds["loader" if launch.name.endswith("_async") else "gpu"] += time_kernel(launch)
     return seconds | {"launches": len(launches)}
 
 
-def _time_kernel(launch: Launch) -> float:
+def time_kernel(launch: Launch) -> float:
+    """Return the seconds of a kernel or a copy on an RTX 4090."""
     name, inputs, outputs, _ = launch
     read, written = (sum(operand.nbytes for operand in operands) for operands in (inputs, outputs))
     if name.startswith(("to_device", "to_host")):

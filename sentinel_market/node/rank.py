@@ -170,7 +170,7 @@ def build_stage(
 
 def _count_kept_passes(spec: JobSpec, stage: int) -> int:
     """Return how many forward passes can keep their activations for backward, in an eighth of the spare memory."""
-    _, host_bytes, device_bytes = list_rank_plans(spec, _device, role="worker")[0]
+    _, host_bytes, device_bytes, *_ = list_rank_plans(spec, _device, role="worker")[0]
     free_on_gpu = free_device_memory(_device)
     if free_on_gpu is None or memory.needs_activation_checkpointing(spec, stage):
         spare = free_memory() - host_bytes

@@ -29,10 +29,11 @@ from sentinel_market.train.engine.metrics import step_metrics
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.payloads import encode_merged
 from sentinel_market.train.engine.placement import make_stage, require_free_memory
-from sentinel_market.train.engine.self_test import enter_implementation, require_implementation
+from sentinel_market.train.engine.self_test import check_optimizer, enter_implementation, require_implementation
 from sentinel_market.train.engine.step import evaluate, train_pipeline_step
 from sentinel_market.train.engine.swarm import train_round
 from sentinel_market.train.engine.tensors import NonFiniteError
+from sentinel_market.train.estimates.memory import MemoryPlan, with_device_optimizer
 from sentinel_market.train.evaluation.groups import SampledGroup, choose_group, is_sample_due
 from sentinel_market.train.evaluation.progress import PaceEstimator, TrainProgress, add_metrics
 from sentinel_market.train.models.base_model import require_base_model
@@ -160,8 +161,10 @@ class LocalRun:
             self._grade = partial(grade_completions, graders=plan.graders)
             self._corpus = read_corpus(spec, plan.data)
             require_base_model(spec.model)
-            self._stages = _build_stages(spec, plan)
+            self._stages, memory = _build_stages(spec, plan)
             self._trained, self.held_out = self._restore(plan.start_blobs)
+            self._optimizer_device = plan.device if memory.device_optimizer else "cpu"
+            self._run_with_fallback(self._place_optimizer)
             self._cleanup = cleanup.pop_all()
         self._save_at = time.monotonic() + _SAVE_SECONDS
         self._sample: SampledGroup | None = None
@@ -202,11 +205,11 @@ class LocalRun:
 
     def _train_steps(self) -> Iterator[TrainProgress]:
         if self._is_evaluation_due():
-            self._evaluate(self._trained.to_blobs())
+            self._run_with_fallback(self._evaluate, self._trained.to_blobs())
         yield self._pace.add_time_left(self._read_progress())
         while not self.is_finished:
             try:
-                self._train_step()
+                self._run_with_fallback(self._train_step)
             except NonFiniteError:
                 self._has_diverged = True
                 raise DivergedError(
@@ -288,6 +291,33 @@ class LocalRun:
         checkpoints = [Checkpoint.from_bytes(blobs[stage.stage], size=stage.size) for stage in self._stages]
         return _Trained(checkpoints, metrics, CheckpointManifest.from_bytes(blobs[-1]).updates)
 
+    def _place_optimizer(self) -> None:
+        """Move every vector that a step reads to the optimizer's device. A GPU must pass the self-test first."""
+        device = self._optimizer_device
+        if not is_cpu(device):
+            with class_settings(self.spec.compute_class.threads):
+                check_optimizer(device)
+        self._trained = replace(self._trained, checkpoints=[state.to(device) for state in self._trained.checkpoints])
+        for stage in self._stages:
+            stage.decay_mask = stage.decay_mask.to(device)
+        if self._corpus.reference_adapter is not None:
+            self._corpus = replace(self._corpus, reference_adapter=self._corpus.reference_adapter.to(device))
+
+    def _run_with_fallback(self, action: Callable[..., None], *args: object) -> None:
+        """Call an action. If it fails with the optimizer on a GPU, move the optimizer to the host, and call it again.
+
+        Nothing is lost, because a step never overwrites the checkpoint from which it starts.
+        """
+        if not is_cpu(self._optimizer_device):
+            try:
+                action(*args)
+                return
+            except RuntimeError as error:  # That includes running out of memory.
+                log.warning("The optimizer moves to the CPU, which is slower. The GPU has raised %.200s", repr(error))
+            self._optimizer_device = "cpu"
+            self._place_optimizer()
+        action(*args)
+
     def _train_step(self) -> None:
         """Train one step, or one round of a swarm."""
         spec, config, trained = self.spec, self._config, self._trained
@@ -341,7 +371,7 @@ class LocalRun:
     def _save(self, *, is_evaluated: bool) -> None:
         blobs = self._trained.to_blobs()
         if is_evaluated:
-            self._evaluate(blobs)
+            self._run_with_fallback(self._evaluate, blobs)
         start = time.monotonic()
         try:
             self._saved.save(self._make_state(blobs), blobs)
@@ -369,15 +399,15 @@ class LocalRun:
         return best.steps
 
 
-def _build_stages(spec: TrainSpec, plan: LocalPlan) -> list[StageModel]:
-    """Build all stages on the device. They stream their layers if the free or the planned memory requires it."""
+def _build_stages(spec: TrainSpec, plan: LocalPlan) -> tuple[list[StageModel], MemoryPlan]:
+    """Build all stages on the device, with the fastest memory plan that fits the free and the planned memory."""
     device = plan.device
     with class_settings(spec.compute_class.threads):
         if spec.compute_class.is_portable:
             enter_implementation(device, require_implementation(device))
-        plans = list_local_plans(spec, on_gpu=not is_cpu(device))
-        group = require_free_memory(plans, device, max_device_bytes=plan.memory.device_bytes).group
-        return [make_stage(spec, stage, device, group=group) for stage in range(spec.parallelism.stages)]
+        plans = with_device_optimizer(spec, list_local_plans(spec, on_gpu=not is_cpu(device)), device)
+        memory = require_free_memory(plans, device, max_device_bytes=plan.memory.device_bytes)
+        return [make_stage(spec, stage, device, group=memory.group) for stage in range(spec.parallelism.stages)], memory
 
 
 def _make_record(state: RunState, steps: int, checkpoint: str, *, source: RunSources) -> RunRecord:

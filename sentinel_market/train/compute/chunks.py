@@ -7,6 +7,11 @@ from typing import Final
 MAX_LOGITS: Final = 1 << 25
 """The most logits that are in memory at once. A long sequence's logits would be larger than a small model."""
 
+HOST_VECTOR_CHUNK: Final = 1 << 18
+"""The elements of a flat vector that one CPU core handles at a time. They stay in the cache."""
+DEVICE_VECTOR_CHUNK: Final = 1 << 23
+"""The same for a GPU, where it changes no bit. A kernel of this size takes longer than Python needs to launch it."""
+
 # For a larger chunk, glibc would map fresh pages at each allocation, which is slow.
 _CPU_DECODED_ELEMENTS: Final = 1 << 22
 # Python launches several kernels for each chunk. This size holds any matrix in a layer of an 8B model.

@@ -7,6 +7,8 @@ Start at `step.train_pipeline_step`, which makes two calls for each stage:
    `completions`). The call is deterministic, so that another machine can replay it bit for bit.
 2. `checkpoint.apply_gradient` runs the bit-exact AdamW of `optimizer` on it.
 
+Clipping, quantization and AdamW run where the checkpoint is: on all CPU cores, or on the GPU of a local run (`arrays`).
+
 In a swarm, `swarm.train_round` makes the first call for each replica, and `merge` applies the mean of their updates.
 A replica's local steps use AdamW or Muon, from `inner_optimizer`.
 After local steps, `loss_check` leaves out the updates that raise the loss.

@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from sentinel_market.train.compute.products import split
+from sentinel_market.train.engine.arrays import map_chunks
 from sentinel_market.train.engine.codecs.gradients import QuantizedGradient
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.optimizer import adamw_step_
@@ -30,8 +30,6 @@ from sentinel_market.utils.errors import MalformedError
 _VECTORS = ("first_moment", "second_moment", "weights")
 _STEP_BYTES = 8
 _MAX_STEP = 2**40
-# This many elements are processed at a time. They stay in the cache, and no temporary is as large as a stage.
-CHUNK_SIZE = 1 << 16
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,6 +61,10 @@ class Checkpoint:
         """Return a copy that shares no memory with this state."""
         return replace(self, **{name: getattr(self, name).clone() for name in _VECTORS})
 
+    def to(self, device: str) -> Checkpoint:
+        """Return this state on a device. Its optimizer steps then run there."""
+        return replace(self, **{name: getattr(self, name).to(device) for name in _VECTORS})
+
     def digest(self) -> str:
         """Return the digest of `to_bytes`, without building the file."""
         return digest_blob(*self.to_parts())
@@ -72,8 +74,8 @@ class Checkpoint:
         return b"".join(self.to_parts())
 
     def to_parts(self) -> list[bytes | memoryview]:
-        """Return the consecutive parts of that file. They share their memory with the state."""
-        vectors = [getattr(self, name).numpy().data.cast("B") for name in _VECTORS]
+        """Return the consecutive parts of that file. They share their memory with a state on the host."""
+        vectors = [getattr(self, name).cpu().numpy().data.cast("B") for name in _VECTORS]
         return [_make_header(len(self.weights)), np.int64(self.step).tobytes(), *vectors]
 
     @classmethod
@@ -126,7 +128,7 @@ def apply_gradient(
     position: int,
     in_place: bool = False,
 ) -> Checkpoint:
-    """Return the state after one AdamW step.
+    """Return the state after one AdamW step. The state, the gradient and `model.decay_mask` are on one device.
 
     Args:
         position: The step's place in the learning rate schedule.
@@ -137,7 +139,9 @@ def apply_gradient(
     """
     lr = config.learning_rate_at(position)
     state = checkpoint if in_place else checkpoint.clone()
-    for chunk in split(model.size, CHUNK_SIZE):
+    decay_mask = model.decay_mask  # Otherwise each thread would build it in the first step.
+
+    def step_chunk(chunk: slice) -> None:
         adamw_step_(
             state.weights[chunk],
             gradient.dequantize(chunk),
@@ -146,8 +150,10 @@ def apply_gradient(
             step=checkpoint.step,
             lr=lr,
             config=config,
-            decay_mask=model.decay_mask[chunk].float(),
+            decay_mask=decay_mask[chunk],
         )
+
+    map_chunks(step_chunk, model.size, on_host=state.weights.is_cpu)
     if not (is_finite(state.weights) and is_finite(state.second_moment)):
         raise NonFiniteError("the optimizer step gives NaN or Inf")
     return replace(state, step=state.step + 1)

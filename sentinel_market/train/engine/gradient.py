@@ -5,8 +5,10 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
+import torch
 from torch import Tensor
 
+from sentinel_market.train.engine.arrays import map_chunks
 from sentinel_market.train.engine.batches import Microbatch
 from sentinel_market.train.engine.codecs.gradients import squared_block_norms
 from sentinel_market.train.engine.tensors import NonFiniteError
@@ -36,7 +38,16 @@ def present_tensors(item: Microbatch | MicrobatchOutput) -> dict[str, Tensor]:
 
 def gradient_norm(gradient: Tensor) -> float:
     """Return the L2 norm of a gradient (fp32, shape [N]). It has the same bits on every machine."""
-    return math.sqrt(math.fsum(squared_block_norms(gradient).tolist()))
+    chunks = map_chunks(lambda part: squared_block_norms(gradient[part]), len(gradient), on_host=gradient.is_cpu)
+    return math.sqrt(_sum_exactly(torch.cat([torch.as_tensor(chunk) for chunk in chunks])))
+
+
+def _sum_exactly(terms: Tensor) -> float:
+    """Return `math.fsum` of up to 2^29 non-negative fp32 numbers, without turning them into a list on the host."""
+    # The 12 bits after the sign choose a bin. They include the exponent, so a bin's fp64 sum is exact in any order.
+    bins = (terms.view(torch.int32) >> 19) & 0xFFF
+    sums = terms.new_zeros(1 << 12, dtype=torch.float64).index_add_(0, bins.long(), terms.double())
+    return math.fsum(sums.tolist())
 
 
 def clip_gradient(gradient: Tensor, bound: float) -> tuple[Tensor, float]:

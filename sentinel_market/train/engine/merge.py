@@ -17,10 +17,12 @@ from typing import Final
 import torch
 from torch import Tensor
 
+from sentinel_market.train.compute.chunks import HOST_VECTOR_CHUNK
 from sentinel_market.train.compute.products import split
+from sentinel_market.train.engine.arrays import map_chunks
 from sentinel_market.train.engine.batches import Batch
-from sentinel_market.train.engine.checkpoint import CHUNK_SIZE, Checkpoint, apply_gradient
-from sentinel_market.train.engine.codecs.gradients import QuantizedGradient, map_chunks, quantize_gradient
+from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
+from sentinel_market.train.engine.codecs.gradients import QuantizedGradient, quantize_gradient
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.stage import StageLayout
 from sentinel_market.train.engine.tensors import NonFiniteError, is_finite
@@ -126,7 +128,7 @@ def apply_merged(
     weights, velocity = checkpoint.weights, checkpoint.first_moment
     if not in_place:
         weights, velocity = weights.clone(), velocity.clone()
-    for chunk in split(len(weights), CHUNK_SIZE):
+    for chunk in split(len(weights), HOST_VECTOR_CHUNK):
         change = merged.dequantize(chunk)
         velocity[chunk].mul_(OUTER_MOMENTUM).add_(change)
         weights[chunk] -= change

@@ -84,6 +84,7 @@ class StageModel(nn.Module, Stage):
         self._reference: list[Tensor] | None = None
         self._inner_optimizer: InnerOptimizer | None = None
         self._paused_optimizer: InnerOptimizer | None = None
+        self._gradient_device = torch.device("cpu")
         self.is_reference = False
         self._own_layers = stage_layers(section, stage, num_stages)
         self.transformer = self._build_transformer(precision)
@@ -174,6 +175,7 @@ class StageModel(nn.Module, Stage):
     def load_weights(self, weights: Tensor) -> None:
         if self._paused_optimizer is not None:
             self._paused_optimizer.offload()
+        self._gradient_device = weights.device
         self._pending.clear()
         self._reference = self._inner_optimizer = None
         for spec, parameter in zip(self.specs, self.trained_parameters, strict=True):
@@ -302,8 +304,13 @@ class StageModel(nn.Module, Stage):
             return MicrobatchOutput(losses=result.detach().cpu(), input_gradient=input_gradient)
         return MicrobatchOutput(activation=result.detach().cpu(), input_gradient=input_gradient)
 
+    def compute_gradient(self, config: TrainingConfig) -> Tensor:
+        gradient = super().compute_gradient(config)
+        self.zero_grad()  # This makes room for the optimizer's step.
+        return gradient
+
     def accumulated_gradient(self) -> Tensor:
-        return self._flatten_gradients().cpu()
+        return self._flatten_gradients().to(self._gradient_device)
 
     def _flatten_gradients(self) -> Tensor:
         """Return the parameters' gradients as one vector [N] on the device. Adding them to +0 turns -0 into +0."""

@@ -1,4 +1,4 @@
-"""An AdamW that gives the same bits on every IEEE machine and with any number of threads.
+"""An AdamW that gives the same bits on every IEEE CPU or GPU, and with any number of threads.
 
 A replay on another machine must reach the same weights, so the order of operations is fixed. Each operation on
 the fp32 buffers is rounded once: there is no fused multiply-add and no fused kernel.
@@ -13,14 +13,14 @@ With t = checkpoint.step + 1 and lr = learning_rate_at(position), a step is:
 
 Powers are taken by repeated squaring, and the learning rate is rounded to 12 decimals, so that libm cannot differ.
 
-A swarm's local steps use `inner_optimizer` instead, which runs on the device.
+A swarm's local steps use `inner_optimizer` instead, whose bits depend on the compute class.
 """
 
 from __future__ import annotations
 
-import numpy as np
 from torch import Tensor
 
+from sentinel_market.train.engine.arrays import as_array, divide, sqrt
 from sentinel_market.train.engine.config import TrainingConfig
 
 
@@ -46,39 +46,21 @@ def adamw_step_(
     config: TrainingConfig,
     decay_mask: Tensor,
 ) -> None:
-    """Update `weights` and the moments `m` and `v` in place. All tensors are fp32, shape [N].
+    """Update `weights` and the moments `m` and `v` in place. All tensors are fp32, shape [N], on one device.
 
     Args:
         step: The number of earlier steps, for the bias correction.
         lr: The learning rate of this step.
-        decay_mask: 1 where weight decay applies, and 0 elsewhere.
+        decay_mask: 1 where weight decay applies, and 0 elsewhere. It may be bool.
     """
     correction1 = 1.0 - integer_power(config.beta1, step + 1)
     correction2 = 1.0 - integer_power(config.beta2, step + 1)
-    # numpy takes half the time of torch here. And on some processors the last bit of torch's square root is wrong.
-    values, gradient, first, second, mask = (tensor.detach().numpy() for tensor in (weights, grad, m, v, decay_mask))
-    fp32 = np.float32
-    with np.errstate(all="ignore"):
-        # The numbers refer to the formulas in the module's docstring. `term` is the only temporary array.
-        # 1. Update the first moment, m.
-        term = gradient * fp32(1.0 - config.beta1)
-        first *= fp32(config.beta1)
-        first += term
-        # 2. Update the second moment, v.
-        np.multiply(gradient, gradient, out=term)
-        term *= fp32(1.0 - config.beta2)
-        second *= fp32(config.beta2)
-        second += term
-        # 3. Decay the weights.
-        if config.weight_decay:
-            np.multiply(values, mask, out=term)
-            term *= fp32(lr * config.weight_decay)
-            values -= term
-        # 4. Compute the denominator, d.
-        np.divide(second, fp32(correction2), out=term)
-        np.sqrt(term, out=term)
-        term += fp32(config.eps)
-        # 5. Update the weights.
-        np.divide(first, term, out=term)
-        term *= fp32(lr / correction1)
-        values -= term
+    values, gradient, first, second, mask = map(as_array, (weights, grad, m, v, decay_mask))
+    first *= config.beta1
+    first += gradient * (1.0 - config.beta1)
+    second *= config.beta2
+    second += (gradient * gradient) * (1.0 - config.beta2)
+    if config.weight_decay:
+        values -= (values * mask) * (lr * config.weight_decay)
+    denominator = sqrt(divide(second, correction2)) + config.eps
+    values -= (first / denominator) * (lr / correction1)

@@ -1,7 +1,8 @@
 """The interface through which a step uses a pipeline stage, wherever that stage computes.
 
 `model.StageModel` implements it in this process, and a proxy may forward it to a child process.
-All tensors that cross it are on the CPU.
+All tensors that cross it are on the CPU. The exception is a `StageModel` that gets its weights on a GPU: it returns
+the gradient there too, so that the optimizer can run on the GPU.
 """
 
 from __future__ import annotations
@@ -103,7 +104,7 @@ class Stage(StageLayout, ABC):
         return Completions(tokens, probabilities, grade(prompts, tokens, config.sampling))
 
     def compute_gradient(self, config: TrainingConfig) -> Tensor:
-        """Return the accumulated gradient, clipped: fp32, shape [N]. Raises NonFiniteError."""
+        """Return the accumulated gradient, clipped: fp32, shape [N]. Call it once a step. Raises NonFiniteError."""
         gradient, self.grad_norm = clip_gradient(self.accumulated_gradient(), config.clipping_bound(self.num_stages))
         return gradient
 

@@ -1,8 +1,9 @@
 """Test vectors: computations whose digests must be the same on every machine.
 
-`compute/vectors.json` holds the known digests in three groups. `operations` are single operators in the portable
-arithmetic, `steps` are whole training steps in it, and `host` is what every compute class computes on the CPU. All
-inputs come from a BLAKE3 stream, because the random numbers of torch depend on the processor.
+`compute/vectors.json` holds the known digests in four groups. `operations` are single operators in the portable
+arithmetic, `steps` are whole training steps in it, and `host` is what every compute class computes on the CPU.
+`device` repeats the host's clipping, quantization and AdamW on the device, and has the same digests.
+All inputs come from a BLAKE3 stream, because the random numbers of torch depend on the processor.
 """
 
 from __future__ import annotations
@@ -232,14 +233,14 @@ def _gradient(name: str = "gradient") -> Tensor:
     return (normals(name, len(scales), BLOCK_SIZE) * scales.unsqueeze(1)).flatten()
 
 
-def _clipping() -> Iterator[Tensor]:
-    gradient = _gradient()
+def _clipping(device: str = "cpu") -> Iterator[Tensor]:
+    gradient = _gradient().to(device)
     yield torch.tensor(gradient_norm(gradient), dtype=torch.float64)
     yield clip_gradient(gradient, 0.7)[0]
 
 
-def _quantization(bits: int) -> Iterator[Tensor]:
-    quantized = quantize_gradient(_gradient(), bits)
+def _quantization(bits: int, device: str = "cpu") -> Iterator[Tensor]:
+    quantized = quantize_gradient(_gradient().to(device), bits)
     yield from quantized.to_tensors().values()
     yield quantized.dequantize()
 
@@ -256,9 +257,10 @@ def _boundaries(bits: Literal[4, 8]) -> Iterator[Tensor]:
             yield from (codes, codec.decode(codes, shape))
 
 
-def _optimizer() -> list[Tensor]:
-    gradient = _gradient()
-    weights, m, v = normals("weights", len(gradient)), torch.zeros_like(gradient), torch.zeros_like(gradient)
+def _optimizer(device: str = "cpu") -> list[Tensor]:
+    gradient = _gradient().to(device)
+    weights = normals("weights", len(gradient)).to(device)
+    m, v = torch.zeros_like(gradient), torch.zeros_like(gradient)
     mask = torch.ones_like(gradient)
     for step in range(_CONFIG.steps):
         lr = _CONFIG.learning_rate_at(step)
@@ -294,12 +296,15 @@ def _rotary_tables() -> Iterator[Tensor]:
         yield torch.tensor(rotary.attention_scaling, dtype=torch.float64)
 
 
-_HOST: Final[Mapping[str, Callable[[], Iterable[Tensor]]]] = {
+_OPTIMIZER: Final[Mapping[str, Callable[..., Iterable[Tensor]]]] = {
     "clipping": _clipping,
     **{f"quantization to {bits} bits": partial(_quantization, bits) for bits in (8, 4, 2)},
+    "optimizer": _optimizer,
+}
+_HOST: Final[Mapping[str, Callable[[], Iterable[Tensor]]]] = {
+    **_OPTIMIZER,
     "transport in bf16": lambda: [_gradient().bfloat16().float()],
     **{f"boundaries in {bits} bits": partial(_boundaries, bits) for bits in (8, 4)},
-    "optimizer": _optimizer,
     "merge": _merge,
     "initial weights": lambda: [make_initial_weights(_small_llama(), 0, 1, seed=1)],
     "rotary tables": _rotary_tables,
@@ -332,6 +337,7 @@ def compute_digests(prefixes: Sequence[str] = (), device: str = "cpu") -> Iterat
     steps = load_vectors()["steps"]
     computations: dict[str, Callable[[], Iterable[Tensor]]] = {
         **{f"host/{name}": function for name, function in _HOST.items()},
+        **{f"device/{name}": partial(function, device) for name, function in _OPTIMIZER.items()},
         **{f"operations/{name}": partial(_operation_results, name, device) for name in OPERATIONS},
         **{f"steps/{name}": partial(_step_results, settings, device) for name, settings in steps.items()},
     }
@@ -341,4 +347,4 @@ def compute_digests(prefixes: Sequence[str] = (), device: str = "cpu") -> Iterat
 
 
 def _digest(tensors: Iterable[Tensor]) -> str:
-    return digest_tensors({str(index): tensor for index, tensor in enumerate(tensors)})
+    return digest_tensors({str(index): tensor.cpu() for index, tensor in enumerate(tensors)})

@@ -14,7 +14,7 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from sentinel_market.train.compute.chunks import MAX_LOGITS, max_decoded_elements
+from sentinel_market.train.compute.chunks import DEVICE_VECTOR_CHUNK, MAX_LOGITS, max_decoded_elements
 from sentinel_market.train.compute.products import MAX_TERMS, MAX_TOKENS
 from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.train.config.spec import ModelSection, Precision, TrainSpec
@@ -87,6 +87,11 @@ _PIPELINE_VECTORS: Final = 17
 _PASS_VECTORS: Final = 2
 # Of all these vectors, a GPU holds the module's weights, the step's gradient and a microbatch's gradient.
 _DEVICE_VECTORS: Final = 3
+# An optimizer on the GPU adds a checkpoint (3) and the decay mask (1/4). Its step holds the next checkpoint too (3),
+# after both gradients (2) are freed.
+_OPTIMIZER_VECTORS: Final = 4.25
+# That step holds this many fp32 temporaries of one chunk. Those in fp64 count double.
+_CHUNK_COPIES: Final = 8
 
 
 class MemoryPlan(NamedTuple):
@@ -96,11 +101,13 @@ class MemoryPlan(NamedTuple):
         group: The microbatches with which the layers are streamed, or RESIDENT.
         host_bytes: The main memory.
         device_bytes: The memory of the GPU. It is 0 on a CPU.
+        device_optimizer: Whether the GPU holds the checkpoint, and clips, quantizes and steps.
     """
 
     group: int
     host_bytes: int
     device_bytes: int
+    device_optimizer: bool = False
 
     def fits(self, *, host_bytes: int, device_bytes: int) -> bool:
         """Return whether this much memory is enough."""
@@ -147,6 +154,23 @@ def list_pipeline_plans(spec: TrainSpec, state: PipelineState, *, on_gpu: bool) 
             activations = max(0, largest_pass - _PASS_VECTORS * max(vector_sizes(spec)))
             plans.append(MemoryPlan(group, host + base_bytes(spec, group=group) + activations, 0))
     return tuple(plans)
+
+
+def with_device_optimizer(spec: TrainSpec, plans: Sequence[MemoryPlan], device: str) -> Sequence[MemoryPlan]:
+    """Return the plans of a local run. On CUDA, each comes after its faster variant with the optimizer on the GPU.
+
+    The variant keeps the host's memory, because the run falls back to the host. A swarm merges and steps on the host.
+    """
+    if spec.is_swarm or not device.startswith("cuda"):
+        return plans
+    state = math.ceil(_OPTIMIZER_VECTORS * sum(vector_sizes(spec)))
+    extra = state + decoded_update_bytes(spec) + _CHUNK_COPIES * _FLOAT_BYTES * DEVICE_VECTOR_CHUNK
+    if OBJECTIVES[spec.training.objective].uses_reference_model:
+        extra += _vector_bytes(spec, 0)  # The reference model's adapter stays on the GPU too.
+    variants = []
+    for plan in plans:
+        variants += [plan._replace(device_bytes=plan.device_bytes + extra, device_optimizer=True), plan]
+    return variants
 
 
 def pipeline_state(spec: TrainSpec) -> PipelineState:

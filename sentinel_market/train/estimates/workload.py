@@ -38,7 +38,9 @@ _WEIGHT_READING_TOKENS_ON_CPU: Final = 24
 """A pass reads all weights from memory, which takes as long as computing this many tokens. That limits sampling."""
 _WEIGHT_READING_TOKENS_ON_GPU: Final = 80
 _OPTIMIZER_SECONDS_PER_PARAMETER: Final = 1.5e-8
-"""Quantizing, AdamW and digests run on one CPU thread. This is measured."""
+"""Quantizing, AdamW and digests, as measured on one CPU core. More cores are faster, but no machine lists them."""
+_OPTIMIZER_FLOPS_PER_PARAMETER_ON_GPU: Final = 30_000
+"""The cost of the optimizer on a GPU in FLOPs. It moves about 370 bytes per parameter, at about 80 FLOPs per byte."""
 _INNER_SECONDS_PER_PARAMETER_ON_CPU: Final = 1e-8
 _INNER_FLOPS_PER_PARAMETER_ON_GPU: Final = 14_000
 """The cost of a local step's AdamW in FLOPs. It moves about 170 bytes per parameter, at about 80 FLOPs per byte."""
@@ -79,6 +81,7 @@ class Workload:
         activation_checkpointing: Whether a backward pass computes each layer again.
         portable: Whether the run computes in the portable class.
         streaming: None if the machine holds all layers.
+        device_optimizer: See `MemoryPlan`. Only a local run has it.
     """
 
     model: ModelSection
@@ -96,6 +99,7 @@ class Workload:
     activation_checkpointing: bool = False
     portable: bool = False
     streaming: Streaming | None = None
+    device_optimizer: bool = False
 
     @property
     def is_swarm(self) -> bool:
@@ -204,7 +208,9 @@ class Workload:
         return seconds
 
     def optimizer_seconds(self) -> float:
-        """Return how long the CPU works on one stage's gradient after each update."""
+        """Return how long it takes to clip, quantize and apply one stage's gradient."""
+        if self.device_optimizer:
+            return self.num_trained * _OPTIMIZER_FLOPS_PER_PARAMETER_ON_GPU / self.hardware.half_flops
         return self.num_trained * _OPTIMIZER_SECONDS_PER_PARAMETER
 
     def inner_seconds(self, machine: Hardware) -> float:

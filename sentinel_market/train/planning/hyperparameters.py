@@ -72,9 +72,11 @@ def choose_batch_size(workload: Workload, data: DataShape, options: TrainOptions
     sequence_seconds = workload.compute_seconds(workload.microbatch_size) / workload.microbatch_size
     if workload.hardware.has_gpu:
         # A GPU idles while the CPU runs the optimizer, and in a microbatch that is not full.
-        idle_seconds = workload.optimizer_seconds() if workload.local_steps == 1 else 0.0
+        waits_for_host = workload.local_steps == 1 and not workload.device_optimizer
+        idle_seconds = workload.optimizer_seconds() if waits_for_host else 0.0
         busy_seconds = (idle_seconds + workload.inner_seconds(workload.hardware)) / OVERHEAD_SHARE
-        busy_size = workload.microbatch_size * math.ceil(busy_seconds / sequence_seconds / workload.microbatch_size)
+        num_microbatches = max(1, math.ceil(busy_seconds / sequence_seconds / workload.microbatch_size))
+        busy_size = num_microbatches * workload.microbatch_size
         affordable_size = sequences_read // max(_MIN_STEPS_WHEN_BUSY, given_steps)
         batch_size = max(batch_size, min(busy_size, affordable_size, MAX_BATCH_SIZE))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from itertools import tee
@@ -24,6 +25,7 @@ from sentinel_market.train.estimates.memory import (
     list_pipeline_plans,
     list_stage_plans,
     pipeline_state,
+    with_device_optimizer,
 )
 from sentinel_market.train.estimates.workload import Workload, count_evaluations, disk_seconds
 from sentinel_market.train.planning import summary
@@ -61,6 +63,8 @@ class LocalPlan(TrainPlan):
         download = f"Its weights ({format_gigabytes(sum(file.size for file in model.files))}) will be downloaded"
         machine = [f"It runs on {self.device} in {self.spec.training.precision}."]
         machine.append(f"It needs {summary.format_memory(self.memory)}.")
+        if self.memory.device_optimizer:
+            machine.append("The optimizer runs on the GPU too.")
         if self.memory.group != RESIDENT:
             machine.append("The layers do not fit, so they are streamed, which does not change the result.")
         if self.answer_bytes and self.memory.device_bytes:
@@ -95,10 +99,10 @@ def plan_locally(run: PreparedRun, training: TrainingSection | None = None) -> L
     device = local_device(run.request.options)
     compute_class = _choose_class(run.request, device)
     hardware = measure_hardware(device, portable=compute_class.is_portable)
-    spec, memory = _choose_spec(run.request, compute_class, hardware, training=training)
+    spec, memory = _choose_spec(run.request, compute_class, hardware, device=device, training=training)
     if memory.group != RESIDENT:  # Few runs need this measurement.
         hardware = hardware.model_copy(update={"disk_speed": measure_disk_speed()})
-    workload = _fit(spec, hardware)
+    workload = _fit(spec, hardware, device)
     plan = complete_plan(replace(run, warnings=(*run.warnings, *check_precision(workload))), spec)
     return LocalPlan(**vars(plan), device=device, memory=memory, seconds=math.ceil(_estimate_seconds(workload, spec)))
 
@@ -150,7 +154,12 @@ def _identify_class_once(device: str, threads: int) -> ComputeClass:
 
 
 def _choose_spec(
-    request: TrainRequest, compute_class: ComputeClass, hardware: Hardware, *, training: TrainingSection | None
+    request: TrainRequest,
+    compute_class: ComputeClass,
+    hardware: Hardware,
+    *,
+    device: str,
+    training: TrainingSection | None,
 ) -> tuple[TrainSpec, MemoryPlan]:
     """Return the first draft that fits. Streaming computes each layer twice, so smaller microbatches come first."""
     options = request.options
@@ -161,7 +170,8 @@ def _choose_spec(
             training or plan_training(fitted, request.shape, options), fitted.parallelism, compute_class
         )
 
-    drafts = draft_specs(workload, options, [hardware], write=write, fit=partial(_fit, hardware=hardware))
+    fit = partial(_fit, hardware=hardware, device=device)
+    drafts = draft_specs(workload, options, [hardware], write=write, fit=fit)
     # Drafts are made on demand, because each one measures the data's lengths, and the first usually fits.
     resident_specs, streamed_specs = tee(drafts if training is None else [write(workload)])
     for may_stream, specs in ((False, resident_specs), (True, streamed_specs)):
@@ -169,7 +179,7 @@ def _choose_spec(
             plans = list_local_plans(spec, on_gpu=hardware.has_gpu)
             if not may_stream:
                 plans = plans[:1]
-            memory = choose_memory_plan(plans, host_bytes=hardware.host_bytes, device_bytes=hardware.gpu_bytes)
+            memory = _choose_memory(spec, plans, hardware, device=device)
             shortage = find_memory_shortage(spec, memory, hardware)
             if shortage is None:
                 return spec, memory
@@ -177,18 +187,24 @@ def _choose_spec(
     raise ConfigError(f"this machine has {shortage.reason}; {shortage.way_out}")
 
 
-def _fit(spec: TrainSpec, hardware: Hardware) -> Workload:
+def _choose_memory(spec: TrainSpec, plans: Sequence[MemoryPlan], hardware: Hardware, *, device: str) -> MemoryPlan:
+    variants = with_device_optimizer(spec, plans, device)
+    return choose_memory_plan(variants, host_bytes=hardware.host_bytes, device_bytes=hardware.gpu_bytes)
+
+
+def _fit(spec: TrainSpec, hardware: Hardware, device: str) -> Workload:
     plans = list_local_plans(spec, on_gpu=hardware.has_gpu)
-    return fit_workload(spec, hardware, find_streaming(spec, hardware, plans, all_stages=True))
+    workload = fit_workload(spec, hardware, find_streaming(spec, hardware, plans, all_stages=True))
+    return replace(workload, device_optimizer=_choose_memory(spec, plans, hardware, device=device).device_optimizer)
 
 
 def _estimate_seconds(workload: Workload, spec: TrainSpec) -> float:
     training = spec.training
     stage_seconds = max(workload.compute_seconds(training.batch_size), disk_seconds(workload.streaming))
     step_seconds = stage_seconds + workload.inner_seconds(workload.hardware)
-    # Each update costs the CPU about one optimizer step, and so does each merge.
+    # Each update costs about one optimizer step, and so does each merge.
     num_updates = training.steps // training.local_steps
-    host_seconds = (num_updates + spec.num_merges) * workload.optimizer_seconds()
-    stepping = spec.parallelism.stages * (training.steps * step_seconds + host_seconds)
+    optimizer_seconds = (num_updates + spec.num_merges) * workload.optimizer_seconds()
+    stepping = spec.parallelism.stages * (training.steps * step_seconds + optimizer_seconds)
     evaluation = workload.evaluation_seconds(training, workload.hardware, stage_seconds=stage_seconds)
     return stepping + count_evaluations(training) * evaluation

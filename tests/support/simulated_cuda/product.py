@@ -1,7 +1,8 @@
 """Changes to the product in a process that sees the device. Each is made as its module is imported.
 
 The sizes with which the product measures a GPU become small, because a CPU would need minutes for them.
-On a device without values, base weights are zeros that need no files and take no memory.
+On a device without values, base weights are zeros that need no files and take no memory,
+and the optimizer has no bits to test.
 """
 
 from __future__ import annotations
@@ -53,6 +54,7 @@ def _zero_parameter(model: ModelSection, name: str, *, dtype: str, weights_per_e
 
 PATCHES: Final[dict[str, Callable[[ModuleType], None]]] = {
     "sentinel_market.train.planning.speed": partial(_set_constants, _SIZES_ON_GPU=(256, 2, 64)),
+    "sentinel_market.train.engine.self_test": partial(_replace_without_values, check_optimizer=lambda _device: None),
     "sentinel_market.train.models.store": partial(
         _replace_without_values,
         add_base_model=lambda _folder, expected_digest="": expected_digest or "0" * 64,

@@ -2,26 +2,25 @@
 
 The gradient is a flat vector of N elements, in blocks of 256. Each block has one fp32 *scale*, and each element becomes
 the small integer *code* for which `code * scale` is nearest to it. There is no error feedback. Zero is a code. So zeros
-stay zeros, and no element grows to more than twice its size. Encoding and decoding run on the CPU, and give the same
-bits on every machine.
+stay zeros, and no element grows to more than twice its size. Encoding and decoding run on the gradient's device,
+and give the same bits on every machine.
 """
 
 from __future__ import annotations
 
 import math
-import os
-from collections.abc import Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cache, cached_property
-from typing import TypeVar
+from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from sentinel_market.train.compute.products import split
+from sentinel_market.train.compute.chunks import HOST_VECTOR_CHUNK
+from sentinel_market.train.engine.arrays import Array, as_array, divide, map_chunks, sqrt
 from sentinel_market.train.engine.tensors import NonFiniteError, is_finite, require_tensor
 from sentinel_market.utils.errors import MalformedError
 
@@ -32,15 +31,11 @@ _MIN_SCALE = 2.0**-100
 _MAX_SCALE = 2.0**100
 # For Gaussian numbers and three levels, this multiple of the root mean square has the least error (Max, 1960).
 _TERNARY_SCALE = 1.224
-# This many blocks are processed at a time, so that they stay in the cache.
-_CHUNK_BLOCKS = 1024
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
 class QuantizedGradient:
-    """A gradient of N elements.
+    """A gradient of N elements. On a GPU, it can only be dequantized.
 
     Attributes:
         bits: 32, 8, 4 or 2.
@@ -69,8 +64,8 @@ class QuantizedGradient:
         if self.scales is None:
             return self.codes[rows].view(-1).clone()
         values = self._unpack(rows)
-        values *= self.scales.numpy()[rows]
-        return torch.from_numpy(values.ravel())
+        values *= as_array(self.scales)[rows]
+        return torch.as_tensor(values.ravel())
 
     def is_zero(self) -> bool:
         """Return whether all elements are zero."""
@@ -84,18 +79,21 @@ class QuantizedGradient:
             return {"codes": self.codes}
         return {"codes": self.codes.view(-1), "scales": self.scales}
 
-    def _unpack(self, rows: slice) -> NDArray[np.float32]:
+    def _unpack(self, rows: slice) -> Array:
         """Return the codes of these blocks as a new array, shape [blocks, 256]."""
-        packed = self.codes.numpy()[rows]
+        packed = as_array(self.codes)[rows]
+        if isinstance(packed, Tensor):
+            unsigned = [(packed >> shift) & (2**self.bits - 1) for shift in range(0, 8, self.bits)]
+            return torch.stack(unsigned, dim=2).flatten(1).float() - max_code(self.bits)
         if self.bits == 8:  # With one code in a byte, this is faster than the table. The difference wraps around.
             return (packed - max_code(self.bits)).view(np.int8).astype(np.float32)
         # Every byte is a valid index, and "clip" is the fastest mode.
         return _lookup_table(self.bits).take(packed, axis=0, mode="clip").reshape(-1, BLOCK_SIZE)
 
     def _sum_squares(self, part: slice) -> float:
-        if self.scales is None:
-            return math.fsum(squared_block_norms(self.dequantize(part)).tolist())
         rows = _to_blocks(part)
+        if self.scales is None:
+            return math.fsum(squared_block_norms(self.codes[rows]).tolist())
         codes = self._unpack(rows)
         # These sums are integers below 2^24, so they are exact in any order.
         squares = np.vecdot(codes, codes)
@@ -121,20 +119,10 @@ class QuantizedGradient:
             raise MalformedError("a scale of the gradient is out of range")
         # The only invalid code is the one with all bits set.
         masks = [(2**bits - 1) << shift for shift in range(0, 8, bits)]
-        for chunk in torch.split(packed, _CHUNK_BLOCKS * BLOCK_SIZE):
+        for chunk in torch.split(packed, HOST_VECTOR_CHUNK):
             if any((chunk.numpy() & mask).max() == mask for mask in masks):
                 raise MalformedError("a code of the gradient is out of range")
         return cls(bits, packed.view(num_blocks, -1), scales)
-
-
-def map_chunks(function: Callable[[slice], T], size: int) -> list[T]:
-    """Call a function on all cores, for each chunk of a flat vector of `size` elements. Return the results in order.
-
-    The chunks are whole blocks, and do not depend on the number of cores. The function should compute with numpy,
-    which releases the GIL and starts no threads of its own.
-    """
-    with ThreadPoolExecutor(os.cpu_count(), "chunks") as pool:
-        return list(pool.map(function, split(size, _CHUNK_BLOCKS * BLOCK_SIZE)))
 
 
 def _to_blocks(part: slice) -> slice:
@@ -153,22 +141,18 @@ def max_code(bits: int) -> int:
     return (1 << (bits - 1)) - 1
 
 
-def squared_block_norms(gradient: Tensor) -> NDArray[np.float32]:
-    """Return the sum of the squares in each block of a gradient (fp32, shape [N]): shape [N / 256].
+def squared_block_norms(gradient: Tensor) -> Array:
+    """Return the sum of the squares in each block of a gradient's chunk (fp32, n elements): shape [n / 256].
 
     The halves of a block are added until one number is left. A library's sum would order its terms by the width of the
     processor's vectors.
     """
-    blocks = gradient.detach().numpy().reshape(-1, BLOCK_SIZE)
-    result = np.empty(len(blocks), dtype=np.float32)
-    with np.errstate(all="ignore"):
-        for rows in split(len(blocks), _CHUNK_BLOCKS):
-            terms = np.square(blocks[rows])
-            while terms.shape[1] > 1:
-                half = terms.shape[1] // 2
-                terms = terms[:, :half] + terms[:, half:]
-            result[rows] = terms[:, 0]
-    return result
+    blocks = as_array(gradient).reshape(-1, BLOCK_SIZE)
+    terms = blocks * blocks
+    while terms.shape[1] > 1:
+        half = terms.shape[1] // 2
+        terms = terms[:, :half] + terms[:, half:]
+    return terms[:, 0]
 
 
 def quantize_gradient(gradient: Tensor, bits: int) -> QuantizedGradient:
@@ -186,19 +170,27 @@ def quantize_gradient(gradient: Tensor, bits: int) -> QuantizedGradient:
     blocks = gradient.view(-1, BLOCK_SIZE)
     if bits == 32:
         return QuantizedGradient(bits, blocks, None)
-    if bits == 2:
-        # On some processors the last bit of torch's square root is wrong.
-        root_mean_squares = np.sqrt(squared_block_norms(gradient) / BLOCK_SIZE)
-        scales = torch.from_numpy(root_mean_squares).unsqueeze(1) * _TERNARY_SCALE
-    else:
-        scales = torch.maximum(blocks.amax(dim=1, keepdim=True), -blocks.amin(dim=1, keepdim=True)) / max_code(bits)
-    is_zero = scales < _MIN_SCALE
-    # A block with a tiny scale is divided by infinity, so all its codes are zero.
-    divisors = scales.masked_fill(is_zero, torch.inf)
-    codes = torch.zeros(len(blocks), BLOCK_SIZE * bits // 8, dtype=torch.uint8)
+    codes = blocks.new_zeros(len(blocks), BLOCK_SIZE * bits // 8, dtype=torch.uint8)
+    scales = blocks.new_empty(len(blocks), 1)
     codes_per_byte, largest = 8 // bits, max_code(bits)
-    for rows in split(len(blocks), _CHUNK_BLOCKS):
-        unsigned = (blocks[rows] / divisors[rows]).round_().clamp_(-largest, largest).add_(largest).byte()
+    library: Any = np if gradient.is_cpu else torch
+
+    def quantize_chunk(part: slice) -> None:
+        rows = _to_blocks(part)
+        values = as_array(blocks)[rows]
+        if bits == 2:
+            scale = sqrt(divide(squared_block_norms(gradient[part]), BLOCK_SIZE)) * _TERNARY_SCALE
+        else:
+            scale = divide(library.amax(abs(values), axis=1), largest)
+        is_zero = scale < _MIN_SCALE
+        as_array(scales)[rows, 0] = library.where(is_zero, 0.0, scale)
+        # A block with a tiny scale is divided by infinity, so all its codes are zero.
+        divisors = library.where(is_zero, math.inf, scale)[:, None]
+        signed = (values / divisors).round().clip(-largest, largest)
+        unsigned = library.asarray(signed + largest, dtype=library.uint8)
+        packed = as_array(codes)[rows]
         for index in range(codes_per_byte):
-            codes[rows].add_(unsigned[:, index::codes_per_byte], alpha=1 << (index * bits))
-    return QuantizedGradient(bits, codes, scales.masked_fill(is_zero, 0.0))
+            packed += unsigned[:, index::codes_per_byte] << (index * bits)
+
+    map_chunks(quantize_chunk, len(gradient), on_host=gradient.is_cpu)
+    return QuantizedGradient(bits, codes, scales)

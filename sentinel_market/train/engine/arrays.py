@@ -1,0 +1,53 @@
+"""The array operations with which clipping, quantization and AdamW give the same bits on the host and on a GPU.
+
+The host computes with numpy, which is faster than torch on small chunks, releases the GIL, and starts no threads of
+its own. A GPU computes with torch. Both round `+`, `-`, `*` and the quotient of two arrays as IEEE 754 defines, and
+round a Python number to fp32 first. So the same code serves both, if it uses the `divide` and `sqrt` of this module.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, TypeAlias, TypeVar
+
+import numpy as np
+from torch import Tensor
+
+from sentinel_market.train.compute import kernels
+from sentinel_market.train.compute.chunks import DEVICE_VECTOR_CHUNK, HOST_VECTOR_CHUNK
+from sentinel_market.train.compute.products import split
+
+Array: TypeAlias = Any
+"""A numpy array on the host, or a tensor on a GPU."""
+
+T = TypeVar("T")
+
+
+def as_array(tensor: Tensor) -> Array:
+    """Return an array that shares its memory with the tensor."""
+    return tensor.detach().numpy() if tensor.is_cpu else tensor
+
+
+def divide(x: Array, divisor: float) -> Array:
+    """Return the correctly rounded quotient of an fp32 array and a number."""
+    return kernels.divide(x, divisor) if isinstance(x, Tensor) else x / divisor
+
+
+def sqrt(x: Array) -> Array:
+    """Return the correctly rounded square root of an fp32 array."""
+    return kernels.sqrt(x) if isinstance(x, Tensor) else np.sqrt(x)
+
+
+def map_chunks(function: Callable[[slice], T], size: int, *, on_host: bool = True) -> list[T]:
+    """Call a function for each chunk of a flat vector of `size` elements, and return the results in order.
+
+    The host uses all its cores. The chunks are whole blocks of the quantizer, and do not depend on the number of cores.
+    An overflow gives no warning, so the caller must check its result.
+    """
+    if not on_host:
+        return list(map(function, split(size, DEVICE_VECTOR_CHUNK)))
+    # A pool that outlived the call would not survive a fork. It starts a thread only when a chunk is waiting.
+    with ThreadPoolExecutor(os.cpu_count(), "chunks") as pool:
+        return list(pool.map(np.errstate(all="ignore")(function), split(size, HOST_VECTOR_CHUNK)))
