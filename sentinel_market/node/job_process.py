@@ -110,9 +110,13 @@ class RemoteStage(Stage):
         return weights
 
     def sample(
-        self, prompts: Sequence[Sequence[int]], config: TrainingConfig, index: int | None
+        self,
+        prompts: Sequence[Sequence[int]],
+        config: TrainingConfig,
+        index: int | None,
+        claimed: Completions | None = None,
     ) -> tuple[Tensor, Tensor]:
-        [sampled] = self.process.call(rank.sample, self.stage, prompts, config, index)
+        [sampled] = self.process.call(rank.sample, self.stage, prompts, config, index, claimed)
         return sampled
 
     def compute_completions(

@@ -30,6 +30,7 @@ from sentinel_market.train.compute.fusion import Implementation
 from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.train.engine.batches import Microbatch
 from sentinel_market.train.engine.checks import require_trainable_spec
+from sentinel_market.train.engine.completions import Completions
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.model import StageModel
@@ -191,9 +192,9 @@ def load_weights(stage: int, weights: Tensor) -> None:
 
 
 def sample(
-    stage: int, prompts: Sequence[Sequence[int]], config: TrainingConfig, index: int | None
+    stage: int, prompts: Sequence[Sequence[int]], config: TrainingConfig, index: int | None, claimed: Completions | None
 ) -> tuple[Tensor, Tensor]:
-    return _stages[stage].sample(prompts, config, index)
+    return _stages[stage].sample(prompts, config, index, claimed)
 
 
 def load_reference(stage: int, weights: Tensor) -> None:

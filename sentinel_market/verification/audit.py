@@ -1,6 +1,8 @@
 """The audit: replays a step with the functions that trained it, and compares digests with no tolerance.
 
 The replay must run in the job's compute class (see `train.compute.classes`), and costs as much as the step itself.
+Only sampling can be cheaper to check, in the portable class (see `train.engine.sampling`).
+
 It runs no reward. A reward is the submitter's code, which could frame a worker, so the replay takes the signed scores.
 """
 
@@ -8,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 import torch
@@ -65,7 +67,9 @@ def _replay(model: Stage, claim: StepClaim, config: TrainingConfig, after_local_
     """Recompute the claimed work: a whole step, or the passes of one microbatch between two stages."""
     signed = claim.update.completions
     if signed is not None:
-        return compute_update(model, claim.weights, claim.batch, config=config, grade=lambda *_: signed.scores)
+        assert claim.batch.prompts is not None
+        batch = replace(claim.batch, prompts=replace(claim.batch.prompts, claimed=signed))
+        return compute_update(model, claim.weights, batch, config=config, grade=lambda *_: signed.scores)
     if claim.update.gradient is not None:
         return compute_update(model, claim.weights, claim.batch, config=config, after_local_step=after_local_step)
     return Update(run_passes(model, claim.weights, claim.batch, config=config), None)

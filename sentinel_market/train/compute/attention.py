@@ -13,6 +13,7 @@ ordered by token. K counts the keys, and D is the width of a head.
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
@@ -45,11 +46,19 @@ class CausalMask:
         document_starts: The index of the first key of each key's document: int64, shape [B, K], on the CPU.
         first_keys: The first key that each query sees: int64, shape [B, Q], on the CPU. Each row is non-decreasing.
         selected: If given, a query sees only these of its keys: bool, shape [B, Q, K], on the device.
+        query_index: The position of a single query in a static KV cache, which need not be the last: int64, shape [1].
+            With it, all tensors are on the device.
     """
 
     document_starts: Tensor
     first_keys: Tensor
     selected: Tensor | None = None
+    query_index: Tensor | None = None
+
+    @property
+    def queries(self) -> Tensor | slice:
+        """An index that selects the Q queries from the K tokens."""
+        return slice(-self.first_keys.shape[1], None) if self.query_index is None else self.query_index
 
 
 def attend(
@@ -83,7 +92,7 @@ def attend(
     anchors = key.detach().gather(2, _to_device(mask.document_starts, key)[:, None, :, None].expand_as(key))
     offsets = None
     if softcap is not None or sinks is not None:
-        offsets = (query * anchors[:, :, -num_queries:].unsqueeze(3)).sum(-1).view(batch_size * num_key_heads, -1)
+        offsets = (query * anchors[:, :, mask.queries].unsqueeze(3)).sum(-1).view(batch_size * num_key_heads, -1)
     if sinks is not None and offsets is not None:
         sinks = sinks.view(num_key_heads, -1).repeat(batch_size, num_queries)
         if softcap is None:
@@ -140,16 +149,17 @@ def _list_tiles(
     tokens = torch.arange(num_rows, device=device) // group_size  # [R]
     sequences = torch.arange(num_heads, device=device).unsqueeze(1) // (num_heads // batch_size)  # [N, 1]
     first_keys = _to_device(mask.first_keys, query)[sequences, tokens].float()
-    last_keys = (tokens + num_earlier_keys).float()
     key_indices = torch.arange(num_keys, device=device).float()
+    last_keys = key_indices[mask.queries][tokens]
     cap = None if softcap is None else constant(softcap, query)
 
-    earliest_keys = mask.first_keys.amin(0).numpy()
+    # Reading a mask from a GPU would sync, so with such a mask no tile is skipped.
+    earliest_keys = mask.first_keys.amin(0).tolist() if mask.first_keys.is_cpu else [0]
     for keys in split(num_keys, MAX_TOKENS):
         own_key, own_value = _cut(key, keys), _cut(value, keys)
         # Only the queries from `start` to `stop` can see any of these keys.
         start = max(0, keys.start - num_earlier_keys) * group_size
-        stop = int(earliest_keys.searchsorted(keys.stop)) * group_size
+        stop = bisect_left(earliest_keys, keys.stop) * group_size
         for part in split(stop - start, max_rows):
             rows = slice(start + part.start, start + part.stop)
             tile = _Tile(
@@ -267,6 +277,8 @@ def _attend_tile(maxima: Tensor, *inputs: Any) -> tuple[Tensor, Tensor, Tensor, 
     weights = kernels.exp(scores.sub_(_or_zero(own_maxima).unsqueeze(-1)))
     totals = (weights * _PROBABILITY_STEPS).round_().sum(-1) * (1 / _PROBABILITY_STEPS)
     output = multiply_tokens.function(weights, tile.value)
+    # A hidden tile must give what a skipped one gives, even if its values are not finite.
+    output.masked_fill_((own_maxima == -math.inf).unsqueeze(-1), 0)
 
     new_maxima = torch.maximum(maxima, own_maxima)
     decay, share = (kernels.exp(part - _or_zero(new_maxima)) for part in (maxima, own_maxima))

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
+from torch.nn import functional
 from transformers import AttentionInterface, AttentionMaskInterface
 from transformers.integrations.sdpa_attention import repeat_kv, sdpa_attention_forward, use_gqa_in_sdpa
 from transformers.masking_utils import sdpa_mask
@@ -39,9 +40,8 @@ def use_own_attention(transformer: Any, *, portable: bool, is_recurrent: bool) -
 def _make_causal_mask(
     *,
     batch_size: int,
-    q_length: int,
     kv_length: int,
-    kv_offset: int,
+    q_offset: int | Tensor,
     mask_function: Callable[..., Tensor],
     attention_mask: Tensor | None,
     device: torch.device,
@@ -51,19 +51,24 @@ def _make_causal_mask(
     """Build a `CausalMask` for `transformers`. A document starts at each token that cannot see the one before.
 
     Args:
-        attention_mask: bool, shape [B, tokens so far]. It is false for padding. Each padding token becomes a document.
+        q_offset: The index of the first query. The decoder gives that of a single token as a tensor of shape [1].
+        attention_mask: bool, shape [B, K]. It is false for padding. Each padding token becomes a document.
         local_size: The size of a sliding window.
     """
     rows = torch.arange(batch_size, device=device).unsqueeze(1)
-    later = torch.arange(kv_offset + 1, kv_offset + kv_length, device=device).unsqueeze(0)
+    later = torch.arange(1, kv_length, device=device).unsqueeze(0)
     continues = mask_function(rows, 0, later, later - 1).expand(batch_size, -1)
     if attention_mask is not None:
         continues = continues & attention_mask[rows, later - 1]
-    starts = torch.cat([torch.ones((batch_size, 1), dtype=torch.bool), ~continues.cpu()], dim=1)
-    indices = torch.arange(kv_length)
+    starts = functional.pad(~continues, (1, 0), value=True)
+    if not isinstance(q_offset, Tensor):
+        starts = starts.cpu()  # The host skips what is hidden. A single token must not wait for this copy.
+    indices = torch.arange(kv_length, device=starts.device)
     document_starts = indices - position_ids(starts)
     first_keys = document_starts if local_size is None else document_starts.maximum(indices - local_size + 1)
-    return CausalMask(document_starts, first_keys[:, -q_length:])
+    if isinstance(q_offset, Tensor):
+        return CausalMask(document_starts, first_keys[:, q_offset], query_index=q_offset)
+    return CausalMask(document_starts, first_keys[:, q_offset:])
 
 
 def _make_native_mask(**arguments: Any) -> CausalMask | Tensor | None:

@@ -35,12 +35,14 @@ class Prompts:
         reward_rows: The `RewardRow` of each prompt as JSON.
         vocabulary: The bytes of each token id.
         index: The index of the batch in the run's order. With the run's seed it decides the random numbers.
+        claimed: The worker's completions, which an audit adds to save time (see `sample_tokens`). No blob holds them.
     """
 
     tokens: Tensor
     reward_rows: Texts
     vocabulary: Texts
     index: int
+    claimed: Completions | None = None
 
     def rows(self) -> list[list[int]]:
         """Return the token ids of each prompt."""

@@ -23,6 +23,7 @@ from sentinel_market.train.engine.attention import use_own_attention
 from sentinel_market.train.engine.base_weights.layers import decode_on_use, use_exact_products
 from sentinel_market.train.engine.base_weights.loading import load_frozen, scale_names
 from sentinel_market.train.engine.batches import Microbatch
+from sentinel_market.train.engine.completions import Completions
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.experts import run_experts_in_order
 from sentinel_market.train.engine.gradient import MicrobatchOutput
@@ -93,7 +94,7 @@ class StageModel(nn.Module, Stage):
             use_exact_products(self.transformer)
         use_own_attention(self.transformer, portable=portable, is_recurrent=get_family(section).is_recurrent)
         run_experts_in_order(self.transformer)
-        use_token_rows(self.transformer, section.trainable_tokens)
+        use_token_rows(self.transformer, section.trainable_tokens, self.device)
         self.to(self.device)
         self.eval()
         self.trained_parameters = [self.transformer.get_parameter(spec.name) for spec in self.specs]
@@ -207,9 +208,13 @@ class StageModel(nn.Module, Stage):
         return weights
 
     def sample(
-        self, prompts: Sequence[Sequence[int]], config: TrainingConfig, index: int | None
+        self,
+        prompts: Sequence[Sequence[int]],
+        config: TrainingConfig,
+        index: int | None,
+        claimed: Completions | None = None,
     ) -> tuple[Tensor, Tensor]:
-        return sample_tokens(self, prompts, config, index)
+        return sample_tokens(self, prompts, config, index, claimed)
 
     def load_reference(self, weights: Tensor) -> None:
         self._reference = [self._copy_input(spec.view(weights)) for spec in self.specs]

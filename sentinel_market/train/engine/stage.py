@@ -98,7 +98,7 @@ class Stage(StageLayout, ABC):
             RewardError: A reward has failed.
         """
         assert config.sampling is not None
-        tokens, probabilities = self.sample(prompts.rows(), config, None if greedy else prompts.index)
+        tokens, probabilities = self.sample(prompts.rows(), config, None if greedy else prompts.index, prompts.claimed)
         if not is_finite(probabilities):
             raise NonFiniteError("the probabilities of the next token contain NaN or Inf")
         return Completions(tokens, probabilities, grade(prompts, tokens, config.sampling))
@@ -150,7 +150,11 @@ class Stage(StageLayout, ABC):
 
     @abstractmethod
     def sample(
-        self, prompts: Sequence[Sequence[int]], config: TrainingConfig, index: int | None
+        self,
+        prompts: Sequence[Sequence[int]],
+        config: TrainingConfig,
+        index: int | None,
+        claimed: Completions | None = None,
     ) -> tuple[Tensor, Tensor]:
         """Run `sampling.sample_tokens`. The stage must be the whole model, resident on one device."""
 

@@ -12,15 +12,17 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.nn import functional
+from torch.utils._python_dispatch import _disable_current_modes
 
 from sentinel_market.train.models.adapters import TOKEN_ROWS
 
 
-def use_token_rows(transformer: Any, tokens: Sequence[int]) -> None:
+def use_token_rows(transformer: Any, tokens: Sequence[int], device: torch.device) -> None:
     """Make the embedding and the head of a model use their trained rows for these token ids."""
     if tokens:
         transformer.get_input_embeddings().register_forward_hook(partial(_replace_embeddings, tokens))
-        transformer.get_output_embeddings().register_forward_hook(partial(_replace_logits, tokens))
+        ids = torch.tensor(tokens, device=device)  # A CUDA graph could not copy them from the host.
+        transformer.get_output_embeddings().register_forward_hook(partial(_replace_logits, ids))
 
 
 def _replace_embeddings(tokens: Sequence[int], layer: Any, args: tuple[Tensor], embeddings: Tensor) -> Tensor:
@@ -32,9 +34,11 @@ def _replace_embeddings(tokens: Sequence[int], layer: Any, args: tuple[Tensor], 
     return embeddings
 
 
-def _replace_logits(tokens: Sequence[int], layer: Any, args: tuple[Tensor], logits: Tensor) -> Tensor:
+def _replace_logits(ids: Tensor, layer: Any, args: tuple[Tensor], logits: Tensor) -> Tensor:
     if getattr(layer, "_disable_adapters", False):
         return logits
-    ids = torch.tensor(tokens, device=logits.device)
     bias = None if layer.bias is None else layer.bias[ids]
-    return logits.index_copy(-1, ids, functional.linear(args[0], getattr(layer, TOKEN_ROWS), bias))
+    own_logits = functional.linear(args[0], getattr(layer, TOKEN_ROWS), bias)
+    # The ids are distinct. The portable class's rule for this operator would sync to check that.
+    with _disable_current_modes():
+        return logits.index_copy(-1, ids, own_logits)

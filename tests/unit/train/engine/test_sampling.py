@@ -14,8 +14,8 @@ from sentinel_market.train.compute.classes import portable_class
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.engine.checks import require_trainable_spec
 from sentinel_market.train.engine.completions import PADDING
+from sentinel_market.train.engine.decoder import RANDOM_BITS, draw_tokens
 from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.engine.sampling import draw_tokens
 from sentinel_market.train.models.architecture import cache_sizes, with_architecture
 from sentinel_market.utils.errors import ConfigError
 from tests.support.models import ALL_CONFIGS, load_test_model, make_job_spec, write_model
@@ -98,8 +98,8 @@ def test_greedy_decoding_takes_the_likeliest_tokens(lora: ModelSection) -> None:
 
 def test_tokens_are_drawn_as_often_as_they_are_likely() -> None:
     distribution = torch.tensor([0.0, 0.125, 0.0, 0.625, 0.25, 0.0])
-    numbers = torch.arange(16).double() / 16  # These hit each boundary.
-    counts = draw_tokens(distribution.expand(16, -1), numbers).bincount(minlength=6)
+    numbers = torch.arange(16) << (RANDOM_BITS - 4)  # These hit each boundary.
+    counts = draw_tokens(distribution.expand(16, -1), numbers).flatten().bincount(minlength=6)
     assert torch.equal(counts / 16, distribution)
 
 

@@ -86,7 +86,9 @@ def test_a_wrong_digest_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(self_test, "prepare_child", lambda _: None)
     monkeypatch.setattr(self_test, "_TESTED_VECTORS", ["steps/sampling"])
     assert self_test._test_implementation("cpu", EAGER) is None
-    monkeypatch.setattr("sentinel_market.train.engine.sampling._random_numbers", lambda *args: torch.zeros(args[-1]))
+    monkeypatch.setattr(
+        "sentinel_market.train.engine.sampling._random_numbers", lambda *args: torch.zeros(args[-1]).long()
+    )
     assert "steps/sampling" in str(self_test._test_implementation("cpu", EAGER))
 
 

@@ -1,0 +1,97 @@
+"""A static KV cache for `transformers`: it is allocated once, and then only changed in place.
+
+A *slot* holds the key and the value of one token. The rows of a batch are padded on the left, so they all write the
+same slots. Unlike the library's `StaticCache`, attention reads only the slots in use, and a batch may shrink.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils._python_dispatch import _disable_current_modes
+from transformers.cache_utils import DynamicCache, DynamicCompressedLayer, DynamicLayer
+
+
+@dataclass
+class CachePosition:
+    """Where the next forward pass uses the cache. The decoder sets it, and all layers read it.
+
+    Attributes:
+        slots: The slots that the pass writes: int64, shape [t], on the device.
+        span: A range that includes `slots`. Attention reads the cache up to its end, and masks the unwritten slots.
+            So all tokens of a span have the same shapes. A pass over several tokens must fill its span.
+    """
+
+    slots: Tensor
+    span: range
+
+
+def make_cache(config: Any, position: CachePosition, shape: torch.Size, dtype: torch.dtype, *, portable: bool) -> Any:
+    """Return the cache of a model. Recurrent layers keep the library's state, which has a fixed size already.
+
+    Args:
+        config: The model's configuration in `transformers`.
+        shape: The most rows, and the slots of each.
+        portable: Whether sliding-window layers read all keys. Portable attention rounds the keys relative to the
+            first one, and in tiles that start at slot 0.
+    """
+    cache: Any = DynamicCache(config=config)
+    for index, layer in enumerate(cache.layers):
+        if isinstance(layer, DynamicLayer):
+            window = None if portable else getattr(layer, "sliding_window", None)
+            cache.layers[index] = _IndexedLayer(position=position, shape=shape, dtype=dtype, window=window)
+    return cache
+
+
+class _StaticLayer(DynamicLayer):  # type: ignore[no-untyped-call]
+    """The keys and the values of one attention layer, in one buffer [rows, key heads, 2, slots, head width]."""
+
+    is_compileable = True  # This keeps transformers from inspecting the mask of a single token, which would sync.
+
+    def __init__(self, position: CachePosition, shape: torch.Size, dtype: torch.dtype, window: int | None) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.is_sliding = window is not None
+        self._position = position
+        self._shape = shape
+        self._dtype = dtype
+        self._window = window
+        self._buffer = torch.empty(0)
+
+    def update(self, key_states: Tensor, value_states: Tensor, *_args: object, **_kwargs: object) -> Any:
+        """Write the keys and the values of n rows, and return views of all that their attention reads."""
+        states = torch.stack([key_states, value_states], dim=2).to(self._dtype)
+        if self._position.span.start == 0:  # The first pass tells the number and the width of the heads.
+            num_rows, num_slots = self._shape
+            # A masked slot must be finite. A CPU reads no unwritten slot, and so need not touch those pages.
+            allocate = states.new_empty if states.is_cpu else states.new_zeros
+            self._buffer = allocate((num_rows, states.shape[1], 2, num_slots, states.shape[-1]))
+        # The slots are distinct. The portable class's rule for this operator would sync to check that.
+        with _disable_current_modes():
+            rows = self._buffer[: len(states)].index_copy_(3, self._position.slots, states)
+        return rows[..., self._first_slot : self._position.span.stop, :].unbind(dim=2)
+
+    @property
+    def _first_slot(self) -> int:
+        """The first slot that any token of the span sees."""
+        return 0 if self._window is None else max(0, self._position.span.start + 1 - self._window)
+
+    def get_mask_sizes(self, _query_length: int) -> tuple[int, int]:
+        """Return the number of slots that attention reads, and the first of them."""
+        return self._position.span.stop - self._first_slot, self._first_slot
+
+    def get_seq_length(self) -> Any:
+        """Return the first query's slot. For a single token it is a tensor, because a CUDA graph would fix a number."""
+        position = self._position
+        return position.slots if len(position.slots) == 1 else position.span.start
+
+    def reorder_cache(self, beam_idx: Tensor) -> None:
+        """Move these rows (int64, shape [m]) to the front. A row may be named several times."""
+        used = self._buffer[..., : self._position.span.stop, :]
+        used[: len(beam_idx)] = used.index_select(0, beam_idx.to(used.device))
+
+
+class _IndexedLayer(DynamicCompressedLayer, _StaticLayer):  # type: ignore[no-untyped-call]
+    """A static layer that can also hold the compressed keys of Qwen4's sparse attention."""
