@@ -18,8 +18,9 @@ from typing import Final, Literal
 from sentinel_market.node.job_process import native_class
 from sentinel_market.node.measurement import measure_devices
 from sentinel_market.train.compute.classes import class_fields, portable_class
-from sentinel_market.train.compute.device import Devices, is_cpu
+from sentinel_market.train.compute.device import BACKENDS, Devices
 from sentinel_market.train.compute.fusion import Implementation
+from sentinel_market.train.compute.graphs import GraphedStep
 from sentinel_market.train.config.spec import ComputeClass, Precision
 from sentinel_market.train.engine import vectors
 from sentinel_market.train.engine.model import StageModel
@@ -40,6 +41,8 @@ Arithmetic = Literal["fp32", "bf16", "portable"]
 
 LARGE_STEP: Final = "large step"
 """This step fills the device, so it reaches the kernels that real models use. A burn-in repeats it."""
+LONG_SAMPLING: Final = "long sampling"
+"""The same model samples a batch that is long enough to reach the kernels of a real KV cache."""
 _PATH: Final = re.compile(r"(?<![\w.])/[^\s'\"(),;]+")
 
 
@@ -48,7 +51,7 @@ class Check:
     """The outcome of one computation.
 
     Attributes:
-        name: The name of a test vector, or `LARGE_STEP`.
+        name: The name of a test vector, `LONG_SAMPLING` or `LARGE_STEP`.
         digest: The result of its first run.
         num_runs: The number of runs in all processes.
         problem: The failure, or None.
@@ -94,7 +97,7 @@ def check_device(device: str, *, burn_in_seconds: float = 0.0) -> DeviceReport:
     """
     native = native_class(Devices(device))
     self_test = run_self_test(device, compiles=True, again=True)
-    arithmetics: list[Arithmetic] = ["fp32"] if is_cpu(device) else ["fp32", "bf16"]  # Some CPUs are slow in bf16.
+    arithmetics: list[Arithmetic] = ["fp32", "bf16"] if native.default_precision == "bf16" else ["fp32"]
     if self_test.implementation is not None:
         arithmetics.append("portable")
     checks: list[Check] = []
@@ -109,7 +112,7 @@ def check_device(device: str, *, burn_in_seconds: float = 0.0) -> DeviceReport:
         for arithmetic in arithmetics:
             flops[arithmetic] = hardware.portable_flops if arithmetic == "portable" else hardware.flops(arithmetic)
     # No Apple GPU can offer the portable class, so a missing implementation is no fault there.
-    is_self_test_ok = self_test.implementation is not None or native.kind == "mps"
+    is_self_test_ok = self_test.implementation is not None or BACKENDS[native.kind].flushes_subnormals
     return DeviceReport(
         ok=passed and is_self_test_ok,
         version=__version__,
@@ -139,9 +142,9 @@ def _run_checks(
     names: Sequence[str] = list(known) or RUN_VECTORS
     with ExitStack() as children:
         tested = children.enter_context(closing(_Runner(device, arithmetic, implementation)))
-        # In the portable class, the second process has the plainest implementation.
-        second = children.enter_context(closing(_Runner(device, arithmetic, Implementation())))
-        for name in (*names, LARGE_STEP):
+        # The second process uses no CUDA graphs, and the plainest implementation of the portable class.
+        second = children.enter_context(closing(_Runner(device, arithmetic, Implementation(), uses_graphs=False)))
+        for name in (*names, LONG_SAMPLING, LARGE_STEP):
             check = Check(arithmetic=arithmetic, name=name)
             try:
                 check = replace(check, digest=tested.compute(name), num_runs=1)
@@ -172,8 +175,11 @@ def _repeat(check: Check, compute: Callable[[str], str], *, seconds: float) -> C
 class _Runner:
     """A child process that computes in one arithmetic. It starts when it is needed, and again after a failure."""
 
-    def __init__(self, device: str, arithmetic: Arithmetic, implementation: Implementation | None) -> None:
+    def __init__(
+        self, device: str, arithmetic: Arithmetic, implementation: Implementation | None, *, uses_graphs: bool = True
+    ) -> None:
         self._device = device
+        self._uses_graphs = uses_graphs
         self._arithmetic = arithmetic
         self._implementation = implementation if arithmetic == "portable" else None
         self._child: ChildProcess | None = None
@@ -183,7 +189,14 @@ class _Runner:
         try:
             if self._child is None:
                 self._child = ChildProcess()
-                call_all([self._child], _prepare, self._device, self._implementation, timeout=COMPILE_SECONDS)
+                call_all(
+                    [self._child],
+                    _prepare,
+                    self._device,
+                    self._implementation,
+                    self._uses_graphs,
+                    timeout=COMPILE_SECONDS,
+                )
             return call_all([self._child], _compute, name, self._device, self._arithmetic, timeout=START_SECONDS)[0]
         except SentinelError:
             self.close()
@@ -195,16 +208,19 @@ class _Runner:
         self._child = None
 
 
-def _prepare(device: str, implementation: Implementation | None) -> None:
+def _prepare(device: str, implementation: Implementation | None, uses_graphs: bool) -> None:
     prepare_child(device)
+    GraphedStep.is_allowed = uses_graphs
     if implementation is not None:
         enter_implementation(device, implementation)
 
 
 def _compute(name: str, device: str, arithmetic: Arithmetic) -> str:
     precision: Precision = "fp32" if arithmetic == "portable" else arithmetic
-    if name == LARGE_STEP:
+    if name in (LONG_SAMPLING, LARGE_STEP):
         case, stages = _build_large_step(device, precision, portable=arithmetic == "portable")
+        if name == LONG_SAMPLING:
+            return case.sample_long_batch(stages[0], precision)
         return case.compute_digest(stages, precision)
     with vectors.temporary_store():
         if arithmetic == "portable":
@@ -218,6 +234,7 @@ def _build_large_step(
     device: str, precision: Precision, *, portable: bool
 ) -> tuple[vectors.StepCase, list[StageModel]]:
     settings, num_sequences, length = choose_timed_model(device)
+    settings["num_key_value_heads"] = 2  # Most models have grouped-query attention.
     case = vectors.StepCase(
         model=settings, method="lora", stored_type="bfloat16", microbatches=num_sequences // 2, seq_len=length
     )

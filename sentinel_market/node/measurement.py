@@ -156,7 +156,7 @@ def _benchmark_devices(devices: Devices) -> tuple[str, int, int]:
 def describe_machine(machine: Machine) -> str:
     """Return one line with a machine's speed, memory and uplink."""
     if machine.gpu_bytes:
-        figures = f"{machine.half_flops / 1e12:,.1f} TFLOP/s in 16 bits, {machine.gpu_bytes / 1e9:.1f} GB on the GPU"
+        figures = f"{machine.half_flops / 1e12:,.1f} TFLOP/s, {machine.gpu_bytes / 1e9:.1f} GB on the GPU"
     else:
         figures = f"{machine.fp32_flops / 1e9:,.0f} GFLOP/s, {machine.host_bytes / 1e9:.1f} GB of memory"
     return f"{machine.device}: {figures}, uplink {machine.uplink / 1e6:,.0f} Mbit/s"

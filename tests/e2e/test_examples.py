@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+import sysconfig
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,7 @@ from sentinel_market.train.output.record import read_record
 from sentinel_market.train.output.verify import find_changes
 from tests.support.models import write_model
 from tests.support.shared_network import assert_no_verifier_has_crashed
+from tests.support.simulated_cuda import Gpu, gpu_environment
 from tests.unit.lab.test_examples import EXAMPLES
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docs, pytest.mark.timeout(900)]
@@ -107,13 +109,36 @@ def test_tool_calls() -> None:
     assert read_record(Path("out/model")).steps == STEPS
 
 
-def test_notebook() -> None:
-    cells = json.loads((EXAMPLES / "notebook.ipynb").read_text())["cells"]
+def run_notebook(name: str) -> str:
+    cells = json.loads((EXAMPLES / name).read_text())["cells"]
     sources = ["".join(cell["source"]) for cell in cells if cell["cell_type"] == "code"]
+    return run_example(sys.executable, "-c", "\n".join(sources))
 
-    output = run_example(sys.executable, "-c", "\n".join(sources))
 
-    assert f"held-out loss after {STEPS} steps" in output
+def test_notebook() -> None:
+    assert f"held-out loss after {STEPS} steps" in run_notebook("notebook.ipynb")
+
+
+def test_colab_notebook_on_a_simulated_t4(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    archive = tmp_path / "sentinel-market.tar.gz"
+    subprocess.run(["git", "archive", "-o", archive, "HEAD"], cwd=EXAMPLES.parent, check=True)
+    # pip installs only the package. Its dependencies come from the environment of the tests.
+    settings = {
+        "SOURCE": archive.as_uri(),
+        "PYTHONPATH": sysconfig.get_path("purelib"),
+        "PIP_NO_DEPS": "1",
+        "PIP_IGNORE_INSTALLED": "1",
+        "PIP_NO_BUILD_ISOLATION": "0",  # pip reads this variable inverted.
+    }
+    for name, value in gpu_environment(Gpu(memory_gib=15, has_bf16=False), settings).items():
+        monkeypatch.setenv(name, value)
+
+    output = run_notebook("colab.ipynb")
+
+    assert json.loads(Path("sentinel-home/device-report-cuda.json").read_text())["ok"]
+    assert "CUDA graph failed" not in output
+    assert read_record(Path("out/grpo")).steps == STEPS
+    assert read_record(Path("out/grpo")).spec.training.precision == "fp32"
 
 
 def test_several_gpus_on_cpu_ranks() -> None:

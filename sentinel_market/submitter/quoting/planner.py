@@ -97,8 +97,8 @@ def _require_capable_class(request: JobRequest, compute_class: ComputeClass) -> 
     """Raise ConfigError if no machine of this class could compute the job."""
     if compute_class.is_portable:
         require_portable(request.model)
-        if request.options.precision == "bf16":
-            raise ConfigError("the portable class has its own arithmetic, and no bf16; use --precision fp32")
+    if compute_class.needs_fp32 and request.options.precision == "bf16":
+        raise ConfigError(f"the compute class {compute_class} has no bf16; use --precision fp32")
     if compute_class.tensor_parallel > 1:
         if not request.model.is_lora:
             raise ConfigError(f"the compute class {compute_class} trains only adapters; use --method lora")

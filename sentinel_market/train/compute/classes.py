@@ -45,7 +45,9 @@ def apply_settings(threads: int = 0) -> None:
         threads: The number of intra-op threads. 0 keeps the current number.
     """
     torch.set_num_threads(threads or torch.get_num_threads())
-    torch.set_deterministic_debug_mode("error")  # This is `use_deterministic_algorithms`, without importing inductor.
+    # This is `use_deterministic_algorithms`, without importing inductor. A Mac only warns, because its GPU has no
+    # deterministic `scatter_add`, which the backward pass of every loss uses.
+    torch.set_deterministic_debug_mode("warn" if torch.backends.mps.is_built() else "error")
     torch.utils.deterministic.fill_uninitialized_memory = False  # type: ignore[attr-defined]
     torch.set_flush_denormal(False)
     torch.set_float32_matmul_precision("highest")
@@ -85,12 +87,17 @@ def identify_class(device: str, *, tensor_parallel: int = 1) -> ComputeClass:
         ConfigError: The device has no class.
     """
     fields = class_fields(device)
-    class_id = _hash(fields, tensor_parallel, _run_probe(device))
+    backend = find_backend(device)
+    has_bf16 = backend.has_bf16(device)
+    dtypes = [torch.float32, torch.bfloat16] if has_bf16 else [torch.float32]
+    class_id = _hash(fields, tensor_parallel, _run_probe(device, dtypes))
     name = fields["device"].encode("ascii", "replace").decode()[:60]
     if tensor_parallel > 1:
         name = f"{name}, tensor parallel {tensor_parallel}"
     if not is_cpu(device):
-        return ComputeClass(id=class_id, name=name, kind=find_backend(device).kind, tensor_parallel=tensor_parallel)
+        return ComputeClass(
+            id=class_id, name=name, kind=backend.kind, tensor_parallel=tensor_parallel, has_bf16=has_bf16
+        )
     threads = torch.get_num_threads()
     name = f"{name}, {threads} thread{'s' if threads > 1 else ''}"
     return ComputeClass(id=class_id, name=name, kind="cpu", threads=threads, tensor_parallel=tensor_parallel)
@@ -125,10 +132,10 @@ def _hash(*parts: object) -> str:
     return blake3.blake3(json.dumps(parts, sort_keys=True).encode()).hexdigest()
 
 
-def _run_probe(device: str) -> str:
+def _run_probe(device: str, dtypes: list[torch.dtype]) -> str:
     """Return the digest of a forward and a backward pass through the kernels that a transformer layer uses most."""
     hasher = blake3.blake3()
-    for dtype in (torch.float32, torch.bfloat16):
+    for dtype in dtypes:
         inputs = _probe_values("inputs", (1, 67, 512)).to(device, dtype).requires_grad_()
         weight = _probe_values("weight", (512, 512)).to(device, dtype).requires_grad_()
         with torch.enable_grad():

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ctypes
 import gc
+import logging
 import os
 import platform
 import re
@@ -23,6 +24,8 @@ from sentinel_market.utils.errors import ConfigError
 
 if TYPE_CHECKING:
     from sentinel_market.train.config.spec import ClassKind
+
+log = logging.getLogger(__name__)
 
 _CPU_MODEL_KEYS: Final = ("vendor_id", "cpu family", "model", "CPU implementer", "CPU part")
 _VECTOR_EXTENSIONS: Final = re.compile(r"(avx|amx|fma|f16c|asimd|sve|bf16|i8mm).*|sme2?")
@@ -78,6 +81,10 @@ class Backend(ABC):
     def has_tensor_cores(self, device: str) -> bool:
         """Return whether the self-test should try fp16 products with fp32 accumulation."""
         return False
+
+    def has_bf16(self, device: str) -> bool:
+        """Return whether it has fused attention in bf16. Without that, a step takes far more memory than is planned."""
+        return True
 
     def identify_unit(self, device: str) -> str:
         """Return the device's UUID and exact driver version, which a class ignores. Do not publish them."""
@@ -155,6 +162,13 @@ class _Cuda(Backend):
 
     def has_tensor_cores(self, device: str) -> bool:
         return True
+
+    def has_bf16(self, device: str) -> bool:
+        import torch
+
+        # NVIDIA's cards have it since Ampere, and AMD's all report a higher number.
+        # `torch.cuda.is_bf16_supported` would count Turing's emulation, and knows only the current device.
+        return torch.cuda.get_device_capability(device) >= (8, 0)
 
     def identify_unit(self, device: str) -> str:
         import torch
@@ -293,16 +307,36 @@ def describe_untested(device: str) -> str | None:
 
 
 def require_device(name: str) -> None:
-    """Check that a device works. Raises ConfigError."""
+    """Check that a device works, and configure its allocator. Raises ConfigError."""
     import torch
 
     try:
+        if name.startswith("cuda") and torch.version.hip is None:
+            _use_expandable_segments(name)
         torch.ones(1, device=name).cpu()
     except (RuntimeError, AssertionError, TypeError, ImportError) as error:
         if name.partition(":")[0] == "cuda":
             _require_no_unusable_card()
         reason = str(error).splitlines()[0][:120]
         raise ConfigError(f"--device {name} does not work on this machine ({reason}); use --device cpu") from None
+
+
+def _use_expandable_segments(device: str) -> None:
+    """Keep CUDA's memory from fragmenting as the lengths of batches change, unless the allocator has settings already.
+
+    Setting PYTORCH_ALLOC_CONF would come too late in a caller's process that has used CUDA.
+    """
+    import torch
+
+    if torch._C._accelerator_getAllocatorSettings():
+        return
+    torch.cuda.mem_get_info(device)  # A missing device fails here, and is not blamed on the setting.
+    torch._C._accelerator_setAllocatorSettings("expandable_segments:True")
+    try:
+        torch.ones(1, device=device)
+    except RuntimeError:  # Some virtual GPUs cannot map memory.
+        torch._C._accelerator_setAllocatorSettings("expandable_segments:False")
+        log.warning("Expandable segments do not work on %s, so its memory may fragment.", device)
 
 
 def free_device_memory(name: str) -> int | None:

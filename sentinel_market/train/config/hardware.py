@@ -25,7 +25,7 @@ class Hardware(JsonModel):
         gpu_bytes: The free memory of its GPU, or 0 if it computes on the CPU.
         host_bytes: Its free main memory.
         fp32_flops: Its sustained training throughput in fp32, in FLOP/s.
-        half_flops: The same in bf16.
+        half_flops: The same in bf16. A GPU without bf16 repeats `fp32_flops`.
         portable_flops: The same in the portable class, or 0 if that was not measured.
         disk_speed: The read speed of the disk with its base models, in bytes per second.
     """

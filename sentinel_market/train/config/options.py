@@ -218,7 +218,7 @@ class TrainOptions(spec.Hyperparameters):
         metavar="DEVICE",
     )
     precision: spec.Precision | None = option(
-        None, "Dtype of matrix multiplications. Default: bf16 on GPUs, and otherwise fp32.", group=COMPUTE
+        None, "Dtype of matrix multiplications. Default: bf16 on GPUs that have it, and otherwise fp32.", group=COMPUTE
     )
     microbatch_size: spec.BatchSize | None = option(
         None, "Maximum number of sequences per forward pass. Default: fits the memory.", group=COMPUTE, inherit="given"

@@ -387,6 +387,7 @@ class ComputeClass:
         kind: The kind of device whose own kernels it uses, or `portable`, which gives the same bits on every device.
         threads: The intra-op threads of a `cpu` class. It is 0 for the other kinds, where they change no bit.
         tensor_parallel: The number of devices that share each matrix product.
+        has_bf16: False for a GPU that only emulates bf16, such as a T4. Its jobs must use fp32.
     """
 
     id: Digest
@@ -394,6 +395,7 @@ class ComputeClass:
     kind: ClassKind
     threads: Annotated[int, Field(ge=0, le=512)] = 0
     tensor_parallel: Annotated[int, Field(ge=1, le=16)] = 1
+    has_bf16: Annotated[bool, Field(exclude_if=bool)] = True
 
     def __str__(self) -> str:
         return f"{self.name} ({self.id[:8]})"
@@ -409,9 +411,14 @@ class ComputeClass:
         return self.kind == "portable"
 
     @property
+    def needs_fp32(self) -> bool:
+        """Whether a job in this class must not use bf16."""
+        return self.is_portable or not self.has_bf16
+
+    @property
     def default_precision(self) -> Precision:
         """The precision of a run in this class, unless the user chooses one."""
-        return "bf16" if self.is_gpu else "fp32"
+        return "bf16" if self.is_gpu and self.has_bf16 else "fp32"
 
 
 @with_config(STRICT)
@@ -519,8 +526,8 @@ class TrainSpec:
                 )
             if self.parallelism.stages > 1:
                 problems.append(f"stages is {self.parallelism.stages}; {objective} needs --stages 1")
-        if self.compute_class.is_portable and training.precision != "fp32":
-            problems.append(f"precision is {training.precision}; the portable class needs --precision fp32")
+        if self.compute_class.needs_fp32 and training.precision == "bf16":
+            problems.append(f"the compute class {self.compute_class} has no bf16; use --precision fp32")
         if self.compute_class.tensor_parallel > 1 and not self.model.is_lora:
             problems.append("a class with tensor parallelism trains only adapters; use --method lora")
         if not (self.model.name + self.model.revision).isprintable():

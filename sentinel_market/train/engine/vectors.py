@@ -221,6 +221,12 @@ class StepCase:
         """Return the digest of the results of `run` in a precision."""
         return _digest(self.run(stages, replace(_CONFIG, objective=self.objective, precision=precision)))
 
+    def sample_long_batch(self, stage: StageModel, precision: Precision) -> str:
+        """Return the digest of 32 completions of up to `seq_len` tokens, of which some end early."""
+        stage.load_weights(stage.initial_weights(0))
+        sampling = replace(_SAMPLING, group_size=16, max_tokens=self.seq_len)
+        return _digest(stage.sample(_PROMPTS, replace(_CONFIG, precision=precision, sampling=sampling), 0))
+
 
 def _step_results(settings: Mapping[str, Any], device: str) -> list[Tensor]:
     case = StepCase(**settings)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import torch
 
-from sentinel_market.train.compute.device import free_device_memory, is_cpu, require_device
+from sentinel_market.train.compute.device import find_backend, free_device_memory, is_cpu, require_device
 from sentinel_market.train.config.spec import ModelSection, Precision, TrainSpec
 from sentinel_market.train.data.tokenization.encoder import Encoder, prompt_tokens
 from sentinel_market.train.data.tokenizer import generation_config, load_tokenizer, saved_stop_ids
@@ -56,8 +56,8 @@ def plan_batches(
 
 
 def choose_precision(spec: TrainSpec, device: str) -> Precision:
-    """Return the precision of generation. A CPU uses fp32. A GPU uses bf16, unless the run trained on a GPU in fp32."""
-    if is_cpu(device):
+    """Return the precision of generation: bf16 on a GPU that has it, unless the run trained on a GPU in fp32."""
+    if is_cpu(device) or not find_backend(device).has_bf16(device):
         return "fp32"
     return spec.training.precision if spec.compute_class.is_gpu else "bf16"
 

@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar
 
 import torch
 
-from sentinel_market.train.compute.device import is_cpu
+from sentinel_market.train.compute.device import find_backend, is_cpu
 from sentinel_market.train.compute.fusion import Implementation
 from sentinel_market.train.config.spec import ModelSection, Precision
 from sentinel_market.train.engine.batches import Microbatch
@@ -45,6 +45,8 @@ def measure_speeds(device: str) -> tuple[int, int]:
     fp32_flops = _measure_flops(device, "fp32")
     if is_cpu(device):  # Some CPUs take minutes for a pass in bf16, so it is not measured.
         return fp32_flops, fp32_flops // _CPU_SLOWDOWN_IN_16_BITS
+    if not find_backend(device).has_bf16(device):
+        return fp32_flops, fp32_flops
     return fp32_flops, _measure_flops(device, "bf16")
 
 

@@ -114,6 +114,8 @@ class _Kernel:
         runtime.require_context()
         if kwargs.get("generator") is not None:
             raise RuntimeError("Expected a 'cuda' device type for generator but found 'cpu'")
+        if not state.gpu.has_fp64 and self._name.startswith("scatter_add") and torch.get_deterministic_debug_mode() > 1:
+            raise RuntimeError(f"{self._name} does not have a deterministic implementation")
         if self._name in _TAKES_HOST_INDICES:
             inputs = inputs[:1]
         if any(tensor.ndim and not tensor.is_cuda for tensor in inputs):

@@ -125,6 +125,7 @@ def _serve(descriptor: int) -> NoReturn:
 def _answer(
     connection: Connection, gpu: Gpu, environment: dict[str, str], function: Callable[..., Any], args: Any, kwargs: Any
 ) -> NoReturn:
+    from sentinel_market.train.compute.classes import apply_settings
     from tests.support.simulated_cuda import runtime
 
     gc.enable()
@@ -132,6 +133,7 @@ def _answer(
     os.environ.update(environment)
     runtime.forget_context()  # A test module may have asked for the device as it was imported.
     state.set_gpu(gpu)
+    apply_settings()  # They depend on the card.
     try:
         reply = pickle.dumps((None, function(*args, **kwargs)))
     except BaseException as error:  # noqa: BLE001 (the caller raises it)

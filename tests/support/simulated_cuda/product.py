@@ -3,6 +3,7 @@
 The sizes with which the product measures a GPU become small, because a CPU would need minutes for them.
 On a device without values, base weights are zeros that need no files and take no memory,
 and the optimizer has no bits to test.
+A device without fp64 stands for a Mac, so the product tries neither the portable class nor the optimizer on it.
 """
 
 from __future__ import annotations
@@ -52,7 +53,22 @@ def _zero_parameter(model: ModelSection, name: str, *, dtype: str, weights_per_e
     return torch.frombuffer(pages, dtype=element_type).view(*shape[:-1], -1)
 
 
+def _flush_subnormals_like_a_mac(module: ModuleType) -> None:
+    _set_constants(module._Cuda, flushes_subnormals=property(lambda _self: not state.gpu.has_fp64))
+
+
+def _place_optimizer_like_a_mac(module: ModuleType) -> None:
+    original = module.with_device_optimizer
+
+    def place(spec: object, plans: object, device: str) -> object:
+        return original(spec, plans, device if state.gpu.has_fp64 else "mps")
+
+    _set_constants(module, with_device_optimizer=place)
+
+
 PATCHES: Final[dict[str, Callable[[ModuleType], None]]] = {
+    "sentinel_market.train.compute.device": _flush_subnormals_like_a_mac,
+    "sentinel_market.train.estimates.memory": _place_optimizer_like_a_mac,
     "sentinel_market.train.planning.speed": partial(_set_constants, _SIZES_ON_GPU=(256, 2, 64)),
     "sentinel_market.train.engine.self_test": partial(_replace_without_values, check_optimizer=lambda _device: None),
     "sentinel_market.train.models.store": partial(

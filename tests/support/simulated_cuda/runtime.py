@@ -197,4 +197,5 @@ def replace_torch_cuda() -> None:
         "set_rng_state": _constant(None),
     }
     vars(torch.cuda).update(replacements)
+    torch.backends.mps.is_built = lambda: not state.gpu.has_fp64
     torch.Tensor.record_stream = _constant(None)  # type: ignore[assignment, method-assign]

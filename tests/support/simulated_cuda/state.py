@@ -33,7 +33,8 @@ class Gpu:
             standard does not define, among them each multiply-add, are wrong in the last bit.
         tensor_core_bits: The significant bits at which `mm` and `bmm` with `out_dtype` truncate their sums.
         fp32_gemm_bits: The significant bits to which an fp32 GEMM rounds its operands: 11 for TF32, and 8 for bf16.
-        has_fp64: If false, no kernel or copy takes or returns fp64, as on a Mac.
+        has_fp64: If false, it stands for a Mac. No kernel or copy takes or returns fp64, and `scatter_add` has no
+            deterministic kernel.
         has_bf16: If false, it is a Turing card such as the T4. It emulates bf16, for which it has no fused attention.
         capture_fails: The capture of a CUDA graph fails after its first kernel.
         replay_is_wrong: The replay of a CUDA graph adds 1 to its last result.

@@ -19,7 +19,7 @@ from sentinel_market.utils.errors import ProcessFailedError
 from sentinel_market.utils.isolation import fork_launcher
 from tests.support.command_line import CommandLine
 from tests.support.models import cpu_class
-from tests.support.simulated_cuda import Gpu, call_on_gpu
+from tests.support.simulated_cuda import Gpu, call_on_gpu, on_gpu, trace_kernels
 from worker import device_check
 
 KNOWN = load_vectors()["digests"]
@@ -37,8 +37,8 @@ def test_a_sound_device_passes_with_each_kind_of_job(device: str, tmp_path: Path
     report = run_doctor(tmp_path, device) if device == "cpu" else call_on_gpu(Gpu(), run_doctor, tmp_path, device)
 
     precisions = ["fp32", "bf16"] if device == "cuda" else ["fp32"]
-    expected = [(precision, name) for precision in precisions for name in (*RUN_VECTORS, "large step")]
-    expected += [("portable", name) for name in (*KNOWN, "large step")]
+    expected = [(precision, name) for precision in precisions for name in (*RUN_VECTORS, "long sampling", "large step")]
+    expected += [("portable", name) for name in (*KNOWN, "long sampling", "large step")]
     assert [(check["arithmetic"], check["name"]) for check in report["checks"]] == expected
     own_digests = {check["digest"] for check in report["checks"]} - set(KNOWN.values())
     assert len(own_digests) == len(expected) - len(KNOWN)
@@ -48,6 +48,35 @@ def test_a_sound_device_passes_with_each_kind_of_job(device: str, tmp_path: Path
     assert report["portable"]["id"] == portable_class().id
     assert report["implementation"]["tensor_cores"] == (device == "cuda")
     assert json.loads((tmp_path / f"device-report-{device}.json").read_text()) == report
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("gpu", "arithmetics"),
+    [(Gpu(has_fp64=False), {"fp32", "bf16"}), (Gpu(has_bf16=False), {"fp32", "portable"})],
+    ids=["mac", "turing"],
+)
+def test_a_card_passes_in_the_arithmetics_that_it_has(gpu: Gpu, arithmetics: set[str], tmp_path: Path) -> None:
+    report = call_on_gpu(gpu, run_doctor, tmp_path, "cuda")
+
+    assert report["ok"]
+    assert {check["arithmetic"] for check in report["checks"]} == arithmetics
+
+
+@pytest.mark.soak
+@on_gpu()
+def test_the_long_batch_is_compared_with_and_without_graphs() -> None:
+    digests, replays = {}, {}
+    for uses_graphs in (True, False):
+        device_check._prepare("cuda", None, uses_graphs)
+        with trace_kernels() as launches:
+            digests[uses_graphs] = device_check._compute(device_check.LONG_SAMPLING, "cuda", "fp32")
+        replays[uses_graphs] = sum(launch.name == "graph" for launch in launches)
+
+    assert digests[True] == digests[False]
+    assert replays[True] > 50
+    assert replays[False] == 0
 
 
 def script_device(monkeypatch: pytest.MonkeyPatch, fault: Callable[[str, int], str | None]) -> None:

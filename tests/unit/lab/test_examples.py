@@ -54,7 +54,8 @@ def test_the_extraction_reward_counts_fields_both_natively_and_in_the_sandbox() 
         assert grader.score([row] * len(scores), completions) == list(scores.values())
 
 
-def test_the_notebook_stores_no_output() -> None:
-    for cell in json.loads((EXAMPLES / "notebook.ipynb").read_text())["cells"]:
+@pytest.mark.parametrize("name", ["notebook.ipynb", "colab.ipynb"])
+def test_a_notebook_stores_no_output(name: str) -> None:
+    for cell in json.loads((EXAMPLES / name).read_text())["cells"]:
         assert not cell.get("outputs")
         assert cell.get("execution_count") is None

@@ -39,6 +39,11 @@ OTHER_VERIFIER = listing(97, role="verifier", classes=(OTHER_CPU, PORTABLE))
 WORKER = listing(1)
 OTHER_WORKER = listing(2, 1, classes=(OTHER_CPU, PORTABLE))
 GPU_WORKER = listing(3, 75, kind="24gb")
+TURING = ComputeClass(id="e" * 64, name="Tesla T4", kind="cuda", has_bf16=False)
+TURING_MEMBERS = [
+    listing(96, role="verifier", kind="24gb", classes=(TURING,)),
+    listing(4, 75, kind="24gb", classes=(TURING,)),
+]
 
 
 def quote_online(*listings: Listing, slashing: tuple[str, ...] = (), test_token: bool = True, **options: Any) -> Quote:
@@ -52,6 +57,8 @@ def quote_online(*listings: Listing, slashing: tuple[str, ...] = (), test_token:
         ([VERIFIER, WORKER], {}, CPU),
         ([VERIFIER, WORKER, OTHER_WORKER], {}, PORTABLE),
         ([GPU_VERIFIER, GPU_WORKER], {}, GPU),
+        (TURING_MEMBERS, {}, TURING),
+        ([*TURING_MEMBERS, GPU_VERIFIER, GPU_WORKER], {"precision": "bf16"}, GPU),
         ([VERIFIER, OTHER_WORKER], {}, PORTABLE),
         ([VERIFIER, WORKER, OTHER_WORKER], {"replicas": 2, "audit": "all"}, PORTABLE),
         ([VERIFIER, OTHER_VERIFIER, WORKER], {"num_verifiers": 2}, PORTABLE),
@@ -100,6 +107,7 @@ def test_a_real_id_with_false_fields_is_another_class(lie: dict[str, Any]) -> No
         ([listing(99, role="verifier", classes=()), WORKER], {}, "no verifier .* compute class"),
         ([VERIFIER, OTHER_WORKER], {"compute_class": "native"}, "not of the compute class.*--compute-class portable"),
         ([VERIFIER, OTHER_WORKER], {"precision": "bf16"}, "no bf16.*--precision fp32"),
+        (TURING_MEMBERS, {"precision": "bf16"}, "Tesla T4.*no bf16.*--precision fp32"),
         ([VERIFIER, WORKER], {"compute_class": "portable", "precision": "bf16"}, "--precision fp32"),
     ],
 )

@@ -62,7 +62,7 @@ def _as_rtx_4090() -> Iterator[None]:
         yield
 
 
-def _run_command(home: Path, arguments: tuple[object, ...], code: int) -> Outcome:
+def run_command(home: Path, arguments: tuple[object, ...], code: int) -> Outcome:
     with _as_rtx_4090():
         output = CommandLine(home)(*arguments, code=code).output
     assert torch.cuda.memory_allocated() < 10**7  # No model outlives its command.
@@ -71,7 +71,7 @@ def _run_command(home: Path, arguments: tuple[object, ...], code: int) -> Outcom
 
 def run(folder: Path, gib: float, *arguments: object, code: int = 0) -> Outcome:
     """Run a command, which chooses its device by itself, on a card of this size."""
-    outcome = call_on_gpu(Gpu(memory_gib=gib, has_values=False), _run_command, folder / "home", arguments, code)
+    outcome = call_on_gpu(Gpu(memory_gib=gib, has_values=False), run_command, folder / "home", arguments, code)
     figures = f"{arguments[0]} at {gib} GiB, peak {outcome.peak:.1f} GB, quoted {outcome.quoted}"
     print(f"\n{folder.name}: {figures}")  # noqa: T201
     return outcome

@@ -6,6 +6,7 @@ import os
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, get_args
+from unittest.mock import patch
 
 import click
 import pytest
@@ -31,6 +32,7 @@ from sentinel_market.train.engine import self_test
 from sentinel_market.train.planning.local import local_device
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.isolation import run_isolated
+from tests.support.simulated_cuda import on_gpu
 
 GPU = SimpleNamespace(name="GPU", major=9, minor=4, multi_processor_count=304, gcnArchName="gfx942")
 
@@ -145,6 +147,23 @@ def test_a_missing_device_means_the_gpu(kind: str, monkeypatch: pytest.MonkeyPat
     role = parse_role_options(context, "verifier", device=None, private_submitters=(), min_pay=None, max_disk_gb=1)
     assert role.device == local_device(TrainOptions()) == BACKENDS[kind].device_type
     assert ShareOptions().device is None
+
+
+@on_gpu()
+def test_cuda_gets_expandable_segments_unless_the_user_has_settings() -> None:
+    require_device("cuda")
+    assert torch._C._accelerator_getAllocatorSettings() == "expandable_segments:True"
+
+    torch._C._accelerator_setAllocatorSettings("max_split_size_mb:64")
+    require_device("cuda")
+    assert torch._C._accelerator_getAllocatorSettings() == "max_split_size_mb:64"
+
+
+@on_gpu()
+def test_a_card_that_cannot_map_memory_works_without_expandable_segments() -> None:
+    with patch("torch.ones", side_effect=[RuntimeError("operation not supported"), torch.ones(1)]):
+        require_device("cuda")
+    assert torch._C._accelerator_getAllocatorSettings() == "expandable_segments:False"
 
 
 def test_cudnn_is_off_only_while_a_step_computes(monkeypatch: pytest.MonkeyPatch) -> None:

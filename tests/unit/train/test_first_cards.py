@@ -1,0 +1,122 @@
+"""A Mac, which has no fp64, and Colab's T4, which has no bf16, train and generate within the planned memory.
+
+`pytest -m "" -s` on this file prints the peaks. `tests/unit/cli/test_doctor_device.py` runs `doctor` on both.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+from unittest.mock import patch
+
+import pytest
+import torch
+
+from lab.harness.shapes import QWEN3_SIZES
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.train.compute import graphs
+from sentinel_market.train.compute.classes import identify_class
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.engine.vectors import StepCase, load_vectors, temporary_store
+from sentinel_market.train.evaluation.generation import choose_precision
+from sentinel_market.train.output.record import read_record
+from sentinel_market.train.planning.speed import measure_speeds
+from sentinel_market.utils.errors import SentinelError
+from tests.support.models import make_job_spec
+from tests.support.simulated_cuda import Gpu, call_on_gpu, on_gpu, trace_kernels
+from tests.support.variants import soak
+from tests.unit.submitter.support import sparse_model, write_rows
+from tests.unit.train.test_true_size import QWEN3_8B, Outcome, run_command
+
+MAC: Final = Gpu(memory_gib=15, has_fp64=False)
+T4: Final = Gpu(memory_gib=15, has_bf16=False)
+_QWEN3_1_7B: Final = QWEN3_8B | QWEN3_SIZES["1.7B"] | {"tie_word_embeddings": True}
+# These are the flags of each objective, and the tokens of its prompts.
+_JOBS: Final = {
+    "sft": ("--batch-size 2", 8000),
+    "grpo": ("--objective grpo --reward exact --batch-size 16 --max-tokens 256", 250),
+}
+
+
+@on_gpu(MAC)
+def test_the_simulated_mac_refuses_fp64() -> None:
+    with pytest.raises(TypeError, match="float64"):
+        torch.ones(2, dtype=torch.float64).to("cuda")
+    with pytest.raises(TypeError, match="float64"):
+        torch.ones(2, device="cuda").sum(dtype=torch.float64)
+
+
+@pytest.mark.parametrize("name", [name if name == "sampling" else soak(name) for name in load_vectors()["steps"]])
+@on_gpu(MAC)
+def test_a_mac_computes_each_kind_of_step(name: str) -> None:
+    case = StepCase(**load_vectors()["steps"][name])
+    with temporary_store():
+        results = case.run(case.build_stages(portable=False, device="cuda"))
+    assert all(result.isfinite().all() for result in results)
+
+
+@on_gpu(T4)
+def test_a_t4_gets_fp32_although_torch_claims_bf16(lora: ModelSection) -> None:
+    assert torch.cuda.is_bf16_supported()
+    with trace_kernels() as launches:
+        native = identify_class("cuda")
+        measure_speeds("cuda")
+    assert torch.bfloat16 not in {operand.dtype for launch in launches for operand in launch.outputs}
+    assert native.default_precision == "fp32"
+    assert choose_precision(make_job_spec(lora), "cuda") == "fp32"
+
+
+@on_gpu(T4)
+def test_a_job_file_with_bf16_for_a_t4_is_invalid(lora: ModelSection) -> None:
+    spec = replace(make_job_spec(lora, precision="bf16"), compute_class=identify_class("cuda"))
+    with pytest.raises(SentinelError, match="--precision fp32"):
+        JobSpec.from_bytes(spec.to_bytes())
+
+
+def sample_and_count_warnings(portable: bool) -> tuple[str, int]:
+    case = StepCase(**load_vectors()["steps"]["sampling"], seq_len=6)
+    with temporary_store(), patch.object(graphs.log, "warning") as warning:
+        (stage,) = case.build_stages(portable=portable, device="cuda")
+        return case.sample_long_batch(stage, "fp32"), warning.call_count
+
+
+@pytest.mark.parametrize("portable", [False, soak(True)])
+def test_sampling_keeps_its_bits_after_a_failed_capture_or_a_wrong_replay(portable: bool) -> None:
+    expected, num_warnings = call_on_gpu(Gpu(), sample_and_count_warnings, portable)
+    assert num_warnings == 0
+    for gpu in (Gpu(capture_fails=True), Gpu(replay_is_wrong=True)):
+        digest, num_warnings = call_on_gpu(gpu, sample_and_count_warnings, portable)
+        assert digest == expected
+        assert num_warnings == 1
+
+
+def tune(gpu: Gpu, folder: Path, objective: str) -> Outcome:
+    """Train Qwen3-1.7B for one step."""
+    flags, length = _JOBS[objective]
+    rows = [{"prompt": f"{row} " + "a" * length, "completion": "yes"} for row in range(3)]
+    data, held_out = write_rows(folder / "train.jsonl", rows[:2]), write_rows(folder / "held_out.jsonl", rows[2:])
+    model = sparse_model(folder / "base", **_QWEN3_1_7B)
+    options = ("--held-out", held_out, "--steps", 1, "--seq-len", length + 300, "--out", folder / "result", "--yes")
+    return run(gpu, folder, "tune", model, data, *options, *flags.split())
+
+
+def run(gpu: Gpu, folder: Path, *arguments: object) -> Outcome:
+    outcome = call_on_gpu(replace(gpu, has_values=False), run_command, folder / "home", arguments, 0)
+    print(f"\n{arguments[0]}: peak {outcome.peak:.1f} GB, planned {outcome.quoted}")  # noqa: T201
+    return outcome
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("objective", _JOBS)
+@pytest.mark.parametrize(("gpu", "precision"), [(MAC, "bf16"), (T4, "fp32")], ids=["mac", "t4"])
+def test_a_model_of_true_size_stays_within_its_plan(gpu: Gpu, precision: str, objective: str, tmp_path: Path) -> None:
+    trained = tune(gpu, tmp_path, objective)
+    record = read_record(tmp_path / "result")
+    assert record.steps == 1
+    assert record.spec.training.precision == precision
+    assert trained.peak <= max(trained.quoted)
+
+    generated = run(gpu, tmp_path, "generate", tmp_path / "result", "a" * 250, "--max-tokens", 256)
+    assert generated.peak <= trained.quoted[-1]
