@@ -143,9 +143,9 @@ class _Kernel:
         for key in outputs:
             if isinstance(kwargs[key], Tensor) and not kwargs[key].numel():  # A view could not be resized.
                 host_kwargs[key] = torch.empty(0, dtype=kwargs[key].dtype)
-        # A wrapped number arrives as a plain one, which the bitwise operators take only in another overload.
-        is_bitwise = name.startswith(("bitwise", "__"))
-        return (self._operator.overloadpacket if is_bitwise else self._operator)(*host_args, **host_kwargs)
+        # A wrapped number arrives as a plain one, which these operators take only in another overload.
+        needs_other_overload = name.startswith(("bitwise", "__", "remainder"))
+        return (self._operator.overloadpacket if needs_other_overload else self._operator)(*host_args, **host_kwargs)
 
     def _infer_layout(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         """Return the result on the meta device. Many meta kernels are written in Python, so they are cached."""
@@ -154,8 +154,8 @@ class _Kernel:
         key = (self._operator, _describe(args), _describe(list(kwargs.items())))
         if key not in _result_layouts:
             meta_args, meta_kwargs = tree_map_only(Tensor, partial(_empty_like, device="meta"), (args, kwargs))
-            is_bitwise = self._name.startswith(("bitwise", "__"))
-            operator = self._operator.overloadpacket if is_bitwise else self._operator
+            needs_other_overload = self._name.startswith(("bitwise", "__", "remainder"))
+            operator = self._operator.overloadpacket if needs_other_overload else self._operator
             _result_layouts[key] = operator(*meta_args, **meta_kwargs)
         return _result_layouts[key]
 
