@@ -128,3 +128,14 @@ def test_hidden_tiles_are_skipped_and_no_scores_are_kept(monkeypatch: pytest.Mon
         attend(*inputs, make_mask(length, window=window), scaling=1.0)
     assert sum(scores) <= 4 * length * (window + 256)
     assert sum(saved) < 5 * inputs[0].numel()
+
+
+def test_a_hidden_tile_gives_what_a_skipped_one_gives_even_with_infinite_values() -> None:
+    """A CPU skips such a tile while it samples, and a GPU does not. Here the first row keeps it from being skipped."""
+    query, key, value = torch.ones(2, 1, 1, 4), torch.ones(2, 1, 300, 4), torch.ones(2, 1, 300, 4)
+    value[1, 0, 0] = torch.inf
+    starts, first_keys = torch.zeros((2, 300), dtype=torch.int64), torch.tensor([[0], [290]])
+    with portable_arithmetic():
+        hidden = attend(query, key, value, CausalMask(starts, first_keys), scaling=1.0)[1:]
+        skipped = attend(query[1:], key[1:], value[1:], CausalMask(starts[1:], first_keys[1:]), scaling=1.0)
+    assert torch.equal(hidden, skipped)

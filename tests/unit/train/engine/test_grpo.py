@@ -63,10 +63,10 @@ def grpo_spec(section: ModelSection, **settings: Any) -> JobSpec:
 
 
 class Job:
-    def __init__(self, section: ModelSection, **settings: Any) -> None:
+    def __init__(self, section: ModelSection, *, portable: bool = False, **settings: Any) -> None:
         self.spec = grpo_spec(section, **settings).checked()
         self.config = training_config(self.spec)
-        self.model = StageModel(section)
+        self.model = StageModel(section, portable=portable)
         self.weights = self.model.initial_weights(0)
 
     def claim(self, cursor: int = 0) -> StepClaim:
@@ -235,10 +235,21 @@ def test_completions_out_of_range_are_malformed(job: Job, name: str, value: floa
         decode_update(blob, job.model, claim.batch, config=job.config)
 
 
+def test_a_portable_audit_of_an_honest_step_does_not_sample(
+    lora: ModelSection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = Job(lora, portable=True)
+    claim = job.claim()
+    monkeypatch.delattr("sentinel_market.train.engine.decoder.Decoder.sample")
+    assert audit_claim(job.model, claim, job.config).passed
+
+
+@pytest.mark.parametrize("portable", [False, True])
 @pytest.mark.parametrize("attack", SAMPLING_ATTACKS)
 def test_false_completions_fail_their_audit_and_false_rewards_their_grading(
-    job: Job, attack: str, monkeypatch: pytest.MonkeyPatch
+    lora: ModelSection, attack: str, portable: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    job = Job(lora, portable=portable)
     sample = partial(job.model.compute_completions, config=job.config)
     with monkeypatch.context() as patch:
         cheat = SAMPLING_ATTACKS[attack]
