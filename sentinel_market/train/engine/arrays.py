@@ -36,8 +36,8 @@ def divide(x: Array, divisor: float) -> Array:
 
 
 def sqrt(x: Array) -> Array:
-    """Return the correctly rounded square root of an fp32 array."""
-    return kernels.sqrt(x) if isinstance(x, Tensor) else np.sqrt(x)
+    """Return the correctly rounded square root of an fp32 array, which it may overwrite."""
+    return kernels.sqrt(x) if isinstance(x, Tensor) else np.sqrt(x, out=x)
 
 
 def map_chunks(function: Callable[[slice], T], size: int, *, on_host: bool = True) -> list[T]:
@@ -46,8 +46,10 @@ def map_chunks(function: Callable[[slice], T], size: int, *, on_host: bool = Tru
     The host uses all its cores. The chunks are whole blocks of the quantizer, and do not depend on the number of cores.
     An overflow gives no warning, so the caller must check its result.
     """
-    if not on_host:
-        return list(map(function, split(size, DEVICE_VECTOR_CHUNK)))
-    # A pool that outlived the call would not survive a fork. It starts a thread only when a chunk is waiting.
+    chunks = list(split(size, HOST_VECTOR_CHUNK if on_host else DEVICE_VECTOR_CHUNK))
+    function = np.errstate(all="ignore")(function)
+    if len(chunks) == 1 or not on_host:
+        return list(map(function, chunks))
+    # Each call has its own pool, because threads do not survive a fork.
     with ThreadPoolExecutor(os.cpu_count(), "chunks") as pool:
-        return list(pool.map(np.errstate(all="ignore")(function), split(size, HOST_VECTOR_CHUNK)))
+        return list(pool.map(function, chunks))

@@ -56,11 +56,25 @@ def adamw_step_(
     correction1 = 1.0 - integer_power(config.beta1, step + 1)
     correction2 = 1.0 - integer_power(config.beta2, step + 1)
     values, gradient, first, second, mask = map(as_array, (weights, grad, m, v, decay_mask))
+    # The numbers refer to the formulas in the module's docstring. Operations are in place where they can be,
+    # because each new array pushes the others out of a CPU's cache.
+    # 1. Update the first moment, m.
     first *= config.beta1
     first += gradient * (1.0 - config.beta1)
+    # 2. Update the second moment, v.
+    term = gradient * gradient
+    term *= 1.0 - config.beta2
     second *= config.beta2
-    second += (gradient * gradient) * (1.0 - config.beta2)
+    second += term
+    # 3. Decay the weights.
     if config.weight_decay:
-        values -= (values * mask) * (lr * config.weight_decay)
-    denominator = sqrt(divide(second, correction2)) + config.eps
-    values -= (first / denominator) * (lr / correction1)
+        term = values * mask
+        term *= lr * config.weight_decay
+        values -= term
+    # 4. Compute the denominator, d.
+    term = sqrt(divide(second, correction2))
+    term += config.eps
+    # 5. Update the weights.
+    term = first / term
+    term *= lr / correction1
+    values -= term

@@ -185,12 +185,14 @@ def quantize_gradient(gradient: Tensor, bits: int) -> QuantizedGradient:
         is_zero = scale < _MIN_SCALE
         as_array(scales)[rows, 0] = library.where(is_zero, 0.0, scale)
         # A block with a tiny scale is divided by infinity, so all its codes are zero.
-        divisors = library.where(is_zero, math.inf, scale)[:, None]
-        signed = (values / divisors).round().clip(-largest, largest)
-        unsigned = library.asarray(signed + largest, dtype=library.uint8)
+        levels = values / library.where(is_zero, math.inf, scale)[:, None]
+        library.round(levels, out=levels)
+        library.clip(levels, -largest, largest, out=levels)
+        levels += largest
+        unsigned = library.asarray(levels, dtype=library.uint8)
         packed = as_array(codes)[rows]
         for index in range(codes_per_byte):
-            packed += unsigned[:, index::codes_per_byte] << (index * bits)
+            packed += unsigned[:, index::codes_per_byte] * 2 ** (index * bits)
 
     map_chunks(quantize_chunk, len(gradient), on_host=gradient.is_cpu)
     return QuantizedGradient(bits, codes, scales)
