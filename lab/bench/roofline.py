@@ -51,7 +51,7 @@ def time_python(spec: JobSpec) -> float:
         patch.object(products, "MAX_TERMS", products.MAX_TERMS // _SHRINKAGE),
         patch.object(losses, "MAX_LOGITS", chunks.MAX_LOGITS // _SHRINKAGE**2),
         patch.object(layers, "max_decoded_elements", lambda _: decoded_elements),
-        patch("sentinel_market.train.engine.model.release_free_memory"),  # A GPU's layers skip it.
+        patch("sentinel_market.train.engine.layer_runner.release_free_memory"),  # A GPU's layers skip it.
     ):
         for _ in range(_REPEATS):
             start = time.process_time()

@@ -165,6 +165,8 @@ class Options(TrainOptions):
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        if self.compile:
+            raise ConfigError("--compile changes the bits of a step, which verifiers replay; remove it, or add --local")
         if self.round_steps is not None and self.replicas > 1:
             raise ConfigError(
                 f"--round-steps is {self.round_steps}, but a round of {self.replicas} replicas has one update of each; "

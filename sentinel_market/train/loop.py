@@ -25,6 +25,7 @@ from sentinel_market.train.config.spec import TrainSpec
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.completions import Completions, Prompts, grade_completions
 from sentinel_market.train.engine.inputs import held_out_batch, read_corpus, train_batch, training_config
+from sentinel_market.train.engine.layer_runner import LayerRunner
 from sentinel_market.train.engine.metrics import step_metrics
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.payloads import encode_merged
@@ -161,7 +162,7 @@ class LocalRun:
             self._grade = partial(grade_completions, graders=plan.graders)
             self._corpus = read_corpus(spec, plan.data)
             require_base_model(spec.model)
-            self._stages, memory = _build_stages(spec, plan)
+            self._stages, memory, self._layer_runner = _build_stages(spec, plan)
             self._trained, self.held_out = self._restore(plan.start_blobs)
             self._optimizer_device = plan.device if memory.device_optimizer else "cpu"
             self._run_with_fallback(self._place_optimizer)
@@ -209,7 +210,7 @@ class LocalRun:
         yield self._pace.add_time_left(self._read_progress())
         while not self.is_finished:
             try:
-                self._run_with_fallback(self._train_step)
+                self._run_with_fallback(self._layer_runner.run_step, self._train_step)
             except NonFiniteError:
                 self._has_diverged = True
                 raise DivergedError(
@@ -399,15 +400,21 @@ class LocalRun:
         return best.steps
 
 
-def _build_stages(spec: TrainSpec, plan: LocalPlan) -> tuple[list[StageModel], MemoryPlan]:
+def _build_stages(spec: TrainSpec, plan: LocalPlan) -> tuple[list[StageModel], MemoryPlan, LayerRunner]:
     """Build all stages on the device, with the fastest memory plan that fits the free and the planned memory."""
     device = plan.device
     with class_settings(spec.compute_class.threads):
         if spec.compute_class.is_portable:
             enter_implementation(device, require_implementation(device))
         plans = with_device_optimizer(spec, list_local_plans(spec, on_gpu=not is_cpu(device)), device)
-        memory = require_free_memory(plans, device, max_device_bytes=plan.memory.device_bytes)
-        return [make_stage(spec, stage, device, group=memory.group) for stage in range(spec.parallelism.stages)], memory
+        # Only the planned one keeps layers. If the free memory has shrunk since, all layers are recomputed.
+        memory = require_free_memory([plan.memory, *plans], device, max_device_bytes=plan.memory.device_bytes)
+        runner = LayerRunner(kept_layers=memory.kept_layers, is_compiled=plan.request.options.compile)
+        stages = [
+            make_stage(spec, stage, device, group=memory.group, layer_runner=runner)
+            for stage in range(spec.parallelism.stages)
+        ]
+        return stages, memory, runner
 
 
 def _make_record(state: RunState, steps: int, checkpoint: str, *, source: RunSources) -> RunRecord:

@@ -231,6 +231,13 @@ class TrainOptions(spec.Hyperparameters):
         inherit="never",
         metavar="CLASS",
     )
+    compile: bool = option(
+        False,
+        "Run each layer through torch.compile. It is faster on a GPU, but changes the rounding, so only a local run "
+        "can use it.",
+        group=COMPUTE,
+        inherit="never",
+    )
     stages: spec.Stages | None = option(
         None,
         "Number of pipeline stages. Default: 1.",

@@ -18,6 +18,7 @@ into the arguments of these calls, and `checks` validates it. `base_weights` com
 with a frozen base of 16 or 4 bits, which `streaming` loads one layer at a time. `precision`, `attention`, `experts`
 and `tokens` adapt the forward pass. `payloads` and `tensors` serialize tensors as safetensors files. `self_test`
 checks a device against the known digests of `vectors`. `metrics` computes the logged values of a step.
+`layer_runner` recomputes and compiles layers.
 
 In all shapes, B is the number of sequences of a microbatch, T their length, D the width of the model, V the size of its
 vocabulary, and N the length of a stage's flat vector of trained weights. Unless stated, tensors are on the CPU.

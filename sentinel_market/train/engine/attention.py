@@ -78,6 +78,7 @@ def _make_native_mask(**arguments: Any) -> CausalMask | Tensor | None:
     return _make_causal_mask(**arguments)
 
 
+@torch.compiler.disable  # Each packing of documents would need its own graph.
 def _attend_natively(
     module: nn.Module, query: Tensor, key: Tensor, value: Tensor, mask: CausalMask | Tensor | None, **options: Any
 ) -> tuple[Tensor, None]:

@@ -8,7 +8,7 @@ threads finish. So a step repeats bit for bit. In shapes, n counts tokens, and k
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import partial
+from types import MethodType
 from typing import Any
 
 import torch
@@ -25,9 +25,10 @@ _Adapter = tuple[tuple[Tensor, ...], tuple[Tensor, ...], float]
 def run_experts_in_order(model: nn.Module) -> None:
     """Replace the forward pass of all experts in a model."""
     for experts in get_experts(model):
-        experts.forward = partial(_run_experts, experts)
+        experts.forward = MethodType(_run_experts, experts)
 
 
+@torch.compiler.disable  # Each routing of the tokens would need its own graph.
 def _run_experts(module: Any, hidden_states: Tensor, chosen: Tensor, weights: Tensor) -> Tensor:
     """Return the weighted sum of each token's experts: shape [n, D].
 

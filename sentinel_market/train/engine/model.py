@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
@@ -13,7 +13,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import save_on_cpu
-from torch.utils.checkpoint import checkpoint
 from transformers.modeling_outputs import BaseModelOutputWithPastAndCrossAttentions
 
 from sentinel_market.train.compute.portable import portable_arithmetic
@@ -28,6 +27,7 @@ from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.experts import run_experts_in_order
 from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.inner_optimizer import InnerOptimizer
+from sentinel_market.train.engine.layer_runner import LayerRunner
 from sentinel_market.train.engine.objectives import TRAINING_OBJECTIVES
 from sentinel_market.train.engine.precision import autocast
 from sentinel_market.train.engine.sampling import sample_tokens
@@ -37,7 +37,6 @@ from sentinel_market.train.models.adapters import TOKEN_ROWS
 from sentinel_market.train.models.architecture import get_layers, get_meta_model
 from sentinel_market.train.models.families import get_family
 from sentinel_market.train.models.layout import get_parameter_specs, get_stage_parameters, stage_layers
-from sentinel_market.utils.memory import release_free_memory
 
 
 class StageModel(nn.Module, Stage):
@@ -53,6 +52,7 @@ class StageModel(nn.Module, Stage):
         portable: Compute with `compute.portable`, which gives the same bits on every machine.
         max_kept: How many autograd graphs a pipeline stage keeps until their backward passes. Any further forward pass
             is recomputed, which changes no bit. With `checkpoint_activations`, a GPU offloads the graphs to the host.
+        layer_runner: A local run passes one to compile the layers, or to exempt some from activation checkpointing.
 
     Attributes:
         trained_parameters: The parameters of `specs`, in the same order.
@@ -73,6 +73,7 @@ class StageModel(nn.Module, Stage):
         precision: Precision = "fp32",
         portable: bool = False,
         max_kept: int = 0,
+        layer_runner: LayerRunner | None = None,
     ) -> None:
         nn.Module.__init__(self)
         Stage.__init__(self, section, stage, num_stages, get_parameter_specs(section, stage, num_stages))
@@ -98,10 +99,13 @@ class StageModel(nn.Module, Stage):
         self.to(self.device)
         self.eval()
         self.trained_parameters = [self.transformer.get_parameter(spec.name) for spec in self.specs]
-        if checkpoint_activations:
-            for index in self._own_layers:
-                layer = get_layers(self.transformer)[index]
-                layer.forward = partial(_run_checkpointed, layer.forward)
+        runner = layer_runner or LayerRunner()
+        for layers_after, index in enumerate(reversed(self._own_layers)):
+            layer = get_layers(self.transformer)[index]
+            if runner.is_compiled:
+                layer.forward = partial(runner.run_compiled, layer.forward)
+            if checkpoint_activations:
+                layer.forward = partial(runner.run_checkpointed, layers_after, layer.forward)
 
     def _build_transformer(self, precision: Precision) -> Any:
         """Copy the meta model, with real parameters and without the parts of other stages."""
@@ -330,25 +334,10 @@ class StageModel(nn.Module, Stage):
         return tensor.detach().to(self.device, copy=True, memory_format=torch.contiguous_format)
 
 
-def _run_checkpointed(forward: Callable[..., Tensor], *args: Any, **kwargs: Any) -> Tensor:
-    """Run a layer. If a backward pass will follow, keep only the layer's input for it."""
-    if not torch.is_grad_enabled():
-        return forward(*args, **kwargs)
-    output: Tensor = checkpoint(_run_layer, forward, *args, use_reentrant=False, **kwargs)
-    return output
-
-
 def _has_adapter(module: nn.Module) -> bool:
     from peft.tuners.tuners_utils import BaseTunerLayer
 
     return isinstance(module, BaseTunerLayer) or hasattr(module, TOKEN_ROWS)
-
-
-def _run_layer(forward: Callable[..., Tensor], *args: object, **kwargs: object) -> Tensor:
-    """Run a checkpointed layer, after returning the freed activations of the previous layer to the system."""
-    if isinstance(args[0], Tensor) and args[0].is_cpu:
-        release_free_memory()
-    return forward(*args, **kwargs)
 
 
 class _Skipped(nn.Module):

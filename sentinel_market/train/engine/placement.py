@@ -8,6 +8,7 @@ from functools import partial
 
 from sentinel_market.train.compute.device import free_device_memory
 from sentinel_market.train.config.spec import TrainSpec
+from sentinel_market.train.engine.layer_runner import LayerRunner
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.streaming import StreamedStage
 from sentinel_market.train.estimates import memory
@@ -34,8 +35,10 @@ def require_free_memory(plans: Sequence[MemoryPlan], device: str, *, max_device_
     return plan
 
 
-def make_stage(spec: TrainSpec, stage: int, device: str, *, group: int, max_kept: int = 0) -> StageModel:
-    """Return a stage on one device. See `MemoryPlan` for `group`, and `StageModel` for `max_kept`."""
+def make_stage(
+    spec: TrainSpec, stage: int, device: str, *, group: int, max_kept: int = 0, layer_runner: LayerRunner | None = None
+) -> StageModel:
+    """Return a stage on one device. See `MemoryPlan` for `group`, and `StageModel` for the last two arguments."""
     build: Callable[..., StageModel]
     if group == memory.RESIDENT:
         checkpoints = memory.needs_activation_checkpointing(spec, stage)
@@ -49,4 +52,5 @@ def make_stage(spec: TrainSpec, stage: int, device: str, *, group: int, max_kept
         device=device,
         precision=spec.training.precision,
         portable=spec.compute_class.is_portable,
+        layer_runner=layer_runner,
     )

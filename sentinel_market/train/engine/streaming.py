@@ -29,6 +29,7 @@ from sentinel_market.train.config.spec import ModelSection, Precision
 from sentinel_market.train.engine.batches import Microbatch
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput
+from sentinel_market.train.engine.layer_runner import LayerRunner
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.precision import autocast
 from sentinel_market.train.models.architecture import get_layers, get_meta_model
@@ -83,8 +84,11 @@ class StreamedStage(StageModel):
         device: str = "cpu",
         precision: Precision = "fp32",
         portable: bool = False,
+        layer_runner: LayerRunner | None = None,
     ) -> None:
-        super().__init__(section, stage, num_stages, device=device, precision=precision, portable=portable)
+        super().__init__(
+            section, stage, num_stages, device=device, precision=precision, portable=portable, layer_runner=layer_runner
+        )
         self.parallel_microbatches = group_size
         self.loaded_bytes = 0
         self._precision = precision

@@ -58,6 +58,8 @@ _MIXED_BYTES: Final = 3
 _DECODING_BYTES: Final = 12
 # A stage that would keep more activations than this computes each layer again in its backward pass.
 _MAX_KEPT_BYTES: Final = 1 << 30
+# Kept layers take at most this share of the spare GPU memory. The rest is for fragmentation and other programs.
+_SPARE_SHARE: Final = 0.8
 # The loss and its backward pass are counted as this many tensors of the size of the logits.
 _LOGIT_COPIES: Final = 5
 # Attention holds the keys and values of one layer this many times: as they grow, and repeated for each query head.
@@ -102,12 +104,14 @@ class MemoryPlan(NamedTuple):
         host_bytes: The main memory.
         device_bytes: The memory of the GPU. It is 0 on a CPU.
         device_optimizer: Whether the GPU holds the checkpoint, and clips, quantizes and steps.
+        kept_layers: The layers of each stage that keep their activations although it uses activation checkpointing.
     """
 
     group: int
     host_bytes: int
     device_bytes: int
     device_optimizer: bool = False
+    kept_layers: int = 0
 
     def fits(self, *, host_bytes: int, device_bytes: int) -> bool:
         """Return whether this much memory is enough."""
@@ -191,6 +195,16 @@ def choose_memory_plan(plans: Sequence[MemoryPlan], *, host_bytes: int = 0, devi
 def needs_activation_checkpointing(spec: TrainSpec, stage: int) -> bool:
     """Return whether this stage is built with `checkpoint_activations=True`, at the cost of a second forward pass."""
     return _num_layers(spec, stage) * _layer_bytes(spec, "fp32") > _MAX_KEPT_BYTES
+
+
+def keep_layers(spec: TrainSpec, plan: MemoryPlan, device_bytes: int) -> MemoryPlan:
+    """Return the plan with as many kept layers as fit beside it on a GPU with this much free memory."""
+    if plan.group != RESIDENT or not needs_activation_checkpointing(spec, _DEEPEST_STAGE):
+        return plan
+    layer_bytes = _layer_bytes(spec, spec.training.precision)
+    num_fitting = int(_SPARE_SHARE * (device_bytes - plan.device_bytes) / layer_bytes)
+    num_kept = min(num_fitting, _num_layers(spec, _DEEPEST_STAGE))
+    return plan._replace(kept_layers=num_kept, device_bytes=plan.device_bytes + num_kept * layer_bytes)
 
 
 def kept_pass_bytes(spec: TrainSpec, stage: int) -> int:

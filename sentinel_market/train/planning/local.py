@@ -22,12 +22,14 @@ from sentinel_market.train.estimates.memory import (
     MemoryPlan,
     choose_memory_plan,
     decoded_update_bytes,
+    keep_layers,
     list_pipeline_plans,
     list_stage_plans,
     pipeline_state,
     with_device_optimizer,
 )
 from sentinel_market.train.estimates.workload import Workload, count_evaluations, disk_seconds
+from sentinel_market.train.models.families import get_family
 from sentinel_market.train.planning import summary
 from sentinel_market.train.planning.fitting import (
     draft_specs,
@@ -40,6 +42,7 @@ from sentinel_market.train.planning.hyperparameters import check_precision, plan
 from sentinel_market.train.planning.plan import PreparedRun, TrainPlan, TrainRequest
 from sentinel_market.train.planning.prepare import complete_plan
 from sentinel_market.train.planning.speed import measure_disk_speed, measure_portable_flops, measure_speeds
+from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.memory import free_memory
 from sentinel_market.utils.text import format_duration, format_gigabytes
@@ -67,6 +70,10 @@ class LocalPlan(TrainPlan):
             machine.append("The optimizer runs on the GPU too.")
         if self.memory.group != RESIDENT:
             machine.append("The layers do not fit, so they are streamed, which does not change the result.")
+        if self.memory.kept_layers:
+            machine.append("It uses spare memory to recompute fewer layers, which does not change the result.")
+        if self.request.options.compile:
+            machine.append("The first steps compile the layers, which can take minutes.")
         if self.answer_bytes and self.memory.device_bytes:
             machine.append(
                 f"Answering held-out prompts afterwards needs {format_gigabytes(self.answer_bytes)} on its GPU."
@@ -100,9 +107,14 @@ def plan_locally(run: PreparedRun, training: TrainingSection | None = None) -> L
     compute_class = _choose_class(run.request, device)
     hardware = measure_hardware(device, portable=compute_class.is_portable)
     spec, memory = _choose_spec(run.request, compute_class, hardware, device=device, training=training)
+    if device.startswith("cuda"):  # Other devices use the main memory, where a shortage kills the process.
+        memory = keep_layers(spec, memory, hardware.gpu_bytes)
     if memory.group != RESIDENT:  # Few runs need this measurement.
         hardware = hardware.model_copy(update={"disk_speed": measure_disk_speed()})
     workload = _fit(spec, hardware, device)
+    if 2 * memory.kept_layers * spec.parallelism.stages > spec.model.num_layers:
+        # The estimate recomputes either all layers or none, and none is closer.
+        workload = replace(workload, activation_checkpointing=False)
     plan = complete_plan(replace(run, warnings=(*run.warnings, *check_precision(workload))), spec)
     return LocalPlan(**vars(plan), device=device, memory=memory, seconds=math.ceil(_estimate_seconds(workload, spec)))
 
@@ -135,6 +147,8 @@ def measure_hardware(device: str, *, portable: bool) -> Hardware:
 def _choose_class(request: TrainRequest, device: str) -> ComputeClass:
     options = request.options
     if options.compute_class == PORTABLE:
+        if options.compile:
+            raise ConfigError("--compile changes the bits that --compute-class portable fixes; remove one of them")
         require_portable(request.model)  # This comes first, because the self-test can take minutes.
         require_implementation(device, compiles=True)
         return portable_class()
@@ -144,7 +158,12 @@ def _choose_class(request: TrainRequest, device: str) -> ComputeClass:
             f"this machine has the compute class {native}, and not {options.compute_class!r:.120}; "
             "use --compute-class native or portable"
         )
-    return native
+    if not options.compile:
+        return native
+    if get_family(request.model).is_recurrent:
+        raise ConfigError("--compile would compile this model's recurrent layers again for each length; remove it")
+    # Compiled layers round differently, so the run's record must not name the class that this machine has as a worker.
+    return replace(native, id=digest_blob(native.id.encode()), name=f"{native.name}, compiled")
 
 
 @cache

@@ -59,7 +59,7 @@ def on_host(base: Path, tmp_path_factory: pytest.TempPathFactory) -> RunRecord:
 
 
 def _train_on_host(base: Path, folder: Path) -> RunRecord:
-    with mock.patch.object(loop, "with_device_optimizer", lambda _spec, plans, _device: plans):
+    with mock.patch.object(local, "with_device_optimizer", lambda _spec, plans, _device: plans):
         return train(plan(base, folder), folder / "model")
 
 

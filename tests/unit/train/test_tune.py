@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import csv
+import os
 import shlex
 import shutil
 import signal
+import subprocess
 import sys
 from contextlib import closing
 from dataclasses import replace
@@ -18,10 +20,11 @@ import pytest
 import torch
 
 import sentinel_market
+from sentinel_market.submitter.options import Options
 from sentinel_market.train import loop, tune
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.engine import placement
+from sentinel_market.train.engine import layer_runner, placement
 from sentinel_market.train.engine.step import HeldOutMetrics
 from sentinel_market.train.engine.streaming import StreamedStage
 from sentinel_market.train.engine.tensors import NonFiniteError
@@ -355,3 +358,54 @@ def test_the_callers_code_runs_without_deterministic_mode() -> None:
         assert not torch.are_deterministic_algorithms_enabled()
     finally:
         torch.set_deterministic_debug_mode("error")
+
+
+def test_compile_is_refused_on_a_network() -> None:
+    with pytest.raises(ConfigError, match=r"--compile.*--local"):
+        Options(compile=True)
+
+
+def test_compile_is_refused_in_the_portable_class() -> None:
+    with pytest.raises(ConfigError, match=r"--compile.*portable"):
+        plan(compile=True, compute_class="portable")
+
+
+def test_compile_is_refused_for_recurrent_layers() -> None:
+    write_model(Path("base"), "qwen3.5")
+    with pytest.raises(ConfigError, match=r"--compile.*recurrent"):
+        plan(compile=True)
+
+
+def test_a_compiled_run_has_its_own_class() -> None:
+    assert plan(compile=True).spec.compute_class.id != plan().spec.compute_class.id
+
+
+def test_a_compiled_run_does_not_resume_a_plain_one() -> None:
+    abandon(plan(), steps=2)
+    with start(plan(compile=True)) as run:
+        assert run.steps == 0
+
+
+def test_a_compiled_backward_pass_that_fails_leaves_no_trace(caplog: pytest.LogCaptureFixture) -> None:
+    # The fourth call is for the first layer in the second microbatch, when most of the gradient is there.
+    backward_kernel = mock.Mock(side_effect=[None, None, None, AssertionError("no kernel")])
+
+    def call(forward: Any, *args: Any, **kwargs: Any) -> Any:
+        output = forward(*args, **kwargs)
+        output.register_hook(backward_kernel)
+        return output
+
+    with mock.patch.object(layer_runner, "_make_compiled_call", return_value=call):
+        record = train(plan(steps=2, compile=True), "compiled")
+    assert record.checkpoint == train(plan(steps=2), "plain").checkpoint
+    assert caplog.text.count("without --compile") == 1
+
+
+@pytest.mark.soak
+def test_without_a_compiler_a_run_logs_one_line_and_trains(tmp_path: Path) -> None:
+    changes = {"CXX": "missing", "TORCH_COMPILE_DISABLE": "0", "TORCHINDUCTOR_CACHE_DIR": str(tmp_path / "kernels")}
+    command = [sys.executable, "-m", "sentinel_market", *TUNE, "--compile"]
+    process = subprocess.run(command, env=os.environ | changes, capture_output=True, text=True, check=True)
+    (line,) = [line for line in process.stderr.splitlines() if "compile" in line]
+    assert "C++ compiler" in line
+    assert read_record(Path("base-tuned")).steps == 6

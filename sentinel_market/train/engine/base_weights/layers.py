@@ -13,6 +13,7 @@ import copy
 from collections import defaultdict
 from dataclasses import dataclass, field
 from functools import partial
+from types import MethodType
 from typing import Any, Final
 
 import torch
@@ -39,7 +40,8 @@ def decode_on_use(model: nn.Module) -> None:
     """Make all `MATRIX_LAYERS` with a frozen matrix compute in the type of autocast, or else in fp32."""
     for layer in model.modules():
         if isinstance(layer, MATRIX_LAYERS) and not layer.weight.requires_grad:
-            layer.forward = partial(_embed if isinstance(layer, nn.Embedding) else _project, layer)  # type: ignore[method-assign]
+            # Unlike a `partial`, a method lets `torch.compile` use one graph for all layers.
+            layer.forward = MethodType(_embed if isinstance(layer, nn.Embedding) else _project, layer)  # type: ignore[method-assign]
 
 
 def use_exact_products(model: Any) -> None:

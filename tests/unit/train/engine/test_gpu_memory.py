@@ -15,6 +15,7 @@ from sentinel_market.train.config.spec import ComputeClass, ModelSection, Sampli
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.engine.batches import Microbatch
 from sentinel_market.train.engine.inputs import training_config
+from sentinel_market.train.engine.layer_runner import LayerRunner
 from sentinel_market.train.engine.placement import make_stage
 from sentinel_market.train.estimates import memory
 from sentinel_market.train.evaluation.generation import TextGenerator, plan_generation
@@ -149,3 +150,31 @@ def test_a_streamed_layer_decodes_each_matrix_whole_and_offloads_without_waiting
         launch.name for launch in launches if launch.name.startswith("to_") and launch.inputs[0].shape == (1, 128, 4096)
     ]
     assert copies == ["to_host_async"] * 2 + ["to_device_async"] * 2
+
+
+@pytest.mark.parametrize(("spare_gb", "expected"), [(0, 0), (5, 4), (100, 32)])
+def test_the_spare_memory_decides_how_many_layers_are_kept(spare_gb: int, expected: int) -> None:
+    spec = make_spec("whole llama", "bf16", seq_len=2400)  # A layer is counted as 0.93 GB.
+    resident = memory.list_stage_plans(spec, on_gpu=True)[0]
+    assert memory.keep_layers(spec, resident, resident.device_bytes + spare_gb * 10**9).kept_layers == expected
+
+
+def test_a_streamed_stage_keeps_no_layer() -> None:
+    spec = make_spec("whole llama", "bf16")
+    streamed = memory.list_stage_plans(spec, on_gpu=True)[1]
+    assert memory.keep_layers(spec, streamed, 10**12) == streamed
+
+
+@pytest.mark.parametrize(("name", "method"), [("qwen3", "lora"), soak("gemma-3", "full")])
+@on_gpu(LARGE_CARD)
+def test_kept_layers_stay_within_their_plan(name: str, method: str) -> None:
+    spec = make_spec(name, "bf16", method=method, microbatch_size=4)
+    config = MODELS[name] | {"num_hidden_layers": 8, "vocab_size": 4096}
+    spec = replace(spec, model=with_architecture(spec.model, config))
+    resident = memory.list_stage_plans(spec, on_gpu=True)[0]
+    plan = memory.keep_layers(spec, resident, 10**12)
+    stage = make_stage(spec, 0, "cuda", group=plan.group, layer_runner=LayerRunner(kept_layers=plan.kept_layers))
+    tokens = torch.ones(4, spec.model.seq_len, dtype=torch.int64)
+    stage.run_microbatches([Microbatch(tokens, tokens)] * 2, training_config(spec), tokens.numel())
+    assert torch.cuda.max_memory_allocated() > resident.device_bytes
+    assert_tight_bound(plan.device_bytes)

@@ -1,0 +1,96 @@
+"""How a stage runs each layer in a training pass: with activation checkpointing, through `torch.compile`, or plainly.
+
+A compiled layer is a few graphs with symbolic sizes, which all layers of its kind share. Attention and experts run
+eagerly between those graphs, because their shapes depend on the data. Checkpointing is applied outside the graphs,
+so a layer runs the same kernels whether or not it is recomputed.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cache
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch._dynamo import config as dynamo_config
+from torch._functorch import config as autograd_config
+from torch.fx.experimental import _config as shape_config
+from torch.utils.checkpoint import checkpoint
+
+from sentinel_market.utils.errors import SentinelError
+from sentinel_market.utils.memory import release_free_memory
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(kw_only=True)
+class LayerRunner:
+    """Runs the layers of a run's stages. Sampling, evaluation and a reference model have no gradients, and run plainly.
+
+    Attributes:
+        kept_layers: How many of a stage's last layers are exempt from activation checkpointing. It changes no bit.
+        is_compiled: Whether layers use `torch.compile`. That changes the rounding, so nobody can audit the steps.
+    """
+
+    kept_layers: int = 0
+    is_compiled: bool = False
+
+    def run_checkpointed(self, layers_after: int, forward: Callable[..., Tensor], *args: Any, **kwargs: Any) -> Tensor:
+        """Run a layer. Unless it is one of the kept layers, save only its input for the backward pass."""
+        if layers_after < self.kept_layers or not torch.is_grad_enabled():
+            return forward(*args, **kwargs)
+        output: Tensor = checkpoint(_run_after_release, forward, *args, use_reentrant=False, **kwargs)
+        return output
+
+    def run_compiled(self, forward: Callable[..., Tensor], *args: Any, **kwargs: Any) -> Tensor:
+        """Run a layer through `torch.compile`, unless that has failed in an earlier step."""
+        if self.is_compiled and torch.is_grad_enabled():
+            return _make_compiled_call()(forward, *args, **kwargs)
+        return forward(*args, **kwargs)
+
+    def run_step(self, step: Callable[[], None]) -> None:
+        """Call a training step. If it fails, give up the kept layers or the compiler, and call it again.
+
+        The whole step is repeated, because a failure in a backward pass leaves a part of the gradient behind.
+        """
+        while True:
+            try:
+                return step()
+            except SentinelError:
+                raise
+            except Exception as error:  # The errors of dynamo, inductor and Triton have no common class.
+                if isinstance(error, torch.OutOfMemoryError) and self.kept_layers:
+                    log.warning("The GPU has run out of memory, so all layers are recomputed from now on.")
+                    self.kept_layers = 0
+                elif self.is_compiled:
+                    log.warning("Training continues without --compile, which has raised %.200s", repr(error))
+                    self.is_compiled = False
+                else:
+                    raise
+
+
+def _run_after_release(forward: Callable[..., Tensor], *args: Any, **kwargs: Any) -> Tensor:
+    """Run a checkpointed layer, after returning the freed activations of the previous layer to the system."""
+    if args[0].is_cpu:
+        release_free_memory()
+    return forward(*args, **kwargs)
+
+
+@cache
+def _make_compiled_call() -> Callable[..., Tensor]:
+    """Return a function that calls its first argument through `torch.compile`. Creating it imports the compiler."""
+
+    # The settings are local to a thread, and on a GPU another thread recomputes the layers. So each call sets them.
+    # The limit is per function, and the decorators of transformers use one function for many modules.
+    @dynamo_config.patch(specialize_float=True, recompile_limit=64)
+    # Otherwise torch logs a traceback if the backward graph fails to compile, and traces it under autocast.
+    @autograd_config.patch(force_non_lazy_backward_lowering=True, backward_pass_autocast="off")
+    @shape_config.patch(use_duck_shape=False)  # A length that happens to equal a width must not stay tied to it.
+    @torch.compile(dynamic=True, options={"compile_threads": 1})
+    def call(forward: Callable[..., Tensor], *args: Any, **kwargs: Any) -> Tensor:
+        return forward(*args, **kwargs)
+
+    return call
