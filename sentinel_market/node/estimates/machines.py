@@ -23,7 +23,7 @@ from sentinel_market.protocol.rounds import max_stall_seconds
 from sentinel_market.train.config.hardware import MAX_RATE
 from sentinel_market.train.config.spec import TrainSpec
 from sentinel_market.train.estimates.memory import MemoryPlan
-from sentinel_market.train.planning.fitting import find_streaming, fit_workload
+from sentinel_market.train.planning.fitting import expected_workload, find_streaming, fit_workload
 from sentinel_market.utils.errors import Obstacle
 from sentinel_market.utils.text import format_duration
 
@@ -69,7 +69,7 @@ def worker_seconds(spec: JobSpec, machine: Machine) -> float:
     The verifiers are assumed to compute as fast as this worker, unless the job plans longer audits and records.
     """
     workload = replace(
-        workload_on(spec, machine),
+        expected_workload(workload_on(spec, machine), spec),
         verifier=machine.model_copy(update=UNLIMITED_LINK | {"disk_speed": MAX_RATE}),
         min_audit_seconds=spec.rounds.audit_seconds / spec.training.local_steps,
     )
@@ -79,7 +79,7 @@ def worker_seconds(spec: JobSpec, machine: Machine) -> float:
 def verifier_seconds(spec: JobSpec, machine: Machine) -> float:
     """Return the time for which a verifier is paid in each step. It does not depend on the machine's link."""
     seconds_between_steps = planned_step_seconds(spec) / spec.parallelism.replicas
-    workload = workload_on(spec, machine)
+    workload = expected_workload(workload_on(spec, machine), spec)
     # The start fee pays for the first evaluation.
     computing = workload.checking_seconds(spec) - workload.held_out_seconds(spec)
     return computing / spec.training.steps + VERIFIER_PRESENCE * seconds_between_steps

@@ -222,6 +222,8 @@ class JobWorkload(Workload):
         return audits + self.checkpoint_seconds() + self.held_out_seconds(spec)
 
     def _replay_seconds(self, batch_size: int) -> float:
+        if self.has_forced_pass:
+            return (self.num_passes + 1) * self.pass_seconds(batch_size, self.verifier) + self.code_seconds(batch_size)
         return self.compute_seconds(batch_size, self.verifier)
 
     def _step_checking_seconds(self, spec: JobSpec) -> float:

@@ -24,7 +24,7 @@ from sentinel_market.submitter.quoting.verifiers import is_avoided, list_eligibl
 from sentinel_market.train.config.options import given_or
 from sentinel_market.train.config.spec import ComputeClass, TrainSpec
 from sentinel_market.train.engine.checks import require_portable
-from sentinel_market.train.planning.fitting import draft_specs, draft_workload
+from sentinel_market.train.planning.fitting import draft_specs, draft_workload, expected_workload
 from sentinel_market.utils.errors import ConfigError
 
 _ACCEPTABLE_SECONDS: Final = 3600
@@ -219,5 +219,6 @@ def _draft_plans(
         spec = add_rounds(fit(draft), draft, request.options).checked()
         able = tuple(item for item in plausible if not listings.find_worker_misfit(spec, item, request.rules))
         medians = able[(len(able) - 1) // 2 : len(able) // 2 + 1]  # An even number of workers has two medians.
-        plan = JobPlan(workload=fit(spec), spec=spec, workers=workers, verifiers=verifiers, median_workers=medians)
+        workload = expected_workload(fit(spec), spec)
+        plan = JobPlan(workload=workload, spec=spec, workers=workers, verifiers=verifiers, median_workers=medians)
         yield swarm.fit_audits(request, swarm.without_outliers(request, plan)) if first.is_swarm else plan

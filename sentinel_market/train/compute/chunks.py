@@ -6,6 +6,8 @@ from typing import Final
 
 MAX_LOGITS: Final = 1 << 25
 """The most logits that are in memory at once. A long sequence's logits would be larger than a small model."""
+FORCED_DRAWS: Final = 64
+"""A teacher-forced pass draws this many tokens at a time, which bounds the memory of their logits."""
 
 HOST_VECTOR_CHUNK: Final = 1 << 18
 """The elements of a flat vector that one CPU core handles at a time. They stay in the cache."""

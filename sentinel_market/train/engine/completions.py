@@ -46,7 +46,7 @@ class Prompts:
 
     def rows(self) -> list[list[int]]:
         """Return the token ids of each prompt."""
-        return _unpad(self.tokens)
+        return unpad_rows(self.tokens)
 
     def to_tensors(self) -> dict[str, Tensor]:
         """Return the tensors by name."""
@@ -90,7 +90,7 @@ class Completions:
 
     def rows(self) -> list[list[int]]:
         """Return the token ids of each completion, with its stop token if it has one."""
-        return _unpad(self.tokens)
+        return unpad_rows(self.tokens)
 
     def lengths(self) -> Tensor:
         """Return the number of tokens of each completion: int64, shape [C]."""
@@ -148,7 +148,7 @@ def grade_completions(
     rows = [row for row in prompt_rows for _ in range(group_size)]
     completions = [
         read_completion(prompts.vocabulary, prompt_ids[index // group_size], ids, sampling)
-        for index, ids in enumerate(_unpad(tokens))
+        for index, ids in enumerate(unpad_rows(tokens))
     ]
     columns = [grader.score(rows, completions) for grader in graders or map(Grader, sampling.rewards)]
     scores = []
@@ -163,7 +163,8 @@ def pad_rows(rows: Sequence[Sequence[int]], value: int = PADDING) -> Tensor:
     return torch.tensor([[*row, *[value] * (length - len(row))] for row in rows], dtype=torch.int32)
 
 
-def _unpad(tokens: Tensor) -> list[list[int]]:
+def unpad_rows(tokens: Tensor) -> list[list[int]]:
+    """Return the token ids of each row (int32, shape [n, T]) without `PADDING`."""
     return [row[row != PADDING].tolist() for row in tokens]
 
 

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from sentinel_market.train.compute.chunks import FORCED_DRAWS
 from sentinel_market.train.compute.graphs import GraphedStep
 from sentinel_market.train.compute.portable import portable_arithmetic
 from sentinel_market.train.compute.products import split
@@ -30,8 +31,6 @@ from sentinel_market.train.models.families import count_experts, get_family
 
 RANDOM_BITS: Final = 42
 """The bits of the random number that draws a token."""
-FORCED_DRAWS: Final = 64
-"""A teacher-forced pass draws this many tokens at a time, which bounds the memory of their logits."""
 
 # Probabilities are multiplied by this and rounded down to integers, so that their sums are exact.
 _PROBABILITY_SCALE: Final = 2.0**40

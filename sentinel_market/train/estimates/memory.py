@@ -10,11 +10,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import replace
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from sentinel_market.train.compute.chunks import DEVICE_VECTOR_CHUNK, MAX_LOGITS, max_decoded_elements
+from sentinel_market.train.compute.chunks import DEVICE_VECTOR_CHUNK, FORCED_DRAWS, MAX_LOGITS, max_decoded_elements
 from sentinel_market.train.compute.products import MAX_TERMS, MAX_TOKENS
 from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.train.config.spec import ModelSection, Precision, TrainSpec
@@ -25,6 +24,7 @@ from sentinel_market.train.models.architecture import (
     kept_attention_scores,
     read_size,
 )
+from sentinel_market.train.models.families import get_family
 from sentinel_market.train.models.layout import (
     embedding_and_head_names,
     flat_size,
@@ -39,6 +39,8 @@ PROGRAM_BYTES: Final = 500 << 20
 """The memory that Python takes with torch and transformers loaded."""
 GPU_RUNTIME_BYTES: Final = 800 << 20
 """The memory that CUDA and its libraries take on a GPU. This is an assumption, and was not measured."""
+PREFILL_TOKENS: Final = 1024
+"""The most tokens in a pass over the prompts, when a model generates text outside a training step."""
 RESIDENT: Final = 0
 """The value of `group` for a stage that does not stream."""
 
@@ -62,10 +64,11 @@ _MAX_KEPT_BYTES: Final = 1 << 30
 _SPARE_SHARE: Final = 0.8
 # The loss and its backward pass are counted as this many tensors of the size of the logits.
 _LOGIT_COPIES: Final = 5
-# Attention holds the keys and values of one layer this many times: as they grow, and repeated for each query head.
+# A token's temporaries count twice, because a CUDA graph keeps its own.
+# They are one layer's keys and values, which attention may repeat for each query head.
 _LAYER_CACHE_COPIES: Final = 2
-# Drawing a token holds this many fp32 tensors over the vocabulary. Its two int64 tensors count double.
-_DISTRIBUTION_COPIES: Final = 7
+# They also include a few fp32 tensors over the vocabulary, from which the token is drawn.
+_DISTRIBUTION_COPIES: Final = 10
 # A layer is counted as keeping this many tensors of the model's width for its backward pass.
 _HIDDEN_STATE_COPIES: Final = 12
 # A family without fused attention keeps its scores about this many times. This is reasoned, and was not measured.
@@ -269,8 +272,8 @@ def decoded_update_bytes(spec: TrainSpec) -> int:
     return sum(vector_sizes(spec)) * spec.training.bits // 32
 
 
-def generation_bytes(model: ModelSection, *, rows: int, length: int, precision: Precision, device_type: str) -> int:
-    """Return the device memory with which the whole model generates `rows` sequences of `length` tokens in all."""
+def generation_bytes(model: ModelSection, *, rows: int, precision: Precision, device_type: str) -> int:
+    """Return the device memory with which the whole model generates a wave of `rows` full sequences."""
     on_cpu = device_type == "cpu"
     layers, rest = _frozen_bytes(model, 0, 1, precision="fp32" if on_cpu else precision)
     base = rest + sum(layers) if model.is_lora else 0
@@ -280,12 +283,9 @@ def generation_bytes(model: ModelSection, *, rows: int, length: int, precision: 
     if precision != "fp32":
         bytes_per_weight += 2  # Autocast keeps a copy in 16 bits.
     trained = flat_size(model, 0, 1) * bytes_per_weight
-    sized = replace(model, seq_len=length)
-    # Each token of a padded batch has a row of the attention mask.
-    token = _token_bytes(sized, precision, portable=False) + _FLOAT_BYTES * length
-    batch = rows * (_sampled_row_bytes(sized, precision) + length * token)
+    wave = _wave_bytes(model, precision, rows=rows, chunk_tokens=PREFILL_TOKENS, portable=False)
     runtime = PROGRAM_BYTES if on_cpu else GPU_RUNTIME_BYTES
-    return runtime + base + trained + _decoding_bytes(model, device_type, portable=False) + batch
+    return runtime + base + trained + _decoding_bytes(model, device_type, portable=False) + wave
 
 
 def _stage_state_bytes(spec: TrainSpec, stage: int, group: int, *, num_vectors: int) -> int:
@@ -341,7 +341,12 @@ def _pass_bytes(spec: TrainSpec, stage: int, device_type: str, *, group: int = R
     if stage < spec.parallelism.stages - 1:
         return activations + workspace
     logits = _FLOAT_BYTES * _LOGIT_COPIES * min(tokens * model.vocab_size, MAX_LOGITS)
-    return workspace + max(activations + logits, _sampling_bytes(spec, precision))
+    sampling = spec.training.sampling
+    if sampling is None:
+        return workspace + activations + logits
+    rows = min(sampling.wave_size, spec.training.batch_size)
+    wave = _wave_bytes(model, precision, rows=rows, chunk_tokens=tokens, portable=portable)
+    return workspace + max(activations + logits, wave)  # The last wave ends before the passes begin.
 
 
 def _inner_optimizer_bytes(spec: TrainSpec) -> int:
@@ -370,22 +375,21 @@ def _tile_bytes(spec: TrainSpec) -> int:
     return _FLOAT_BYTES * _TILE_COPIES * queries * min(model.seq_len, MAX_TOKENS)
 
 
-def _sampling_bytes(spec: TrainSpec, precision: Precision) -> int:
-    """Return the peak of sampling one wave. All waves end before the step's passes begin."""
-    if spec.training.sampling is None:
-        return 0
-    rows = min(spec.training.sampling.wave_size, spec.training.batch_size)
-    # A pass over the prompts has the tokens of a microbatch, or two tokens of each row.
-    mask = _FLOAT_BYTES * _microbatch_tokens(spec) * spec.model.seq_len
-    prefill = (_layer_bytes(spec, precision) + mask) * math.ceil(2 * rows / _microbatch_tokens(spec))
-    return rows * _sampled_row_bytes(spec.model, precision) + prefill
+def _wave_bytes(model: ModelSection, precision: Precision, *, rows: int, chunk_tokens: int, portable: bool) -> int:
+    """Return the peak of sampling a wave of full sequences, or of checking it in a teacher-forced pass.
 
-
-def _sampled_row_bytes(model: ModelSection, precision: Precision) -> int:
-    """Return the size of the KV cache of one full sequence, and of the distribution of its next token."""
+    Args:
+        chunk_tokens: The tokens in one pass over the prompts.
+    """
     sizes = cache_sizes(model)
-    cache = (_FLOAT_BYTES if precision == "fp32" else 2) * (sizes.cache + _LAYER_CACHE_COPIES * sizes.attention)
-    return cache + _FLOAT_BYTES * _DISTRIBUTION_COPIES * model.vocab_size
+    bytes_per_number = _FLOAT_BYTES if precision == "fp32" else 2
+    cache = bytes_per_number * rows * (sizes.cache + _LAYER_CACHE_COPIES * sizes.attention)
+    distributions = _FLOAT_BYTES * _DISTRIBUTION_COPIES * max(rows, FORCED_DRAWS) * model.vocab_size
+    # Each token of a padded batch has a row of the attention mask.
+    token = _token_bytes(model, precision, portable=portable) + _FLOAT_BYTES * model.seq_len
+    # A pass reads at least two tokens of each row, and a recurrent layer pads them to a block of 64.
+    min_length = 64 if get_family(model).is_recurrent else 2
+    return cache + distributions + (chunk_tokens + min_length * rows) * token
 
 
 def _layer_bytes(spec: TrainSpec, precision: Precision) -> int:

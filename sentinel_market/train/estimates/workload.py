@@ -82,6 +82,8 @@ class Workload:
         portable: Whether the run computes in the portable class.
         streaming: None if the machine holds all layers.
         device_optimizer: See `MemoryPlan`. Only a local run has it.
+        launch_share: The share of sampling's launch time that CUDA graphs leave. See `fitting.expected_workload`.
+        has_forced_pass: Whether an audit checks completions in a teacher-forced pass, instead of sampling them.
     """
 
     model: ModelSection
@@ -100,6 +102,8 @@ class Workload:
     portable: bool = False
     streaming: Streaming | None = None
     device_optimizer: bool = False
+    launch_share: float = 1.0
+    has_forced_pass: bool = False
 
     @property
     def is_swarm(self) -> bool:
@@ -179,13 +183,14 @@ class Workload:
         flops = self.flops(machine)
         reading = _WEIGHT_READING_TOKENS_ON_GPU if machine.has_gpu else _WEIGHT_READING_TOKENS_ON_CPU
         token_flops = forward_flops(self.model, self.model.seq_len) / self.model.seq_len
-        num_waves = math.ceil(num_completions / self.sampling.wave_size)
+        num_waves = math.ceil(num_completions / self.sampling.wave_size) or 1  # An evaluation may be empty.
         # Each row reads its own KV cache. An element takes as long to read as a weight, which stands for 2 FLOPs.
         row_flops = token_flops + 2 * reading * self.cache_size
         pass_flops = num_completions / num_waves * row_flops + reading * token_flops
         one_pass = pass_flops / flops + self.decoding_seconds(machine)
         # A pass has only one token per sequence, so Python's overhead can dominate on a CPU too.
-        one_pass = max(one_pass, self.launch_seconds(machine), self.model.num_layers * self._layer_launch_seconds)
+        launching = self.launch_share * self.launch_seconds(machine)
+        one_pass = max(one_pass, launching if machine.has_gpu else self.model.num_layers * self._layer_launch_seconds)
         num_prefills = num_prompts + num_waves - 1  # A group that spans two waves is prefilled in both.
         prefill = num_prefills * forward_flops(self.model, self.model.seq_len - self.sampling.max_tokens) / flops
         # Grading time matters only if a hostile job makes it exceed the sampling time.

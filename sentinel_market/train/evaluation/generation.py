@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Sequence
+import secrets
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import torch
 
 from sentinel_market.train.compute.device import find_backend, free_device_memory, is_cpu, require_device
-from sentinel_market.train.config.spec import ModelSection, Precision, TrainSpec
+from sentinel_market.train.config.spec import ModelSection, Precision, SamplingSection, TrainSpec
 from sentinel_market.train.data.tokenization.encoder import Encoder, prompt_tokens
 from sentinel_market.train.data.tokenizer import generation_config, load_tokenizer, saved_stop_ids
+from sentinel_market.train.engine.completions import unpad_rows
+from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.engine.precision import autocast
 from sentinel_market.train.estimates import memory
 from sentinel_market.train.models.architecture import max_seq_len
 from sentinel_market.train.models.base_model import require_base_model
@@ -29,30 +32,23 @@ from sentinel_market.utils.text import format_gigabytes
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-_BATCH_TOKENS: Final = 8192
-"""The most tokens in a batch of prompts with their answers. A batch has fewer if memory is short."""
-# The longest sequence of a batch is at most this many times as long as the shortest, which limits the padding.
-_MAX_LENGTH_RATIO: Final = 1.5
+_WAVE_SIZES: Final = (32, 16, 8, 4, 2, 1)
+"""How many prompts are answered together. The first size that fits the memory is taken."""
 
 
-def plan_batches(
-    lengths: Sequence[int], max_tokens: int, max_length: int, batch_tokens: int = _BATCH_TOKENS
-) -> list[list[int]]:
-    """Group the indices of prompts of similar length, because a batch is padded to its longest prompt.
+def plan_batches(lengths: Sequence[int], max_tokens: int, max_length: int) -> Iterator[tuple[int, list[int]]]:
+    """Yield the most tokens of an answer, with the indices of prompts that can share a wave, the shortest first.
 
-    Near the model's `max_length` each prompt runs alone, because a long prompt would cut short the other answers.
+    Only a prompt near the model's `max_length` gets fewer than `max_tokens`. A wave is padded to its longest prompt,
+    so the sequences of a batch differ by less than a factor of two.
     """
-    batches: list[list[int]] = []
-    for index in sorted(range(len(lengths)), key=lengths.__getitem__):
-        batch = batches[-1] if batches else []
-        total = lengths[index] + max_tokens
-        fits = total <= max_length and (len(batch) + 1) * total <= batch_tokens
-        # A batch holds prompts of similar length. Its first prompt is the shortest.
-        if batch and fits and total <= _MAX_LENGTH_RATIO * (lengths[batch[0]] + max_tokens):
-            batch.append(index)
-        else:
-            batches.append([index])
-    return batches
+
+    def classify(index: int) -> tuple[int, int]:
+        length = lengths[index]
+        return min(max_tokens, max_length - length), (length + max_tokens).bit_length()
+
+    for (limit, _), batch in groupby(sorted(range(len(lengths)), key=lengths.__getitem__), classify):
+        yield limit, list(batch)
 
 
 def choose_precision(spec: TrainSpec, device: str) -> Precision:
@@ -63,16 +59,16 @@ def choose_precision(spec: TrainSpec, device: str) -> Precision:
 
 
 class GenerationPlan(NamedTuple):
-    """The indices of the prompts in each batch, and the peak memory of the device in bytes."""
+    """The most prompts that are answered together, and the peak memory of the device in bytes."""
 
-    batches: list[list[int]]
+    wave_size: int
     device_bytes: int
 
 
 def plan_generation(
     model: ModelSection, lengths: Sequence[int], max_tokens: int, *, device: str, precision: Precision
 ) -> GenerationPlan:
-    """Return the largest batches of prompts of these lengths that fit the memory that is free now.
+    """Return the largest waves of prompts of these lengths that fit the memory that is free now.
 
     Raises:
         ConfigError: The device does not work. The subclass InsufficientMemoryError means that a prompt does not fit.
@@ -81,19 +77,12 @@ def plan_generation(
     free_on_gpu = free_device_memory(device)
     # The estimate includes the libraries and the CUDA context, which this process has loaded already.
     available = free_memory() + memory.PROGRAM_BYTES if free_on_gpu is None else free_on_gpu + memory.GPU_RUNTIME_BYTES
-    max_length, device_type = max_seq_len(model), torch.device(device).type
-
-    def estimate(batch: Sequence[int]) -> int:
-        length = min(max_length, lengths[batch[-1]] + max_tokens)
-        return memory.generation_bytes(
-            model, rows=len(batch), length=length, precision=precision, device_type=device_type
-        )
-
-    for halvings in range(_BATCH_TOKENS.bit_length()):
-        batches = plan_batches(lengths, max_tokens, max_length, _BATCH_TOKENS >> halvings)
-        needed = max(map(estimate, batches), default=0)
+    model = replace(model, seq_len=min(max_seq_len(model), max(lengths, default=0) + max_tokens))
+    for wave_size in _WAVE_SIZES:
+        rows = min(wave_size, len(lengths))
+        needed = memory.generation_bytes(model, rows=rows, precision=precision, device_type=torch.device(device).type)
         if needed <= available:
-            return GenerationPlan(batches, needed)
+            return GenerationPlan(wave_size, needed)
     way_out = "use `sentinel model export` and llama.cpp" if is_cpu(device) else "use --device cpu"
     if model.is_lora and model.quantization == "none":
         way_out += ", or train with --quantization nf4"
@@ -126,11 +115,12 @@ class TextGenerator:
     ) -> None:
         self.tokenizer = tokenizer
         self.source = source
-        self._settings = generation_config(tokenizer, stop_ids, chat=source.chat)
+        ends = generation_config(tokenizer, stop_ids, chat=source.chat)["eos_token_id"]
+        self._stop_tokens = tuple(token for token in ends if token < model.vocab_size)
         self._encoder = Encoder(tokenizer)
         self._strips_answers = source.chat and not self._encoder.template.is_raw
         self._max_length = max_seq_len(model)
-        self._section = model
+        self._section = replace(model, seq_len=memory.PREFILL_TOKENS)  # The decoder prefills one microbatch at a time.
         self._weights = weights
         self._device = device
         self._precision = precision
@@ -168,10 +158,12 @@ class TextGenerator:
         return prompt_tokens(self.tokenizer, text, self.source.chat)
 
     def generate(self, prompts: Sequence[Sequence[int]], max_tokens: int, temperature: float = 0.0) -> list[Completion]:
-        """Return one answer for each prompt of token ids. At temperature 0 it is greedy.
+        """Return one answer for each prompt of token ids.
+
+        At temperature 0 it is greedy. Otherwise it samples from the whole vocabulary, with a new seed in each call.
 
         Raises:
-            ConfigError: A prompt is empty or too long, or see `plan_generation`.
+            ConfigError: A prompt is empty or too long, the model overflows, or see `plan_generation`.
         """
         for prompt in prompts:
             if not 0 < len(prompt) < self._max_length:
@@ -181,38 +173,35 @@ class TextGenerator:
         model = StageModel(self._section, device=self._device, precision=self._precision)
         model.load_weights(self._weights)
         answers: dict[int, Completion] = {}
-        for batch in plan.batches:
-            generated = self._answer_batch(model, [prompts[index] for index in batch], max_tokens, temperature)
-            answers.update(zip(batch, generated, strict=True))
+        for limit, batch in plan_batches(lengths, max_tokens, self._max_length):
+            sampling = SamplingSection(
+                group_size=1,
+                wave_size=plan.wave_size,
+                temperature=temperature or 1,
+                max_tokens=limit,
+                stop_tokens=self._stop_tokens,
+                rewards=(),
+            )
+            config = TrainingConfig(
+                steps=1, learning_rate=1, microbatch_size=1, precision=self._precision, sampling=sampling
+            )
+            seed = secrets.randbits(64) if temperature else None
+            tokens, probabilities = model.sample([prompts[index] for index in batch], config, seed)
+            if probabilities.isnan().any():
+                raise ConfigError(
+                    f"the model's probabilities are NaN at temperature {temperature:g}; "
+                    "check its files with `sentinel model verify`, or train it with a lower --learning-rate"
+                )
+            for index, row in zip(batch, unpad_rows(tokens), strict=True):
+                answers[index] = self._read_answer(prompts[index], row)
         del model
         gc.collect()  # The model's modules form reference cycles, so only a collection frees its memory.
         return [answers[index] for index in range(len(prompts))]
 
-    def _answer_batch(
-        self, model: StageModel, prompts: Sequence[Sequence[int]], max_tokens: int, temperature: float
-    ) -> list[Completion]:
-        settings = self._settings | ({"do_sample": True, "temperature": temperature} if temperature else {})
-        length = max(map(len, prompts))
-        # Prompts are padded on the left. The padding is -1 until the attention mask has been made from it.
-        rows = [[-1] * (length - len(prompt)) + list(prompt) for prompt in prompts]
-        padded = torch.tensor(rows, device=model.device)
-        with autocast(model.device, self._precision):
-            generated = model.transformer.generate(
-                padded.clamp(min=0),
-                attention_mask=(padded >= 0).long(),
-                max_new_tokens=min(max_tokens, self._max_length - length),
-                use_cache=True,
-                **settings,
-            )
-        answers = []
-        for prompt, tokens in zip(prompts, generated[:, length:].tolist(), strict=True):
-            ends = [index + 1 for index, token in enumerate(tokens) if token in settings["eos_token_id"]]
-            own_tokens = tuple(tokens[: min(ends, default=len(tokens))])  # Padding follows the stop token.
-            ids = own_tokens[:-1] if ends else own_tokens
-            text = self._encoder.decode(ids, skip_special_tokens=True)
-            reasoning, answer = self._encoder.read_response(prompt, ids)
-            answer = answer.strip() if self._strips_answers else answer
-            answers.append(
-                Completion(text=text, answer=answer, reasoning=reasoning, finished=bool(ends), tokens=own_tokens)
-            )
-        return answers
+    def _read_answer(self, prompt: Sequence[int], tokens: Sequence[int]) -> Completion:
+        finished = tokens[-1] in self._stop_tokens
+        ids = tokens[:-1] if finished else tokens
+        text = self._encoder.decode(ids, skip_special_tokens=True)
+        reasoning, answer = self._encoder.read_response(prompt, ids)
+        answer = answer.strip() if self._strips_answers else answer
+        return Completion(text=text, answer=answer, reasoning=reasoning, finished=finished, tokens=tuple(tokens))

@@ -144,7 +144,8 @@ def cache_sizes(model: ModelSection) -> CacheSizes:
     for index, layer_type in enumerate(layer_types):
         layer = config.per_layer_config[index] if config.is_heterogeneous else config
         if layer_type == "linear_attention" and FAMILIES[config.model_type].is_recurrent:
-            own = repeated = layer.linear_num_value_heads * layer.linear_key_head_dim * layer.linear_value_head_dim
+            state = layer.linear_num_value_heads * layer.linear_key_head_dim * layer.linear_value_head_dim
+            own = repeated = 2 * state  # It counts double, because it stays fp32 beside keys of 16 bits.
         else:
             num_heads = layer.num_attention_heads
             head_dim = getattr(layer, "head_dim", None) or model.dim // num_heads

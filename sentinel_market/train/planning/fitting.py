@@ -11,6 +11,8 @@ from typing import Final, TypeVar
 from sentinel_market.train.config.hardware import Hardware
 from sentinel_market.train.config.options import TrainOptions, given_or
 from sentinel_market.train.config.spec import ComputeClass, Optimizer, ParallelismSection, TrainSpec
+from sentinel_market.train.engine.decoder import is_capturable
+from sentinel_market.train.engine.sampling import has_forced_pass
 from sentinel_market.train.estimates.memory import (
     MemoryPlan,
     list_pipeline_plans,
@@ -29,6 +31,10 @@ W = TypeVar("W", bound=Workload)
 
 _USABLE_MEMORY_SHARE: Final = 0.9
 """Waves fill this share of the free memory, so that a run can resume, or move to a similar card, with a little less."""
+_REPLAY_SHARE: Final = 0.2
+"""A CUDA graph's replay takes at least this share of the time in which Python would launch its kernels."""
+_UNCAPTURED_TOKENS: Final = 16
+"""The captures of a wave take about as long as this many tokens without a graph."""
 
 
 def draft_workload(request: TrainRequest, compute_class: ComputeClass, hardware: Hardware) -> Workload:
@@ -123,6 +129,22 @@ def fit_workload(spec: TrainSpec, hardware: Hardware, streaming: Streaming | Non
         activation_checkpointing=streaming is not None or needs_activation_checkpointing(spec, stage=0),
         portable=spec.compute_class.is_portable,
         streaming=streaming,
+    )
+
+
+def expected_workload(workload: W, spec: TrainSpec) -> W:
+    """Return the workload for prices and durations, in which CUDA graphs work and audits pass.
+
+    Time limits must not use it. A card whose graphs have failed launches every kernel, and after a mismatch the
+    verifier and the judges sample.
+    """
+    if workload.sampling is None:
+        return workload
+    has_graphs = spec.compute_class.kind != "mps" and is_capturable(spec.model)
+    return replace(
+        workload,
+        launch_share=min(1, _REPLAY_SHARE + _UNCAPTURED_TOKENS / workload.sampling.max_tokens) if has_graphs else 1,
+        has_forced_pass=has_forced_pass(spec.model, portable=workload.portable),
     )
 
 

@@ -223,3 +223,10 @@ def test_only_machines_with_the_same_sandbox_get_code(base: Path, tmp_path: Path
         JobPolicy(no_code=True).require_sandbox(with_code)
     with pytest.raises(ConfigError, match="sandbox"):
         JobPolicy().require_sandbox(replace(with_code, sandbox=sandbox))
+
+
+def test_a_given_wave_size_is_shown_and_inherited(base: Path) -> None:
+    first = quote(base, wave_size=5)
+    assert "waves of up to 5" in summary_text(first)
+    assert continue_from(first).spec.training.sampling.wave_size == 5
+    assert continue_from(first, wave_size=7).spec.training.sampling.wave_size == 7

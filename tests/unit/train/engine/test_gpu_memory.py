@@ -60,7 +60,8 @@ def run_step(spec: JobSpec, group: int = memory.RESIDENT) -> None:
     if config.objective == "dpo":
         tokens[:, spec.model.seq_len // 2] = ~1
     if config.sampling is not None:
-        stage.sample([[1] * (spec.model.seq_len - 2 - row) for row in range(config.rows_per_step)], config, 0)
+        longest = spec.model.seq_len - config.sampling.max_tokens
+        stage.sample([[1] * (longest - row) for row in range(config.rows_per_step)], config, 0)
     microbatch = Microbatch(tokens, tokens.abs(), advantages=torch.ones(len(tokens)))
     stage.run_microbatches([microbatch] * max(1, group), config, tokens.numel())
     stage.accumulated_gradient()
@@ -114,6 +115,34 @@ def test_a_step_stays_within_its_estimate(name: str, kind: str, settings: dict[s
     spec = make_spec(name, kind, **settings)
     run_step(spec, group)
     assert_tight_bound(memory.stage_device_bytes(spec, group))
+
+
+@pytest.mark.parametrize(
+    ("name", "kind"),
+    [
+        *((name, "bf16") for name in ("qwen3", "gemma-2", "gemma-3", "experts", "recurrent")),
+        soak("qwen3", "fp32"),
+        *(soak(name, "portable") for name in ("qwen3", "gemma-2", "recurrent")),
+    ],
+)
+@on_gpu(LARGE_CARD)
+def test_waves_stay_within_their_estimate(name: str, kind: str) -> None:
+    sampling = replace(_SAMPLING, group_size=256, wave_size=512, max_tokens=4)
+    spec = make_spec(name, kind, seq_len=256, objective="grpo", sampling=sampling, batch_size=1024)
+    run_step(spec)
+    assert_tight_bound(memory.stage_device_bytes(spec))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("family", ALL_CONFIGS)
+@on_gpu(LARGE_CARD)
+def test_a_wave_of_distinct_prompts_stays_within_its_estimate_in_each_family(family: str) -> None:
+    model = with_architecture(ModelSection(name=family, seq_len=32, digest="0" * 64), ALL_CONFIGS[family])
+    sampling = replace(_SAMPLING, wave_size=128, max_tokens=4)
+    spec = make_job_spec(model, objective="grpo", sampling=sampling, batch_size=128, precision="bf16")
+    stage = make_stage(spec, 0, "cuda", group=memory.RESIDENT)
+    stage.sample([[row] * (28 - row % 2) for row in range(128)], training_config(spec), None)
+    assert torch.cuda.max_memory_allocated() <= memory.stage_device_bytes(spec) - memory.GPU_RUNTIME_BYTES
 
 
 @pytest.mark.soak

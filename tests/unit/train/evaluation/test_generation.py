@@ -1,26 +1,33 @@
-"""Prompts are batched with little padding, and within the free memory."""
+"""Prompts are batched with little padding, and within the free memory. The decoder answers them."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import pytest
+import torch
 
 from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
+from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.estimates.memory import PROGRAM_BYTES
 from sentinel_market.train.evaluation import generation
-from sentinel_market.train.evaluation.generation import GenerationPlan, plan_batches, plan_generation
-from sentinel_market.utils.errors import InsufficientMemoryError
+from sentinel_market.train.evaluation.generation import GenerationPlan, TextGenerator, plan_batches, plan_generation
+from sentinel_market.train.models.architecture import max_seq_len
+from sentinel_market.train.models.initialization import make_initial_weights
+from sentinel_market.train.output.record import RunSources
+from sentinel_market.utils.errors import ConfigError, InsufficientMemoryError
 
 
 def test_a_long_prompt_does_not_pad_the_short_ones() -> None:
-    assert plan_batches([50, 300, 40, 310, 45], 10, 1024) == [[2, 4, 0], [1, 3]]
+    assert list(plan_batches([50, 300, 40, 310, 45], 10, 1024)) == [(10, [2, 4, 0]), (10, [1, 3])]
 
 
-def test_a_batch_is_bounded_by_its_memory_and_by_the_context() -> None:
-    assert list(map(len, plan_batches([990] * 10, 10, 1024))) == [8, 2]
-    assert plan_batches([990, 990], 100, 1024) == [[0], [1]]
+def test_a_prompt_near_the_end_of_the_context_does_not_cut_short_the_other_answers() -> None:
+    assert list(plan_batches([990, 800], 100, 1000)) == [(100, [1]), (10, [0])]
 
 
-def test_batches_shrink_to_the_free_memory_and_a_model_that_does_not_fit_is_refused(
+def test_waves_shrink_to_the_free_memory_and_a_model_that_does_not_fit_is_refused(
     lora: ModelSection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def plan(total_bytes: int) -> GenerationPlan:
@@ -29,7 +36,42 @@ def test_batches_shrink_to_the_free_memory_and_a_model_that_does_not_fit_is_refu
 
     roomy = plan(10**10)
     tight = plan(roomy.device_bytes - 1)
-    assert [len(roomy.batches), len(tight.batches)] == [1, 2]
+    assert tight.wave_size == 4
     assert tight.device_bytes < roomy.device_bytes
     with pytest.raises(InsufficientMemoryError, match="--quantization nf4"):
         plan(PROGRAM_BYTES)
+
+
+def make_generator(model: ModelSection, *, stop_ids: Sequence[int] = (), scale: float = 1.0) -> TextGenerator:
+    weights = scale * make_initial_weights(model, 0, 1, 0)
+    return TextGenerator(model, byte_tokenizer(), weights, source=RunSources(model="tiny"), stop_ids=stop_ids)
+
+
+def test_greedy_answers_are_those_of_transformers_in_the_order_of_the_prompts(lora: ModelSection) -> None:
+    prompts = [list(range(30, 50)), [9, 8, 7], [40, 41]]
+    transformer = StageModel(lora).transformer
+    for prompt, answer in zip(prompts, make_generator(lora).generate(prompts, 6), strict=True):
+        (expected,) = transformer.generate(torch.tensor([prompt]), max_new_tokens=6, do_sample=False)
+        assert [*prompt, *answer.tokens] == expected.tolist()
+
+
+def test_an_answer_ends_at_any_stop_token_of_the_vocabulary(lora: ModelSection) -> None:
+    (answer,) = make_generator(lora, stop_ids=[*range(lora.vocab_size), 10**30]).generate([[9]], 6)
+    assert answer.finished
+    assert len(answer.tokens) == 1
+    assert answer.text == ""
+
+
+def test_an_answer_ends_with_the_context(lora: ModelSection) -> None:
+    (answer,) = make_generator(lora).generate([[9] * (max_seq_len(lora) - 2)], 10**9)
+    assert len(answer.tokens) == 2
+
+
+def test_sampled_answers_differ_between_calls(lora: ModelSection) -> None:
+    generator = make_generator(lora)
+    assert generator.generate([[9]] * 4, 6, temperature=5) != generator.generate([[9]] * 4, 6, temperature=5)
+
+
+def test_a_model_that_overflows_gives_no_answer(lora: ModelSection) -> None:
+    with pytest.raises(ConfigError, match="NaN"):
+        make_generator(lora, scale=torch.nan).generate([[9]], 6)

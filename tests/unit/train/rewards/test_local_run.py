@@ -68,6 +68,12 @@ def test_a_run_resumes_with_the_last_evaluation_if_that_has_failed(sentinel: Com
     assert [point.steps for point in read_record(Path("second")).held_out] == [0, 1, 2]
 
 
+def test_a_resumed_run_keeps_its_wave_size(sentinel: CommandLine) -> None:
+    write_function(4)
+    sentinel(*TUNE, "--reward", "r.py:f", "--wave-size", "1", "--out", "first", code=2)
+    assert "waves of up to 1." in sentinel(*TUNE, "--reward", "r.py:f", "--dry-run").output
+
+
 def test_the_answers_are_saved_if_a_metric_fails(sentinel: CommandLine) -> None:
     write_function(2)
     sentinel(*TUNE, "--reward", "length", "--metric", "r.py:f", "--out", "result", code=2)
