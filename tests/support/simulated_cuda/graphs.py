@@ -51,7 +51,6 @@ class CUDAGraph:
         self._kernels: list[tuple[Callable[..., object], Any]] = []
         self._launches: list[Launch] = []
         self._old_values: list[tuple[_Address, Tensor | None]] = []
-        self._written: list[_Address] = []
         self._pool: Tensor | None = None
         self._is_invalidated = False
 
@@ -103,8 +102,6 @@ class CUDAGraph:
             trace += self._launches
         with _unobserved():
             self._run_kernels()
-            if state.gpu.replay_is_wrong:
-                self._spoil_last_result()
         if not state.gpu.has_values:
             self._kernels.clear()
 
@@ -113,7 +110,6 @@ class CUDAGraph:
             address, values = self._old_values.pop()
             if address.storage() is None:
                 continue
-            self._written.append(address)
             tensor = address.open({})
             if values is None:
                 _host_view(tensor).untyped_storage().fill_(0xFF if state.gpu.has_values else 0)
@@ -124,10 +120,6 @@ class CUDAGraph:
         stand_ins: dict[int, Any] = {}
         for kernel, arguments in self._kernels:
             kernel(*_map(lambda value: value.open(stand_ins) if isinstance(value, _Address) else value, arguments))
-
-    def _spoil_last_result(self) -> None:
-        tensor = self._written[0].open({})
-        _host_view(tensor).add_(1)
 
 
 @contextmanager

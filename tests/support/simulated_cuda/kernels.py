@@ -94,6 +94,8 @@ class _Kernel:
     def _replay(self, args: Sequence[Any], kwargs: dict[str, Any], created: list[Tensor]) -> None:
         """Run a captured call again, and put its new tensors where those of the capture were."""
         result = self(*args, **kwargs)
+        if state.gpu.replay_is_wrong and self._name in _GEMMS:
+            result.neg_()
         for target, value in zip(created, _with_values([result]), strict=False):
             _host_view(target).copy_(_host_view(value))
 

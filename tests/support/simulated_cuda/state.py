@@ -37,7 +37,7 @@ class Gpu:
             deterministic kernel.
         has_bf16: If false, it is a Turing card such as the T4. It emulates bf16, for which it has no fused attention.
         capture_fails: The capture of a CUDA graph fails after its first kernel.
-        replay_is_wrong: The replay of a CUDA graph adds 1 to its last result.
+        replay_is_wrong: The replay of a CUDA graph negates each matrix product.
     """
 
     memory_gib: float = 24.0

@@ -17,9 +17,9 @@ from lab.harness.shapes import QWEN3_SIZES
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.compute import graphs
 from sentinel_market.train.compute.classes import identify_class
-from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.config.spec import ModelSection, Precision
 from sentinel_market.train.engine.vectors import StepCase, load_vectors, temporary_store
-from sentinel_market.train.evaluation.generation import choose_precision
+from sentinel_market.train.evaluation.generation import choose_precision, plan_generation
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.planning.speed import measure_speeds
 from sentinel_market.utils.errors import SentinelError
@@ -111,7 +111,9 @@ def run(gpu: Gpu, folder: Path, *arguments: object) -> Outcome:
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("objective", _JOBS)
 @pytest.mark.parametrize(("gpu", "precision"), [(MAC, "bf16"), (T4, "fp32")], ids=["mac", "t4"])
-def test_a_model_of_true_size_stays_within_its_plan(gpu: Gpu, precision: str, objective: str, tmp_path: Path) -> None:
+def test_a_model_of_true_size_stays_within_its_plan(
+    gpu: Gpu, precision: Precision, objective: str, tmp_path: Path
+) -> None:
     trained = tune(gpu, tmp_path, objective)
     record = read_record(tmp_path / "result")
     assert record.steps == 1
@@ -119,4 +121,6 @@ def test_a_model_of_true_size_stays_within_its_plan(gpu: Gpu, precision: str, ob
     assert trained.peak <= max(trained.quoted)
 
     generated = run(gpu, tmp_path, "generate", tmp_path / "result", "a" * 250, "--max-tokens", 256)
-    assert generated.peak <= trained.quoted[-1]
+    plan = call_on_gpu(gpu, plan_generation, record.model, [250], 256, device="cuda", precision=precision)
+    print(f"generate: planned {plan.device_bytes / 1e9:.1f} GB")  # noqa: T201
+    assert generated.peak <= plan.device_bytes / 1e9

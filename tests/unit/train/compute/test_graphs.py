@@ -70,9 +70,9 @@ def test_a_graph_keeps_its_memory_and_shows_in_the_trace() -> None:
 
 def count_calls_for_running_sums(device: str = "cuda", *, enabled: bool = True) -> int:
     """Check six steps that each write a slot of a cache and sum it. Return how often their Python code ran."""
-    cache = torch.zeros(6, dtype=torch.int64, device=device)
+    cache = torch.zeros(6, 1, dtype=torch.int64, device=device)
     slot = cache.new_zeros(1)
-    function = Mock(side_effect=lambda: cache.index_copy_(0, slot, slot + 1).sum())
+    function = Mock(side_effect=lambda: cache.new_ones(1, 6) @ cache.index_copy_(0, slot, slot[None] + 1))
     step = GraphedStep(function, cache.device, enabled=enabled)
     for expected in (1, 3, 6, 10, 15, 21):
         assert step().item() == expected
