@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 from collections import Counter
 from contextlib import ExitStack
+from importlib import import_module
 from typing import Final
 from unittest.mock import patch
 
@@ -85,4 +86,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    # The simulated device's process imports `_measure` by the name of its module, which must not be `__main__`.
+    import_module("lab.bench.sampling_speed").main()
