@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from transformers import AttentionInterface, AttentionMaskInterface
 from transformers.integrations.sdpa_attention import repeat_kv, sdpa_attention_forward, use_gqa_in_sdpa
-from transformers.masking_utils import sdpa_mask
+from transformers.masking_utils import eager_mask, sdpa_mask
 
 from sentinel_market.train.compute.attention import CausalMask, attend
 from sentinel_market.train.data.corpus import position_ids
@@ -73,9 +73,12 @@ def _make_causal_mask(
 
 def _make_native_mask(**arguments: Any) -> CausalMask | Tensor | None:
     """Build the mask of native attention. Generation pads its rows instead of packing them, so it uses sdpa's mask."""
-    if arguments["attention_mask"] is not None or arguments["q_length"] != arguments["kv_length"]:
-        return sdpa_mask(**arguments)
-    return _make_causal_mask(**arguments)
+    if arguments["attention_mask"] is None:
+        return _make_causal_mask(**arguments)
+    if arguments["q_length"] == 1 and torch.is_autocast_enabled("cuda"):
+        # sdpa would convert a token's boolean mask to this additive one again in every layer.
+        return eager_mask(**arguments | {"dtype": torch.bfloat16})
+    return sdpa_mask(**arguments)
 
 
 @torch.compiler.disable  # Each packing of documents would need its own graph.

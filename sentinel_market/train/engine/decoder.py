@@ -218,7 +218,9 @@ class Decoder:
         """Return the distributions of the next tokens: [m, D] -> fp32, shape [m, V]."""
         with self._arithmetic():
             logits = self._model.compute_logits(activation.float().contiguous())
-            return (logits.float() / self._sampling.temperature).softmax(dim=1)
+            if self._sampling.temperature != 1:
+                logits = logits.float() / self._sampling.temperature
+            return logits.float().softmax(dim=1)
 
     def _draw(self, distributions: Tensor, rows: Tensor, columns: Tensor | int) -> Tensor:
         """Draw and store the tokens at m places of the completions. Return the draws: int32, shape [m, 2]."""

@@ -7,13 +7,15 @@ with exact sums. So all machines of a compute class sample the same tokens. `com
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
+from typing import Any
 
 import blake3
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from sentinel_market.train.compute.products import split
 from sentinel_market.train.config.spec import ModelSection
@@ -65,11 +67,33 @@ def sample_tokens(
                 return tokens, probabilities
         return make_decoder().sample()
 
+    adapters = _fuse_adapters(model.transformer) if config.precision == "bf16" else nullcontext()
     # Within one block, autocast casts each trained weight only once. That happens in the prefill, outside any graph.
-    with autocast(model.device, config.precision):
+    with autocast(model.device, config.precision), adapters:
         waves = [run_wave(rows) for rows in split(len(prompts), sampling.wave_size)]
     tokens, probabilities = zip(*waves, strict=True)
     return torch.cat(tokens), torch.cat(probabilities)
+
+
+@contextmanager
+def _fuse_adapters(transformer: nn.Module) -> Iterator[None]:
+    """Run each LoRA layer in bf16 with four kernels instead of `peft`'s seven, which would be half of a token's."""
+    from peft.tuners.lora import Linear
+
+    layers: list[Any] = [module for module in transformer.modules() if isinstance(module, Linear)]
+    with ExitStack() as restore:
+        for layer in layers:
+            layer.forward = partial(_run_fused_adapter, layer, layer.lora_B["default"].weight.bfloat16())
+            restore.callback(delattr, layer, "forward")
+        yield
+
+
+def _run_fused_adapter(layer: Any, lora_b: Tensor, inputs: Tensor) -> Tensor:
+    """Apply a LoRA layer: [..., in] -> [..., out]. The product with B also scales and adds the adapter's output."""
+    rows = inputs.bfloat16().flatten(end_dim=-2)
+    outputs: Tensor = layer.base_layer(rows)
+    outputs.addmm_(layer.lora_A["default"](rows), lora_b.T, alpha=layer.scaling["default"])
+    return outputs.view(*inputs.shape[:-1], -1)
 
 
 def _random_numbers(seed: int, index: int, shape: tuple[int, int]) -> Tensor:

@@ -24,7 +24,7 @@ from sentinel_market.train.models.families import FAMILIES
 from tests.support.models import ALL_CONFIGS, load_test_model, write_model
 from tests.support.simulated_cuda import Gpu, on_gpu, trace_kernels, use_gpu
 from tests.support.variants import soak_except
-from tests.unit.train.engine.test_sampling import CONFIG, PROMPTS, SAMPLING, load_model
+from tests.unit.train.engine.test_sampling import CONFIG, PROMPTS, SAMPLING, load_model, predict
 
 NOT_RECURRENT = [name for name, config in ALL_CONFIGS.items() if not FAMILIES[config["model_type"]].is_recurrent]
 MANY_STOPS = tuple(range(50))
@@ -60,6 +60,17 @@ def test_a_cpu_reads_each_prompt_once_and_no_row_after_its_end(lora: ModelSectio
     with patch.object(model, "compute_logits", wraps=model.compute_logits) as head:
         lengths = sample(model, configure(stop_tokens=MANY_STOPS)).lengths()
     assert sum(len(call.args[0]) for call in head.call_args_list) == len(PROMPTS) + (lengths - 1).sum()
+
+
+@pytest.mark.parametrize("family", soak_except(ALL_CONFIGS, "gpt-2"))
+@on_gpu()
+def test_sampling_in_bf16_has_about_the_probabilities_of_training(tmp_path: Path, family: str) -> None:
+    model = load_model(load_test_model(write_model(tmp_path, family, dtype=torch.bfloat16)), device="cuda")
+    sampled = sample(model, replace(configure(group_size=1, stop_tokens=NO_STOP), precision="bf16"))
+    model.cpu()
+    # These passes run in fp32, so they also show that sampling has restored the adapters.
+    expected = [predict(model, prompt, ids)[range(6), ids] for prompt, ids in zip(PROMPTS, sampled.rows(), strict=True)]
+    assert (sampled.probabilities / torch.stack(expected)).log().abs().median() < 0.05
 
 
 def test_the_largest_random_number_draws_the_last_possible_token() -> None:
@@ -129,6 +140,16 @@ def test_a_gpu_samples_what_a_cpu_does(tmp_path: Path, family: str) -> None:
             on_cpu = sample(load_model(section, portable=portable), config)
             assert_same(sample(load_model(section, portable=portable, device="cuda"), config), on_cpu, tolerance)
         assert any(launch.in_graph for launch in launches) == is_capturable(section)
+
+
+@on_gpu()
+def test_a_window_of_one_token_has_the_same_bits_with_unwritten_slots(tmp_path: Path) -> None:
+    """Each token is then its own document, so the correction of a sink must not come from the last slot."""
+    with patch.dict(ALL_CONFIGS["gpt-oss"], sliding_window=1, num_hidden_layers=2):
+        section = load_test_model(write_model(tmp_path, "gpt-oss"))
+    on_cpu, on_cuda = (load_model(section, portable=True, device=device) for device in ("cpu", "cuda"))
+    config = configure(max_tokens=2)
+    assert_same(sample(on_cuda, config, prompts=[[8, 9]]), sample(on_cpu, config, prompts=[[8, 9]]))
 
 
 @on_gpu()

@@ -116,8 +116,6 @@ def test_padding_never_enters_a_recurrent_state(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("family", "settings", "portable"),
     [
-        ("mistral", {"sliding_window": 1}, False),
-        ("mistral", {"sliding_window": 1}, True),
         ("mistral", {"sliding_window": 2**70}, True),
         ("qwen3.5", {"full_attention_interval": 9}, False),
     ],
