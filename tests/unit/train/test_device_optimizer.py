@@ -27,7 +27,10 @@ from sentinel_market.train.engine.step import evaluate
 from sentinel_market.train.estimates.memory import MemoryPlan, with_device_optimizer
 from sentinel_market.train.output.record import RunRecord, read_record
 from sentinel_market.train.planning import local
+from sentinel_market.train.planning.fitting import fit_workload
+from sentinel_market.train.planning.hyperparameters import choose_batch_size
 from sentinel_market.train.planning.local import LocalPlan
+from sentinel_market.train.planning.plan import DataShape
 from sentinel_market.train.terminal import Terminal
 from sentinel_market.utils.errors import DivergedError
 from sentinel_market.utils.settings import load_settings
@@ -161,11 +164,18 @@ def test_a_step_copies_no_weights_and_no_gradient(base: Path, tmp_path: Path) ->
     assert sum(copy.nbytes for copy in copies if copy.dtype == torch.float32) < 100  # These are single losses.
 
 
+def test_the_default_batch_only_fills_a_microbatch() -> None:
+    spec = make_spec("llama", "bf16", method="full", seq_len=64, microbatch_size=12)
+    workload = replace(fit_workload(spec, MACHINES["24gb"], None), device_optimizer=True)
+    data = DataShape(sequences=10**6, examples=10**6, mean_length=64, held_out_sequences=0)
+    assert choose_batch_size(workload, data, TrainOptions(), upload_seconds=0) == 12
+
+
 @on_gpu(Gpu(has_values=False))
 def test_only_the_hosts_optimizer_enlarges_the_batch(tmp_path: Path) -> None:
     base = sparse_model(tmp_path / "base", **(QWEN3_06B | {"num_hidden_layers": 2}))
     options: dict[str, Any] = {"method": "full", "batch_size": None, "steps": None, "seq_len": 48}
-    large, small = (plan(base, tmp_path, chat_rows(2400), gpu_gb=size, **options) for size in (24, 6))
+    large, small = (plan(base, tmp_path, chat_rows(2000), gpu_gb=size, **options) for size in (24, 6))
     assert large.memory.device_optimizer
     assert not small.memory.device_optimizer
     assert large.spec.training.batch_size == 8

@@ -22,7 +22,7 @@ def test_the_norm_of_a_gradient_is_close_to_fp64(num_blocks: int) -> None:
 
 @pytest.mark.parametrize("seed", range(4))
 def test_the_norms_of_the_blocks_are_summed_exactly(seed: int) -> None:
-    gradient = (normals(f"gradient {seed}", 3000, 256) * torch.logspace(0, -25, 3000).unsqueeze(1)).flatten()
+    gradient = (normals(f"gradient {seed}", 3000, 256) * torch.logspace(-2, -25, 3000).unsqueeze(1)).flatten()
     assert gradient_norm(gradient) == math.sqrt(math.fsum(squared_block_norms(gradient).tolist()))
 
 

@@ -10,6 +10,8 @@ import pytest
 import torch
 
 from lab.harness.corpus import small_llama
+from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
+from sentinel_market.train.engine.codecs.gradients import quantize_gradient
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.optimizer import adamw_step_
@@ -100,6 +102,14 @@ def test_decay_touches_matrices_only() -> None:
         assert torch.equal(part, torch.full_like(part, float(len(spec.shape) == 2))), spec.name
         rest[spec.offset : spec.offset + spec.size] = 0
     assert not rest.any()
+
+
+def test_a_step_leaves_its_checkpoint_intact() -> None:
+    model = StageModel(MODEL)
+    state = Checkpoint.initial(model, seed=0)
+    digest = state.digest()
+    apply_gradient(model, state, quantize_gradient(torch.ones(model.size), 8), config=OPTIM, position=0)
+    assert state.digest() == digest
 
 
 def test_schedule() -> None:
