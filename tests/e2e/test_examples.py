@@ -42,13 +42,13 @@ def in_a_folder_with_a_tiny_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setenv("PORT", str(find_free_port()))
 
 
-def run_example(*command: str | Path) -> str:
+def run_example(*command: str | Path, timeout: float = 600) -> str:
     """Run a command to its end, and return its output. If it hangs, stop it with its children."""
     log = Path("example.log")
     with log.open("w") as output:
         process = subprocess.Popen(command, stdout=output, stderr=output, start_new_session=True)
     try:
-        process.wait(timeout=600)
+        process.wait(timeout=timeout)
     finally:
         if process.poll() is None:
             os.killpg(process.pid, signal.SIGTERM)
@@ -109,16 +109,17 @@ def test_tool_calls() -> None:
     assert read_record(Path("out/model")).steps == STEPS
 
 
-def run_notebook(name: str) -> str:
+def run_notebook(name: str, timeout: float = 600) -> str:
     cells = json.loads((EXAMPLES / name).read_text())["cells"]
     sources = ["".join(cell["source"]) for cell in cells if cell["cell_type"] == "code"]
-    return run_example(sys.executable, "-c", "\n".join(sources))
+    return run_example(sys.executable, "-c", "\n".join(sources), timeout=timeout)
 
 
 def test_notebook() -> None:
     assert f"held-out loss after {STEPS} steps" in run_notebook("notebook.ipynb")
 
 
+@pytest.mark.timeout(1800)
 def test_colab_notebook_on_a_simulated_t4(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     archive = tmp_path / "sentinel-market.tar.gz"
     subprocess.run(["git", "archive", "-o", archive, "HEAD"], cwd=EXAMPLES.parent, check=True)
@@ -133,9 +134,11 @@ def test_colab_notebook_on_a_simulated_t4(tmp_path: Path, monkeypatch: pytest.Mo
     for name, value in gpu_environment(Gpu(memory_gib=15, has_bf16=False), settings).items():
         monkeypatch.setenv(name, value)
 
-    output = run_notebook("colab.ipynb")
+    output = run_notebook("colab.ipynb", timeout=1500)
 
-    assert json.loads(Path("sentinel-home/device-report-cuda.json").read_text())["ok"]
+    report = json.loads(Path("sentinel-home/device-report-cuda.json").read_text())
+    assert report["ok"]
+    assert {check["arithmetic"] for check in report["checks"]} == {"fp32", "portable"}
     assert "CUDA graph failed" not in output
     assert read_record(Path("out/grpo")).steps == STEPS
     assert read_record(Path("out/grpo")).spec.training.precision == "fp32"

@@ -52,16 +52,11 @@ def test_a_sound_device_passes_with_each_kind_of_job(device: str, tmp_path: Path
 
 @pytest.mark.soak
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    ("gpu", "arithmetics"),
-    [(Gpu(has_fp64=False), {"fp32", "bf16"}), (Gpu(has_bf16=False), {"fp32", "portable"})],
-    ids=["mac", "turing"],
-)
-def test_a_card_passes_in_the_arithmetics_that_it_has(gpu: Gpu, arithmetics: set[str], tmp_path: Path) -> None:
-    report = call_on_gpu(gpu, run_doctor, tmp_path, "cuda")
+def test_a_mac_passes_without_the_portable_class(tmp_path: Path) -> None:
+    report = call_on_gpu(Gpu(has_fp64=False), run_doctor, tmp_path, "cuda")
 
     assert report["ok"]
-    assert {check["arithmetic"] for check in report["checks"]} == arithmetics
+    assert {check["arithmetic"] for check in report["checks"]} == {"fp32", "bf16"}
 
 
 @pytest.mark.soak

@@ -1,6 +1,7 @@
 """A Mac, which has no fp64, and Colab's T4, which has no bf16, train and generate within the planned memory.
 
-`pytest -m "" -s` on this file prints the peaks. `tests/unit/cli/test_doctor_device.py` runs `doctor` on both.
+`pytest -m "" -s` on this file prints the peaks. `doctor` runs on the Mac in `test_doctor_device.py`, and on the T4
+in the test of the Colab notebook.
 """
 
 from __future__ import annotations

@@ -70,6 +70,16 @@ def test_a_gpu_is_an_untested_class_of_its_own_and_is_priced_as_a_gpu(
     assert usual_hourly_price(free_device_memory(device) or 0) > usual_hourly_price(0)
 
 
+@pytest.mark.parametrize("kind", ["cuda"], indirect=True)
+@pytest.mark.parametrize(("major", "minor", "precision"), [(7, 5, "fp32"), (8, 0, "bf16"), (12, 0, "bf16")])
+def test_bf16_is_the_default_since_ampere(
+    kind: str, major: int, minor: int, precision: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(GPU, "major", major)
+    monkeypatch.setattr(GPU, "minor", minor)
+    assert classes.identify_class(kind).default_precision == precision
+
+
 def test_rdna3_is_not_tried_with_tensor_cores_and_mps_not_at_all(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(self_test, "prepare_child", lambda _: None)
     for architecture, has_tensor_cores in (("gfx942", True), ("gfx1100", kind == "cuda")):
