@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from lab.harness.machines import MACHINES, market_of
+from lab.harness.shapes import grpo_request
 from lab.harness.step_count import StepCount, count_steps
 from lab.harness.tables import print_table
 from sentinel_market.node.estimates.workload import JobWorkload
@@ -133,6 +134,17 @@ def _describe_job(request: JobRequest, plan: JobPlan, count: StepCount) -> list[
     return row
 
 
+def _describe_grpo(name: str, compute_class: str) -> list[str]:
+    """Return a row of the table of GRPO jobs."""
+    row = [f"Qwen3-{name}", compute_class]
+    for audit in ("sample", "all"):
+        request = grpo_request(name, compute_class=compute_class, audit=audit)
+        plan = plan_job(request)
+        terms = plan_terms(plan, request.options, request.rules)
+        row += [f"{plan.seconds / 3600:.1f}", _in_units(total_cost(terms, terms.opening_price, request.rules.fee_bps))]
+    return row
+
+
 def main() -> None:
     """Print the table in Markdown."""
     argparse.ArgumentParser(description=__doc__).parse_args()
@@ -148,6 +160,9 @@ def main() -> None:
     columns = ("model", "quantization", "class", "streamed", "sequences", "kernels", "tokens/s", "count / formula")
     prices = ("hours", "price", "hours, all audited", "price, all audited")
     print_table((*columns, *prices), list(map(_describe_job, requests, plans, counts)))
+    print("100 steps of GRPO with 32 prompts x 8 x 1,024 tokens, from the quote's formulas alone.")
+    rows = [_describe_grpo("1.7B", NATIVE), _describe_grpo("1.7B", PORTABLE), _describe_grpo("4B", NATIVE)]
+    print_table(("model", "class", *prices), rows)
 
 
 if __name__ == "__main__":

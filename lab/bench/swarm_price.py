@@ -122,7 +122,7 @@ def _at_home(worker: Listing, pace: float) -> Listing:
 
 
 def make_grpo_request(replicas: int = 16, **options: Any) -> JobRequest:
-    """Return the request for 500 rounds of GRPO with LoRA on 1.1B. Equal cards compute a step in about 60 seconds."""
+    """Return the request for 500 rounds of GRPO with LoRA on 1.1B. A step takes 47 s, or 60 s without graphs."""
     settings: dict[str, Any] = {"steps": 500 * replicas, "batch_size": 256, **options}
     request = make_scaling_request(replicas, [1.0] * replicas, objective="grpo", rewards=("exact",), **settings)
     model = ModelSection(name="1.1B", seq_len=SEQ_LEN, digest="0" * 64, base_bits=16)

@@ -128,9 +128,10 @@ def test_a_card_at_a_quarter_of_the_fastest_pace_takes_the_job() -> None:
     assert pay.min_price <= job.terms.highest_price
 
 
-def test_a_synchronous_round_is_a_little_longer_than_an_update() -> None:
+def test_a_synchronous_round_is_a_little_longer_than_an_update_without_graphs() -> None:
     plan = plan_job(make_grpo_request(2))
-    update_seconds = plan.workload.step_seconds(plan.spec.training.batch_size, plan.spec.training.bits)
+    workload = replace(plan.workload, launch_share=1)
+    update_seconds = workload.step_seconds(plan.spec.training.batch_size, plan.spec.training.bits)
     assert 1.2 * update_seconds < plan.spec.rounds.seconds < 1.3 * update_seconds
 
 

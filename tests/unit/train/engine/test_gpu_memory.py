@@ -120,9 +120,9 @@ def test_a_step_stays_within_its_estimate(name: str, kind: str, settings: dict[s
 @pytest.mark.parametrize(
     ("name", "kind"),
     [
-        *((name, "bf16") for name in ("qwen3", "gemma-2", "gemma-3", "experts", "recurrent")),
+        *((name, "bf16") for name in ("qwen3", "gemma-2", "gemma-3", "experts")),
         soak("qwen3", "fp32"),
-        *(soak(name, "portable") for name in ("qwen3", "gemma-2", "recurrent")),
+        *(soak(name, "portable") for name in ("qwen3", "gemma-2")),
     ],
 )
 @on_gpu(LARGE_CARD)
@@ -130,6 +130,16 @@ def test_waves_stay_within_their_estimate(name: str, kind: str) -> None:
     sampling = replace(_SAMPLING, group_size=256, wave_size=512, max_tokens=4)
     spec = make_spec(name, kind, seq_len=256, objective="grpo", sampling=sampling, batch_size=1024)
     run_step(spec)
+    assert_tight_bound(memory.stage_device_bytes(spec))
+
+
+@pytest.mark.parametrize("kind", ["bf16", soak("portable")])
+@on_gpu(LARGE_CARD)
+def test_recurrent_waves_of_short_prompts_stay_within_their_estimate(kind: str) -> None:
+    sampling = replace(_SAMPLING, wave_size=256)
+    spec = make_spec("recurrent", kind, seq_len=6, objective="grpo", sampling=sampling, batch_size=256)
+    stage = make_stage(spec, 0, "cuda", group=memory.RESIDENT)
+    stage.sample([[row] * 4 for row in range(256)], training_config(spec), None)
     assert_tight_bound(memory.stage_device_bytes(spec))
 
 
