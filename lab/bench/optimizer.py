@@ -26,7 +26,8 @@ def main() -> None:
     lora = llama_spec("8B", quantization="none", seq_len=2048)
     full = replace(lora, model=with_architecture(replace(lora.model, method="full"), QWEN3_06B))
     host = measure_host(lora.training.bits)
-    print(f"A weight takes {host.wall * 1e9:.1f} ns on {os.cpu_count()} cores, and {host.cpu * 1e9:.1f} CPU ns.\n")
+    print(f"A weight takes {host.wall * 1e9:.1f} ns on {os.cpu_count()} cores, and {host.cpu * 1e9:.1f} CPU ns.")
+    print(f"The calling thread computes {host.caller / host.cpu:.0%} of that.\n")
     print("| run | optimizer | launches | syncs | bytes copied | GPU | CPU time |\n" + "|---" * 7 + "|")
     for name, spec in (("Qwen3-0.6B, all weights", full), ("Llama-3.1-8B, LoRA", lora)):
         for place in ("GPU", "host"):

@@ -32,10 +32,11 @@ _REPEATS: Final = 3
 
 
 class HostTime(NamedTuple):
-    """The seconds for each weight: on the clock, and of all cores together."""
+    """The seconds for each weight: on the clock, of all threads together, and of the calling thread alone."""
 
     wall: float
     cpu: float
+    caller: float
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -102,8 +103,8 @@ def measure_host(bits: int) -> HostTime:
     state = Checkpoint.from_weights(gradient.clone())
     times = []
     for position in range(_REPEATS):
-        wall, cpu = time.perf_counter(), time.process_time()
+        starts = {clock: clock() for clock in (time.perf_counter, time.process_time, time.thread_time)}
         quantized = quantize_gradient(clip_gradient(gradient, 1.0)[0], bits)
         state = apply_gradient(layout, state, quantized, config=config, position=position)
-        times.append(HostTime((time.perf_counter() - wall) / layout.size, (time.process_time() - cpu) / layout.size))
+        times.append(HostTime(*((clock() - start) / layout.size for clock, start in starts.items())))
     return min(times)
