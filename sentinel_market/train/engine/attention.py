@@ -81,7 +81,7 @@ def _make_native_mask(**arguments: Any) -> CausalMask | Tensor | None:
     return sdpa_mask(**arguments)
 
 
-@torch.compiler.disable  # Each packing of documents would need its own graph.
+@torch.compiler.disable  # type: ignore[untyped-decorator]  # Each packing of documents would need its own graph.
 def _attend_natively(
     module: nn.Module, query: Tensor, key: Tensor, value: Tensor, mask: CausalMask | Tensor | None, **options: Any
 ) -> tuple[Tensor, None]:

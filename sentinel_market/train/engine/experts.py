@@ -28,7 +28,7 @@ def run_experts_in_order(model: nn.Module) -> None:
         experts.forward = MethodType(_run_experts, experts)
 
 
-@torch.compiler.disable  # Each routing of the tokens would need its own graph.
+@torch.compiler.disable  # type: ignore[untyped-decorator]  # Each routing of the tokens would need its own graph.
 def _run_experts(module: Any, hidden_states: Tensor, chosen: Tensor, weights: Tensor) -> Tensor:
     """Return the weighted sum of each token's experts: shape [n, D].
 

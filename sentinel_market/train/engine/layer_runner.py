@@ -83,14 +83,19 @@ def _run_after_release(forward: Callable[..., Tensor], *args: Any, **kwargs: Any
 def _make_compiled_call() -> Callable[..., Tensor]:
     """Return a function that calls its first argument through `torch.compile`. Creating it imports the compiler."""
 
-    # The settings are local to a thread, and on a GPU another thread recomputes the layers. So each call sets them.
-    # The limit is per function, and the decorators of transformers use one function for many modules.
-    @dynamo_config.patch(specialize_float=True, recompile_limit=64)
-    # Otherwise torch logs a traceback if the backward graph fails to compile, and traces it under autocast.
-    @autograd_config.patch(force_non_lazy_backward_lowering=True, backward_pass_autocast="off")
-    @shape_config.patch(use_duck_shape=False)  # A length that happens to equal a width must not stay tied to it.
-    @torch.compile(dynamic=True, options={"compile_threads": 1})
+    @torch.compile(dynamic=True, options={"compile_threads": 1})  # No pool of compiler processes stays alive.
     def call(forward: Callable[..., Tensor], *args: Any, **kwargs: Any) -> Tensor:
         return forward(*args, **kwargs)
 
+    # The settings are local to a thread, and on a GPU another thread recomputes the layers. So each call sets them.
+    settings: list[Any] = [
+        # The limit is per function, and the decorators of transformers use one function for many modules.
+        dynamo_config.patch(specialize_float=True, recompile_limit=64),
+        # By default, torch logs a traceback if a backward graph fails to compile, and traces it under autocast.
+        autograd_config.patch(force_non_lazy_backward_lowering=True, backward_pass_autocast="off"),
+        # A length that happens to equal a width must not stay tied to it.
+        shape_config.patch(use_duck_shape=False),  # type: ignore[attr-defined]
+    ]
+    for with_setting in settings:
+        call = with_setting(call)
     return call

@@ -20,7 +20,7 @@ from sentinel_market.train import loop, tune
 from sentinel_market.train.compute import kernels
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.engine import arrays, checkpoint
+from sentinel_market.train.engine import arrays, checkpoint, layer_runner
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.self_test import check_optimizer
 from sentinel_market.train.engine.step import evaluate
@@ -181,6 +181,23 @@ def test_only_the_hosts_optimizer_enlarges_the_batch(tmp_path: Path) -> None:
     assert large.spec.training.batch_size == 8
     assert small.spec.training.batch_size > 8
     assert large.seconds < small.seconds / 4
+
+
+@on_gpu(Gpu(has_values=False))
+def test_a_full_card_gives_up_the_kept_layers_before_the_optimizer(tmp_path: Path) -> None:
+    base = sparse_model(tmp_path / "base", **(QWEN3_06B | {"num_hidden_layers": 4, "vocab_size": 512}))
+    rows = [{"prompt": f"{row:03}", "completion": "a" * 2030} for row in range(4)]
+    planned = plan(base, tmp_path, rows, batch_size=4, microbatch_size=4, seq_len=2048, held_out="0", lora_rank=1)
+    assert planned.memory.kept_layers == 4
+    with (
+        expect_warnings(0),
+        mock.patch.object(layer_runner.log, "warning") as warning,
+        closing(loop.LocalRun(planned, tmp_path)) as run,
+        use_gpu(Gpu(has_values=False, memory_gib=3)),
+    ):
+        list(islice(run.train(), 2))
+    assert run.steps == 1
+    assert warning.call_count == 1
 
 
 @pytest.mark.parametrize(("device", "replicas"), [("cpu", 1), ("mps", 1), ("cuda", 2)])

@@ -409,3 +409,16 @@ def test_without_a_compiler_a_run_logs_one_line_and_trains(tmp_path: Path) -> No
     (line,) = [line for line in process.stderr.splitlines() if "compile" in line]
     assert "C++ compiler" in line
     assert read_record(Path("base-tuned")).steps == 6
+
+
+@pytest.mark.soak
+@pytest.mark.compiler
+@pytest.mark.timeout(900)
+def test_a_compiled_run_learns_what_a_plain_one_does(caplog: pytest.LogCaptureFixture) -> None:
+    options: dict[str, Any] = {"method": "full", "lora_rank": None, "precision": "bf16", "learning_rate": 0.003}
+    with torch._dynamo.config.patch(disable=False):
+        compiled = train(plan(compile=True, **options), "compiled")
+    plain = train(plan(**options), "plain")
+    assert "without --compile" not in caplog.text
+    assert compiled.checkpoint != plain.checkpoint
+    assert compiled.held_out_loss == pytest.approx(plain.held_out_loss, abs=0.01)
