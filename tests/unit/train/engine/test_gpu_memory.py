@@ -14,6 +14,7 @@ from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.config.spec import ComputeClass, ModelSection, SamplingSection
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.engine.batches import Microbatch
+from sentinel_market.train.engine.completions import Completions
 from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.train.engine.layer_runner import LayerRunner
 from sentinel_market.train.engine.placement import make_stage
@@ -140,6 +141,16 @@ def test_recurrent_waves_of_short_prompts_stay_within_their_estimate(kind: str) 
     spec = make_spec("recurrent", kind, seq_len=6, objective="grpo", sampling=sampling, batch_size=256)
     stage = make_stage(spec, 0, "cuda", group=memory.RESIDENT)
     stage.sample([[row] * 4 for row in range(256)], training_config(spec), None)
+    assert_tight_bound(memory.stage_device_bytes(spec))
+
+
+@pytest.mark.soak
+@on_gpu(LARGE_CARD)
+def test_a_forced_pass_and_the_sampling_after_its_mismatch_stay_within_the_estimate() -> None:
+    sampling = replace(_SAMPLING, group_size=128, wave_size=128, max_tokens=9)
+    spec = make_spec("qwen3", "portable", seq_len=1024, objective="grpo", sampling=sampling, batch_size=128)
+    claimed = Completions(torch.ones(128, 9, dtype=torch.int32), torch.ones(128, 9), torch.ones(128, 1))
+    make_stage(spec, 0, "cuda", group=memory.RESIDENT).sample([[1] * 1015], training_config(spec), 0, claimed)
     assert_tight_bound(memory.stage_device_bytes(spec))
 
 
