@@ -68,10 +68,14 @@ def worker_seconds(spec: JobSpec, machine: Machine) -> float:
 
     The verifiers are assumed to compute as fast as this worker, unless the job plans longer audits and records.
     """
+    slowest = workload_on(spec, machine)
+    expected = expected_workload(slowest, spec)
+    # The job states the time of its slowest audit. Graphs and forced passes save a verifier as much as they do here.
+    saved = slowest.update_audit_seconds(spec.training) - expected.update_audit_seconds(spec.training)
     workload = replace(
-        expected_workload(workload_on(spec, machine), spec),
+        expected,
         verifier=machine.model_copy(update=UNLIMITED_LINK | {"disk_speed": MAX_RATE}),
-        min_audit_seconds=spec.rounds.audit_seconds / spec.training.local_steps,
+        min_audit_seconds=max(0, spec.rounds.audit_seconds - saved) / spec.training.local_steps,
     )
     return max(MIN_STEP_SECONDS, workload.working_seconds(spec) / workload.count_worker_steps(spec))
 

@@ -92,3 +92,8 @@ def test_a_portable_audit_is_priced_as_a_forced_pass_and_has_the_time_to_sample(
     extra_seconds = machines.verifier_seconds(every_step, CARD) - machines.verifier_seconds(plan.spec, CARD)
     assert extra_seconds <= plan.workload.audit_seconds(256) < step_seconds / 2
     assert plan.spec.rounds.audit_seconds > step_seconds
+
+
+def test_a_worker_is_not_paid_to_wait_for_sampling_that_an_audit_skips() -> None:
+    plan = plan_job(grpo_request("1.7B", compute_class="portable", audit="all"))
+    assert machines.worker_seconds(plan.spec, CARD) < 1.1 * plan.workload.compute_seconds(256)
