@@ -18,7 +18,7 @@ from typing import Final, Literal
 from sentinel_market.node.job_process import native_class
 from sentinel_market.node.measurement import measure_devices
 from sentinel_market.train.compute.classes import class_fields, portable_class
-from sentinel_market.train.compute.device import BACKENDS, Devices
+from sentinel_market.train.compute.device import BACKENDS, Devices, is_cpu
 from sentinel_market.train.compute.fusion import Implementation
 from sentinel_market.train.compute.graphs import GraphedStep
 from sentinel_market.train.config.spec import ComputeClass, Precision
@@ -55,6 +55,7 @@ class Check:
         digest: The result of its first run.
         num_runs: The number of runs in all processes.
         problem: The failure, or None.
+        graphs_failed: Whether `LONG_SAMPLING` has gone on without CUDA graphs. That costs only speed.
     """
 
     arithmetic: Arithmetic
@@ -62,6 +63,7 @@ class Check:
     digest: str = ""
     num_runs: int = 0
     problem: str | None = None
+    graphs_failed: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -148,6 +150,8 @@ def _run_checks(
             check = Check(arithmetic=arithmetic, name=name)
             try:
                 check = replace(check, digest=tested.compute(name), num_runs=1)
+                if name == LONG_SAMPLING and not is_cpu(device):
+                    check = replace(check, graphs_failed=not tested.uses_graphs())
                 if name not in known:
                     check = _repeat(check, second.compute, seconds=0.0)
                 elif check.digest != known[name]:
@@ -202,6 +206,11 @@ class _Runner:
             self.close()
             raise
 
+    def uses_graphs(self) -> bool:
+        """Return whether the process still uses CUDA graphs after a computation. Raises the errors of `call_all`."""
+        assert self._child is not None
+        return call_all([self._child], _uses_graphs, timeout=START_SECONDS)[0]
+
     def close(self) -> None:
         if self._child is not None:
             self._child.close()
@@ -213,6 +222,10 @@ def _prepare(device: str, implementation: Implementation | None, uses_graphs: bo
     GraphedStep.is_allowed = uses_graphs
     if implementation is not None:
         enter_implementation(device, implementation)
+
+
+def _uses_graphs() -> bool:
+    return GraphedStep.is_allowed
 
 
 def _compute(name: str, device: str, arithmetic: Arithmetic) -> str:

@@ -210,7 +210,7 @@ class LocalRun:
         yield self._pace.add_time_left(self._read_progress())
         while not self.is_finished:
             try:
-                self._run_with_fallback(self._layer_runner.run_step, self._train_step)
+                self._run_with_fallback(self._try_step)
             except NonFiniteError:
                 self._has_diverged = True
                 raise DivergedError(
@@ -318,6 +318,10 @@ class LocalRun:
             self._optimizer_device = "cpu"
             self._place_optimizer()
         action(*args)
+
+    def _try_step(self) -> None:
+        """Train a step. A lack of memory costs the kept layers first, then the GPU's optimizer, then the compiler."""
+        self._layer_runner.run_step(self._train_step, caller_can_free_memory=not is_cpu(self._optimizer_device))
 
     def _train_step(self) -> None:
         """Train one step, or one round of a swarm."""

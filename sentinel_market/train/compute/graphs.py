@@ -8,7 +8,8 @@ See https://docs.pytorch.org/docs/stable/notes/cuda.html#cuda-graphs.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import ClassVar
 
 import torch
@@ -43,18 +44,29 @@ class GraphedStep:
 
     def __call__(self) -> Tensor:
         """Return the result of `step`, which is valid until the next call."""
-        if self._enabled and GraphedStep.is_allowed:
-            try:
-                return self._capture() if self._graph is None else self._replay(self._graph)
-            except RuntimeError as error:
-                GraphedStep.is_allowed = False
-                self._graph = None
-                log.warning("A CUDA graph failed (%s), so sampling runs more slowly.", str(error).partition("\n")[0])
+        if not (self._enabled and GraphedStep.is_allowed):
+            return self._step()
+        if self._graph is None:
+            # A capture computes nothing. This call is also the warm-up, which loads and compiles the kernels.
+            result = self._step()
+            with self._tolerate_failure():
+                self._capture()
+            return result
+        with self._tolerate_failure():
+            return self._replay(self._graph)
         return self._step()
 
-    def _capture(self) -> Tensor:
-        # A capture computes nothing. This call is also the warm-up, which loads and compiles the kernels.
-        result = self._step()
+    @contextmanager
+    def _tolerate_failure(self) -> Iterator[None]:
+        """Turn graphs off if the block fails, and go on after it."""
+        try:
+            yield
+        except RuntimeError as error:
+            GraphedStep.is_allowed = False
+            self._graph = None
+            log.warning("A CUDA graph failed (%s), so sampling runs more slowly.", str(error).partition("\n")[0])
+
+    def _capture(self) -> None:
         self._graph = torch.cuda.CUDAGraph()
         stream = torch.cuda.Stream(self._device)  # type: ignore[no-untyped-call]
         try:
@@ -68,7 +80,6 @@ class GraphedStep:
         finally:
             # cuBLAS has put a workspace into the graph's memory, which no later kernel or graph may share.
             torch._C._cuda_clearCublasWorkspaces()
-        return result
 
     def _replay(self, graph: torch.cuda.CUDAGraph) -> Tensor:
         graph.replay()

@@ -34,7 +34,7 @@ _NOT_IN_RESULT: Final = (
     # The digest of the tokenized data already covers these options.
     *("held_out", "map", "prompt", "completion", "chat_template"),
     # These options concern only the machine or the metrics.
-    *("microbatch_size", "wave_size", "compute_class", "device", "metrics", "metric_examples"),
+    *("microbatch_size", "wave_size", "compute_class", "compile", "device", "metrics", "metric_examples"),
 )
 
 T = TypeVar("T")

@@ -1,6 +1,6 @@
 """Decodes one wave of completions with a static KV cache.
 
-On a GPU, a token is a fixed list of kernels that never waits for the host, so a CUDA graph can replay it. For that,
+On a GPU, a token of most models is a fixed list of kernels without a sync, so a CUDA graph can replay it. For that,
 the shapes change only a few times in a wave, and rows go on past their stop tokens for a while. A CPU gains nothing
 from fixed shapes, and computes only what is needed. The shapes never depend on whether a graph is in use.
 
@@ -129,7 +129,7 @@ class Decoder:
         self._prefill()
         for column in range(1, self._sampling.max_tokens):
             slot = prompt_length + column - 1  # The token before this column is read into this slot.
-            has_new_shapes = slot not in self._position.span
+            has_new_shapes = slot not in self._position.span  # The first token always starts a span.
             if column % sync_tokens == 0:
                 has_ended = self._is_stop(self._draws[self._rows, :column, 0].cpu()).any(dim=1)
                 if has_ended.all():
@@ -145,6 +145,9 @@ class Decoder:
 
     def redraw(self, tokens: Tensor) -> tuple[Tensor, Tensor]:
         """Draw each token from the given tokens before it, in a teacher-forced pass. The result is like `sample`'s.
+
+        Only a drawn stop token is followed by `PADDING`, and other undrawn places are 0. So a row that was cut short
+        differs from its result.
 
         Args:
             tokens: The `tokens` of valid `Completions`: int32, shape [n, L].
@@ -190,9 +193,9 @@ class Decoder:
 
     def _step(self) -> Tensor:
         """Read the newest token of each row, and `_draw` the next. A CUDA graph replays this function."""
-        column = self._position.slots - self._prompts.shape[1]
-        activation = self._forward(self._draws[self._rows, column, :1])
-        return self._draw(self._predict(activation[:, 0]), self._rows, column + 1)
+        read_column = self._position.slots - self._prompts.shape[1]
+        activation = self._forward(self._draws[self._rows, read_column, :1])
+        return self._draw(self._predict(activation[:, 0]), self._rows, read_column + 1)
 
     def _append(self, tokens: Tensor) -> Tensor:
         """Run `_forward` on known tokens, which go into the next free slots."""

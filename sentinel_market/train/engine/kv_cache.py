@@ -19,6 +19,9 @@ from transformers.cache_utils import DynamicCache, DynamicCompressedLayer, Dynam
 class CachePosition:
     """Where the next forward pass uses the cache. The decoder sets it, and all layers read it.
 
+    For example, a prompt of 5 tokens writes the slots 0 to 4, with the span `range(5)`. On a GPU, the next tokens write
+    the slots [5], [6] and so on, all with the span `range(5, 261)`.
+
     Attributes:
         slots: The slots that the pass writes: int64, shape [t], on the device.
         span: A range that includes `slots`. Attention reads the cache up to its end, and masks the unwritten slots.
@@ -42,7 +45,7 @@ def make_cache(config: Any, position: CachePosition, shape: torch.Size, dtype: t
     for index, layer in enumerate(cache.layers):
         if isinstance(layer, DynamicLayer):
             window = None if portable else getattr(layer, "sliding_window", None)
-            cache.layers[index] = _IndexedLayer(position=position, shape=shape, dtype=dtype, window=window)
+            cache.layers[index] = _IndexedLayer(position=position, shape=shape, dtype=dtype, window=window)  # type: ignore[no-untyped-call]
     return cache
 
 

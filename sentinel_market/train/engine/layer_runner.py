@@ -51,10 +51,14 @@ class LayerRunner:
             return _make_compiled_call()(forward, *args, **kwargs)
         return forward(*args, **kwargs)
 
-    def run_step(self, step: Callable[[], None]) -> None:
+    def run_step(self, step: Callable[[], None], *, caller_can_free_memory: bool = False) -> None:
         """Call a training step. If it fails, give up the kept layers or the compiler, and call it again.
 
         The whole step is repeated, because a failure in a backward pass leaves a part of the gradient behind.
+
+        Args:
+            caller_can_free_memory: Whether running out of memory is raised before the compiler is given up. Freeing
+                memory changes no bit, whereas giving up the compiler does.
         """
         while True:
             try:
@@ -62,9 +66,12 @@ class LayerRunner:
             except SentinelError:
                 raise
             except Exception as error:  # The errors of dynamo, inductor and Triton have no common class.
-                if isinstance(error, torch.OutOfMemoryError) and self.kept_layers:
+                is_out_of_memory = isinstance(error, torch.OutOfMemoryError)
+                if is_out_of_memory and self.kept_layers:
                     log.warning("The GPU has run out of memory, so all layers are recomputed from now on.")
                     self.kept_layers = 0
+                elif is_out_of_memory and caller_can_free_memory:
+                    raise
                 elif self.is_compiled:
                     log.warning("Training continues without --compile, which has raised %.200s", repr(error))
                     self.is_compiled = False

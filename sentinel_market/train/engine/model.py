@@ -180,7 +180,7 @@ class StageModel(nn.Module, Stage):
     def load_weights(self, weights: Tensor) -> None:
         if self._paused_optimizer is not None:
             self._paused_optimizer.offload()
-        self._gradient_device = weights.device
+        self._gradient_device = weights.device  # The gradient goes to the optimizer, which is where the weights are.
         self._pending.clear()
         self._reference = self._inner_optimizer = None
         for spec, parameter in zip(self.specs, self.trained_parameters, strict=True):

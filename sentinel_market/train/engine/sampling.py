@@ -7,6 +7,7 @@ with exact sums. So all machines of a compute class sample the same tokens. `com
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
@@ -24,6 +25,8 @@ from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.decoder import RANDOM_BITS, Decoder, SamplingModel
 from sentinel_market.train.engine.precision import autocast
 from sentinel_market.train.models.families import get_family
+
+log = logging.getLogger(__name__)
 
 
 def has_forced_pass(model: ModelSection, *, portable: bool) -> bool:
@@ -62,9 +65,12 @@ def sample_tokens(
         left_padded = pad_rows([prompt[::-1] for prompt in prompts[rows]]).flip(1)
         make_decoder = partial(Decoder, model, config, left_padded, None if numbers is None else numbers[rows])
         if claimed is not None and has_forced_pass(model.section, portable=model.portable):
-            tokens, probabilities = make_decoder().redraw(claimed.tokens[rows])
-            if tokens.equal(claimed.tokens[rows]) and probabilities.equal(claimed.probabilities[rows]):
-                return tokens, probabilities
+            try:
+                tokens, probabilities = make_decoder().redraw(claimed.tokens[rows])
+                if tokens.equal(claimed.tokens[rows]) and probabilities.equal(claimed.probabilities[rows]):
+                    return tokens, probabilities
+            except RuntimeError as error:  # That includes running out of memory.
+                log.warning("The audit samples again, because its teacher-forced pass has raised %.200s", repr(error))
         return make_decoder().sample()
 
     adapters = _fuse_adapters(model.transformer) if config.precision == "bf16" else nullcontext()
@@ -77,7 +83,7 @@ def sample_tokens(
 
 @contextmanager
 def _fuse_adapters(transformer: nn.Module) -> Iterator[None]:
-    """Run each LoRA layer in bf16 with four kernels instead of `peft`'s seven, which would be half of a token's."""
+    """Run each LoRA layer in bf16 with four kernels. With `peft`'s seven, they launch half of all kernels."""
     from peft.tuners.lora import Linear
 
     layers: list[Any] = [module for module in transformer.modules() if isinstance(module, Linear)]

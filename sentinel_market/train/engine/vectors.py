@@ -29,7 +29,6 @@ from sentinel_market.train.compute.classes import VECTORS_FILE
 from sentinel_market.train.compute.portable import portable_arithmetic
 from sentinel_market.train.config.boundaries import Direction
 from sentinel_market.train.config.objectives import ObjectiveName
-from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.config.spec import ModelSection, Precision, SamplingSection
 from sentinel_market.train.data.corpus import IGNORED
 from sentinel_market.train.engine.batches import Batch, Microbatch, count_targets
@@ -52,8 +51,9 @@ from sentinel_market.train.models.store import add_base_model
 _OPERAND_SHAPE: Final = (263, 263)
 _EDGE_VALUES: Final = (0.0, -0.0, 1e-45, -1e-45, 1e-39, 88.5, -87.5, 1e20, 3e38, -3e38, math.inf, -math.inf, math.nan)
 _CONFIG: Final = TrainingConfig(learning_rate=0.01, min_learning_rate=0.001, warmup_steps=2, steps=9)
-_SAMPLING: Final = SamplingSection(group_size=2, max_tokens=3, stop_tokens=(2,), rewards=(Reward(kind="length"),))
-_PROMPTS: Final = ((5, 9, 31, 7, 4), (17, 3))
+# The completions cross a tile of 256 keys, and enough of them end early for a GPU to drop rows.
+_SAMPLING: Final = SamplingSection(group_size=10, max_tokens=20, stop_tokens=tuple(range(8)), rewards=())
+_PROMPTS: Final = (range(250), (17, 3))
 
 
 def normals(name: str, *shape: int) -> Tensor:
@@ -214,7 +214,7 @@ class StepCase:
             if batches:
                 batches[-1] = with_output_gradients(batches[-1], outputs)
         if self.samples:
-            results += stages[0].sample(_PROMPTS, replace(config, sampling=_SAMPLING), 0)
+            results += stages[0].sample(_PROMPTS, replace(config, microbatch_size=20, sampling=_SAMPLING), 0)
         return results
 
     def compute_digest(self, stages: Sequence[StageModel], precision: Precision) -> str:
@@ -223,8 +223,8 @@ class StepCase:
 
     def sample_long_batch(self, stage: StageModel, precision: Precision) -> str:
         """Return the digest of 32 completions of up to `seq_len` tokens, of which some end early."""
-        stage.load_weights(stage.initial_weights(0))
-        sampling = replace(_SAMPLING, group_size=16, max_tokens=self.seq_len)
+        stage.load_weights(stage.initial_weights(0) + normals("noise", stage.size) * 0.03125)
+        sampling = replace(_SAMPLING, group_size=16, stop_tokens=(2,), max_tokens=self.seq_len)
         return _digest(stage.sample(_PROMPTS, replace(_CONFIG, precision=precision, sampling=sampling), 0))
 
 

@@ -6,6 +6,7 @@ import gc
 import secrets
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -169,11 +170,14 @@ class TextGenerator:
             if not 0 < len(prompt) < self._max_length:
                 raise ConfigError(f"the prompt has {len(prompt)} tokens; give one of 1 to {self._max_length - 1}")
         lengths = list(map(len, prompts))
-        plan = plan_generation(self._section, lengths, max_tokens, device=self._device, precision=self._precision)
+        batches = list(plan_batches(lengths, max_tokens, self._max_length))
+        # Each batch has its own wave size. The plans count the model, so they are made before it is loaded.
+        make_plan = partial(plan_generation, self._section, device=self._device, precision=self._precision)
+        plans = [make_plan([lengths[index] for index in batch], limit) for limit, batch in batches]
         model = StageModel(self._section, device=self._device, precision=self._precision)
         model.load_weights(self._weights)
         answers: dict[int, Completion] = {}
-        for limit, batch in plan_batches(lengths, max_tokens, self._max_length):
+        for (limit, batch), plan in zip(batches, plans, strict=True):
             sampling = SamplingSection(
                 group_size=1,
                 wave_size=plan.wave_size,
@@ -185,8 +189,9 @@ class TextGenerator:
             config = TrainingConfig(
                 steps=1, learning_rate=1, microbatch_size=1, precision=self._precision, sampling=sampling
             )
-            seed = secrets.randbits(64) if temperature else None
-            tokens, probabilities = model.sample([prompts[index] for index in batch], config, seed)
+            # The batch's index selects the random numbers, and None is greedy.
+            batch_index = secrets.randbits(64) if temperature else None
+            tokens, probabilities = model.sample([prompts[index] for index in batch], config, batch_index)
             if probabilities.isnan().any():
                 raise ConfigError(
                     f"the model's probabilities are NaN at temperature {temperature:g}; "

@@ -97,6 +97,8 @@ def _max_wave_size(spec: TrainSpec, machine: Hardware) -> int:
     def needed_bytes(wave_size: int) -> int:
         # These are the plans of a verifier, which needs a little more than a worker. The last one is the smallest.
         plan = list_pipeline_plans(with_wave_size(spec, wave_size), pipeline_state(spec), on_gpu=machine.has_gpu)[-1]
+        if spec.compute_class.kind == "mps":  # A Mac's GPU uses the main memory.
+            return plan.device_bytes + plan.host_bytes
         return plan.device_bytes or plan.host_bytes
 
     # Sampling reuses the memory of the training passes. Waves that are smaller than that would save nothing.

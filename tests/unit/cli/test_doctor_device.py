@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -72,6 +73,17 @@ def test_the_long_batch_is_compared_with_and_without_graphs() -> None:
     assert digests[True] == digests[False]
     assert replays[True] > 50
     assert replays[False] == 0
+
+
+@pytest.mark.soak
+@on_gpu(Gpu(capture_fails=True))
+def test_failed_graphs_are_reported_without_failing_the_device() -> None:
+    fork_launcher()
+    with patch.object(device_check, "RUN_VECTORS", ()):
+        check = next(device_check._run_checks("cuda", "fp32", None, burn_in_seconds=0))
+
+    assert check.graphs_failed
+    assert check.problem is None
 
 
 def script_device(monkeypatch: pytest.MonkeyPatch, fault: Callable[[str, int], str | None]) -> None:

@@ -41,6 +41,12 @@ def test_a_wave_leaves_some_memory_free() -> None:
     assert choose_wave_size(spec, [CARD.model_copy(update={"gpu_bytes": stage_device_bytes(spec) + 1})]) == 64
 
 
+def test_a_wave_on_a_mac_leaves_room_for_the_host() -> None:
+    spec = grpo_spec("1.7B")
+    on_mac = replace(spec, compute_class=replace(spec.compute_class, kind="mps"))
+    assert choose_wave_size(on_mac, [card_with(12)]) < choose_wave_size(spec, [card_with(12)])
+
+
 @pytest.mark.parametrize(("worker_gib", "verifier_gib"), [(80, 24), (24, 80)])
 def test_a_wave_fits_the_worker_and_the_verifier(worker_gib: int, verifier_gib: int) -> None:
     request = grpo_request("1.7B", compute_class="portable")

@@ -380,10 +380,10 @@ def test_a_compiled_run_has_its_own_class() -> None:
     assert plan(compile=True).spec.compute_class.id != plan().spec.compute_class.id
 
 
-def test_a_compiled_run_does_not_resume_a_plain_one() -> None:
+def test_a_compiled_run_resumes_a_plain_one() -> None:
     abandon(plan(), steps=2)
     with start(plan(compile=True)) as run:
-        assert run.steps == 0
+        assert run.steps == 2
 
 
 def test_a_compiled_backward_pass_that_fails_leaves_no_trace(caplog: pytest.LogCaptureFixture) -> None:

@@ -113,3 +113,11 @@ def test_another_thread_may_use_the_device_during_a_capture() -> None:
     with ThreadPoolExecutor() as pool, patch.object(graphs.log, "warning") as warning:
         GraphedStep(lambda: x + pool.submit(x.item).result(), x.device, enabled=True)()
     warning.assert_not_called()
+
+
+@on_gpu()
+def test_an_error_outside_a_graph_does_not_turn_graphs_off() -> None:
+    step = GraphedStep(lambda: torch.empty(1 << 40, device="cuda"), torch.device("cuda"), enabled=True)
+    with pytest.raises(torch.OutOfMemoryError):
+        step()
+    assert GraphedStep.is_allowed

@@ -91,6 +91,14 @@ def test_the_forced_pass_has_the_bits_of_sampling(tmp_path: Path, family: str) -
         assert_same(sample(model, replace(config, microbatch_size=2), sampled, prompts), sampled)
 
 
+def test_a_forced_pass_that_fails_is_followed_by_sampling(lora: ModelSection, caplog: pytest.LogCaptureFixture) -> None:
+    model, config = load_model(lora, portable=True), configure(max_tokens=1)
+    honest = sample(model, config)
+    with patch.object(Decoder, "redraw", side_effect=torch.OutOfMemoryError):
+        assert_same(sample(model, config, honest), honest)
+    assert "samples again" in caplog.text
+
+
 def _change_token(claim: Completions, row: int, last: int) -> None:
     claim.tokens[row, last] ^= 1
 

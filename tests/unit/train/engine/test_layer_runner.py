@@ -95,6 +95,13 @@ def test_an_error_that_no_setting_cures_is_raised(error: Exception, attempts: in
     assert step.call_count == attempts
 
 
+def test_the_compiler_is_kept_while_the_caller_can_free_memory() -> None:
+    runner = LayerRunner(kept_layers=2, is_compiled=True)
+    with pytest.raises(torch.OutOfMemoryError):
+        runner.run_step(mock.Mock(side_effect=torch.OutOfMemoryError()), caller_can_free_memory=True)
+    assert runner == LayerRunner(is_compiled=True)
+
+
 @pytest.fixture
 def compiler() -> Iterator[None]:
     torch.compiler.reset()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -65,6 +66,17 @@ def test_an_answer_ends_at_any_stop_token_of_the_vocabulary(lora: ModelSection) 
 def test_an_answer_ends_with_the_context(lora: ModelSection) -> None:
     (answer,) = make_generator(lora).generate([[9] * (max_seq_len(lora) - 2)], 10**9)
     assert len(answer.tokens) == 2
+
+
+def test_a_long_prompt_does_not_shrink_the_waves_of_short_ones(
+    lora: ModelSection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for_long_prompt = plan_generation(lora, [120], 1, device="cpu", precision="fp32").device_bytes
+    monkeypatch.setattr(generation, "free_memory", lambda: for_long_prompt - PROGRAM_BYTES)
+    with patch.object(StageModel, "sample", autospec=True, side_effect=StageModel.sample) as sample:
+        make_generator(lora).generate([[7], [8], [9] * 120], 1)
+    _, _, config, _ = sample.call_args_list[0].args
+    assert config.sampling.wave_size > 1
 
 
 def test_sampled_answers_differ_between_calls(lora: ModelSection) -> None:
