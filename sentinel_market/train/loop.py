@@ -274,8 +274,8 @@ class LocalRun:
         if state and blobs:
             if state.spec.compute_class.id != self.spec.compute_class.id:
                 log.warning(
-                    "The run began with another device, library or number of threads, so its last bits will differ "
-                    "from an uninterrupted run's."
+                    "The run began with another device, library, number of threads or setting of --compile, so its "
+                    "last bits will differ from an uninterrupted run's."
                 )
             return self._load_trained(blobs, state.metrics), state.held_out
         if self._saved.folder.exists():
