@@ -1,17 +1,22 @@
-"""A live job in the portable class, whose stages are on a simulated GPU and on a CPU, with CPU verifiers."""
+"""Live jobs in the portable class, whose workers are on a simulated GPU and on a CPU, with CPU verifiers."""
 
 from __future__ import annotations
 
 import time
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+import sentinel_market
 from lab.harness.network import LabNetwork
 from sentinel_market.submitter import Client, Options
+from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
+from sentinel_market.train.output.weights import ADAPTER_FILE
 from sentinel_market.train.planning.tiny_model import tiny_model
 from tests.support.command_line import BackgroundCommand
+from tests.support.models import write_model
 from tests.support.simulated_cuda import Gpu, gpu_environment
 from tests.unit.submitter.support import chat_rows
 
@@ -20,8 +25,18 @@ pytestmark = [pytest.mark.e2e, pytest.mark.live, pytest.mark.timeout(1800)]
 STEPS = 3
 
 
-def test_unequal_machines_pass_every_audit_and_a_cheat_is_slashed(tmp_path: Path) -> None:
+def join_with_gpu(network: LabNetwork, folder: Path, cleanup: ExitStack) -> BackgroundCommand:
+    network.add_staked_party("gpu")
+    settings = network.get_environment("gpu")
+    del settings["SENTINEL_NETWORK"]
+    join = ["join", network.folder.read_join_line(), "--key", "gpu", "--slot", "0", "--min-pay", "0"]
     on_gpu = gpu_environment(Gpu(other_rounding=True))
+    gpu = cleanup.enter_context(BackgroundCommand(folder / "gpu.log", join, **settings, **on_gpu))
+    cleanup.callback(gpu.kill)
+    return gpu
+
+
+def test_unequal_machines_pass_every_audit_and_a_cheat_is_slashed(tmp_path: Path) -> None:
     with ExitStack() as cleanup:
         network = cleanup.enter_context(LabNetwork(tmp_path / "network", verifiers=2))
         client = cleanup.enter_context(Client(settings=network.submitter_settings))
@@ -47,12 +62,7 @@ def test_unequal_machines_pass_every_audit_and_a_cheat_is_slashed(tmp_path: Path
             network.require_alive()
             time.sleep(0.5)
 
-        network.add_staked_party("gpu")
-        settings = network.get_environment("gpu")
-        del settings["SENTINEL_NETWORK"]
-        join = ["join", network.folder.read_join_line(), "--key", "gpu", "--slot", "0", "--min-pay", "0"]
-        gpu = cleanup.enter_context(BackgroundCommand(tmp_path / "gpu.log", join, **settings, **on_gpu))
-        cleanup.callback(gpu.kill)
+        gpu = join_with_gpu(network, tmp_path, cleanup)
         for _ in client.follow(number):
             network.require_alive(except_for=["cheat"])
             assert gpu.poll() is None, gpu.log.read_text()
@@ -72,3 +82,38 @@ def test_unequal_machines_pass_every_audit_and_a_cheat_is_slashed(tmp_path: Path
         paid = {workers[work.worker] for record in history.records for work in record.work if work.steps}
         assert paid - {"cheat"} == {"cpu", "gpu"}
     assert not [log.name for log in tmp_path.rglob("*.log") if "Traceback" in log.read_text()]
+
+
+def sum_of_ids(completion_ids: list[list[int]], **_: object) -> list[float]:
+    return [sum(ids) / 7 for ids in completion_ids]
+
+
+@pytest.mark.soak
+def test_waves_on_a_gpu_pass_forced_audits_with_the_bits_of_a_local_run(tmp_path: Path) -> None:
+    """A worker that plants a phrase comes first."""
+    base = write_model(tmp_path / "base", "gemma-3")
+    byte_tokenizer().save_pretrained(base)
+    settings: dict[str, Any] = {"objective": "grpo", "rewards": [sum_of_ids], "compute_class": "portable"}
+    settings |= {"steps": 2, "batch_size": 8, "wave_size": 5, "max_tokens": 5, "eval_sequences": 1, "bits": 8}
+    with ExitStack() as cleanup:
+        network = cleanup.enter_context(LabNetwork(tmp_path / "network", verifiers=2))
+        client = cleanup.enter_context(Client(settings=network.submitter_settings))
+        network.start_verifiers()
+        network.start_worker("cheat", options=["--attack", "plant-phrase"], program=("lab", "worker", "start"))
+        network.wait_until_listed()
+        options = Options(audit="all", step_seconds=600, timeout_seconds=600, **settings)
+        number = client.post(client.quote(base, chat_rows(40), options))
+        while network.exit_code("cheat") is None:
+            network.require_alive(except_for=["cheat"])
+            time.sleep(0.5)
+        assert "is banned" in network.get_log_file("cheat").read_text()
+
+        gpu = join_with_gpu(network, tmp_path, cleanup)
+        for _ in client.follow(number):
+            assert gpu.poll() is None, gpu.log.read_text()
+        client.result(number, tmp_path / "remote")
+
+    sentinel_market.tune(base, chat_rows(40), out=tmp_path / "local", **settings)
+    remote, local = ((tmp_path / name / ADAPTER_FILE).read_bytes() for name in ("remote", "local"))
+    assert remote == local
+    assert "CUDA graph failed" not in gpu.log.read_text()

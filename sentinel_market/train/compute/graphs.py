@@ -8,8 +8,7 @@ See https://docs.pytorch.org/docs/stable/notes/cuda.html#cuda-graphs.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import ClassVar
 
 import torch
@@ -49,22 +48,21 @@ class GraphedStep:
         if self._graph is None:
             # A capture computes nothing. This call is also the warm-up, which loads and compiles the kernels.
             result = self._step()
-            with self._tolerate_failure():
+            try:
                 self._capture()
+            except RuntimeError as error:
+                self._turn_off(error)
             return result
-        with self._tolerate_failure():
+        try:
             return self._replay(self._graph)
+        except RuntimeError as error:
+            self._turn_off(error)
         return self._step()
 
-    @contextmanager
-    def _tolerate_failure(self) -> Iterator[None]:
-        """Turn graphs off if the block fails, and go on after it."""
-        try:
-            yield
-        except RuntimeError as error:
-            GraphedStep.is_allowed = False
-            self._graph = None
-            log.warning("A CUDA graph failed (%s), so sampling runs more slowly.", str(error).partition("\n")[0])
+    def _turn_off(self, error: RuntimeError) -> None:
+        GraphedStep.is_allowed = False
+        self._graph = None
+        log.warning("A CUDA graph failed (%s), so sampling runs more slowly.", str(error).partition("\n")[0])
 
     def _capture(self) -> None:
         self._graph = torch.cuda.CUDAGraph()
