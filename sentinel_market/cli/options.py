@@ -117,7 +117,9 @@ def format_flags(options: TrainOptions, names: Iterable[str]) -> list[str]:
         value = given.get(name, [])
         items = value if isinstance(value, list | tuple) else [value]
         for item in items:
-            words += [declared[name].flag, str(item)]
+            words.append(declared[name].flag)
+            if item is not True:  # A switch takes no value.
+                words.append(str(item))
     return words
 
 

@@ -21,7 +21,7 @@ from sentinel_market.train.compute.classes import class_settings
 from sentinel_market.train.compute.device import is_cpu
 from sentinel_market.train.config.manifest import CheckpointManifest, with_manifest
 from sentinel_market.train.config.metrics import HeldOutPoint, StepMetrics, average_metrics, find_best
-from sentinel_market.train.config.spec import TrainSpec
+from sentinel_market.train.config.spec import Precision, TrainSpec
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.completions import Completions, Prompts, grade_completions
 from sentinel_market.train.engine.inputs import held_out_batch, read_corpus, train_batch, training_config
@@ -30,6 +30,7 @@ from sentinel_market.train.engine.metrics import step_metrics
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.payloads import encode_merged
 from sentinel_market.train.engine.placement import make_stage, require_free_memory
+from sentinel_market.train.engine.precision import DTYPES
 from sentinel_market.train.engine.self_test import check_optimizer, enter_implementation, require_implementation
 from sentinel_market.train.engine.step import evaluate, train_pipeline_step
 from sentinel_market.train.engine.swarm import train_round
@@ -471,7 +472,9 @@ def plan_or_resume(run: PreparedRun, runs_folder: Path) -> LocalPlan:
     sampling = run.request.sampling  # The user may have corrected a reward function since.
     if sampling and training.sampling:
         sampling = replace(sampling, wave_size=run.request.options.wave_size or training.sampling.wave_size)
-    training = replace(training, microbatch_size=microbatch_size, sampling=sampling)
+    training = replace(
+        training, microbatch_size=microbatch_size, sampling=sampling, precision=plan.spec.training.precision
+    )
     steps = state.spec.start.steps + _count_steps(state.spec, len(state.metrics))
     warning = (
         f"This run was interrupted, and resumes after step {steps:,}. "
@@ -483,9 +486,17 @@ def plan_or_resume(run: PreparedRun, runs_folder: Path) -> LocalPlan:
 def _find_saved_run(plan: LocalPlan, runs_folder: Path) -> SavedRun:
     """Return where a run saves its checkpoints. Repeating a command gives the same place, also after an upgrade."""
     spec = plan.spec
-    request = [asdict(spec.model), spec.data.digest, spec.start.checkpoint, spec.training.precision]
-    key = digest_blob(json.dumps([*request, plan.request.options.result_values()], sort_keys=True).encode())
-    return SavedRun(runs_folder / f"{spec.name}-{key[:16]}" / "checkpoint")
+
+    def locate(precision: Precision) -> SavedRun:
+        request = [asdict(spec.model), spec.data.digest, spec.start.checkpoint, precision]
+        key = digest_blob(json.dumps([*request, plan.request.options.result_values()], sort_keys=True).encode())
+        return SavedRun(runs_folder / f"{spec.name}-{key[:16]}" / "checkpoint")
+
+    # The run may have begun on a device with another default precision.
+    for precision in (spec.training.precision, *DTYPES):
+        if locate(precision).folder.exists():
+            return locate(precision)
+    return locate(spec.training.precision)
 
 
 def _read_own_state(saved: SavedRun, spec: TrainSpec) -> RunState | None:

@@ -386,7 +386,10 @@ def _wave_bytes(model: ModelSection, precision: Precision, *, rows: int, chunk_t
     """
     sizes = cache_sizes(model)
     bytes_per_number = _FLOAT_BYTES if precision == "fp32" else 2
-    cache = bytes_per_number * rows * (sizes.cache + _LAYER_CACHE_COPIES * sizes.attention)
+    temporaries = sizes.attention
+    if portable:  # Its attention holds shifted and rounded copies of a layer's cache.
+        temporaries = max(temporaries, 2 * sizes.layer)
+    cache = bytes_per_number * rows * (sizes.cache + _LAYER_CACHE_COPIES * temporaries)
     distributions = _FLOAT_BYTES * _DISTRIBUTION_COPIES * max(rows, FORCED_DRAWS) * model.vocab_size
     # Each token of a padded batch has a row of the attention mask.
     token = _token_bytes(model, precision, portable=portable) + _FLOAT_BYTES * model.seq_len

@@ -33,6 +33,8 @@ from sentinel_market.utils.text import format_gigabytes
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
+_MIN_TEMPERATURE: Final = 1e-20
+"""Logits that are divided by less could overflow."""
 _WAVE_SIZES: Final = (32, 16, 8, 4, 2, 1)
 """How many prompts are answered together. The first size that fits the memory is taken."""
 
@@ -164,8 +166,10 @@ class TextGenerator:
         At temperature 0 it is greedy. Otherwise it samples from the whole vocabulary, with a new seed in each call.
 
         Raises:
-            ConfigError: A prompt is empty or too long, the model overflows, or see `plan_generation`.
+            ConfigError: A prompt or the temperature is out of range, the model overflows, or see `plan_generation`.
         """
+        if not (temperature == 0 or temperature >= _MIN_TEMPERATURE):
+            raise ConfigError(f"the temperature is {temperature:g}; give 0, or at least {_MIN_TEMPERATURE:g}")
         for prompt in prompts:
             if not 0 < len(prompt) < self._max_length:
                 raise ConfigError(f"the prompt has {len(prompt)} tokens; give one of 1 to {self._max_length - 1}")

@@ -129,10 +129,12 @@ class CacheSizes(NamedTuple):
 
     Attributes:
         cache: The keys and values of all layers, or the states of recurrent ones. Sliding windows count in full.
-        attention: The cache of the largest layer, with keys and values repeated for each query head.
+        layer: The cache of the largest layer.
+        attention: The same, with keys and values repeated for each query head.
     """
 
     cache: int
+    layer: int
     attention: int
 
 
@@ -140,7 +142,7 @@ def cache_sizes(model: ModelSection) -> CacheSizes:
     """Return the sizes of the KV cache of a model whose architecture is valid."""
     config = get_meta_model(model).config
     layer_types = getattr(config, "layer_types", None) or [""] * model.num_layers
-    cache = attention = 0
+    cache = largest = attention = 0
     for index, layer_type in enumerate(layer_types):
         layer = config.per_layer_config[index] if config.is_heterogeneous else config
         if layer_type == "linear_attention" and FAMILIES[config.model_type].is_recurrent:
@@ -153,8 +155,9 @@ def cache_sizes(model: ModelSection) -> CacheSizes:
             own = per_head * getattr(layer, "num_key_value_heads", num_heads)
             repeated = per_head * num_heads
         cache += own
+        largest = max(largest, own)
         attention = max(attention, repeated)
-    return CacheSizes(cache, attention)
+    return CacheSizes(cache, largest, attention)
 
 
 def read_size(model: ModelSection, name: str) -> int:

@@ -20,9 +20,11 @@ import pytest
 import torch
 
 import sentinel_market
+from sentinel_market.cli.options import format_flags
 from sentinel_market.submitter.options import Options
 from sentinel_market.train import loop, tune
 from sentinel_market.train.config.options import TrainOptions
+from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.engine import layer_runner, placement
 from sentinel_market.train.engine.step import HeldOutMetrics
@@ -378,6 +380,18 @@ def test_compile_is_refused_for_recurrent_layers() -> None:
 
 def test_a_compiled_run_has_its_own_class() -> None:
     assert plan(compile=True).spec.compute_class.id != plan().spec.compute_class.id
+
+
+def test_a_suggested_command_gives_a_switch_no_value() -> None:
+    assert format_flags(TrainOptions(compile=True, steps=1), ["compile", "steps"]) == ["--compile", "--steps", "1"]
+
+
+def test_a_run_resumes_on_a_device_with_another_default_precision() -> None:
+    with mock.patch.object(ComputeClass, "default_precision", "bf16"):
+        abandon(plan(), steps=2)
+    with start(plan()) as run:
+        assert run.steps == 2
+        assert run.spec.training.precision == "fp32"
 
 
 def test_a_compiled_run_resumes_a_plain_one() -> None:

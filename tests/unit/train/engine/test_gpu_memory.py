@@ -34,6 +34,7 @@ _SIZES: Final = {name: value for name, value in _LLAMA.items() if name != "model
 _RECURRENT: Final = {"linear_key_head_dim": 128, "linear_value_head_dim": 128, "linear_num_value_heads": 32}
 MODELS: Final[dict[str, dict[str, Any]]] = {
     "llama": _LLAMA,
+    "ungrouped": _LLAMA | {"num_hidden_layers": 1, "num_key_value_heads": 32, "vocab_size": 512},
     "whole llama": CONFIGS["Llama-3.1-8B"],
     "qwen3": _LLAMA | {"model_type": "qwen3", "head_dim": 128},
     "gemma-2": ALL_CONFIGS["gemma-2"] | _SIZES | {"sliding_window": 1024},
@@ -123,7 +124,7 @@ def test_a_step_stays_within_its_estimate(name: str, kind: str, settings: dict[s
     [
         *((name, "bf16") for name in ("qwen3", "gemma-2", "gemma-3", "experts")),
         soak("qwen3", "fp32"),
-        *(soak(name, "portable") for name in ("qwen3", "gemma-2")),
+        *(soak(name, "portable") for name in ("qwen3", "gemma-2", "ungrouped")),
     ],
 )
 @on_gpu(LARGE_CARD)

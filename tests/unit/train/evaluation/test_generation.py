@@ -87,3 +87,9 @@ def test_sampled_answers_differ_between_calls(lora: ModelSection) -> None:
 def test_a_model_that_overflows_gives_no_answer(lora: ModelSection) -> None:
     with pytest.raises(ConfigError, match="NaN"):
         make_generator(lora, scale=torch.nan).generate([[9]], 6)
+
+
+@pytest.mark.parametrize("temperature", [1e-40, torch.nan, -1])
+def test_a_bad_temperature_is_not_blamed_on_the_model(lora: ModelSection, temperature: float) -> None:
+    with pytest.raises(ConfigError, match="give 0, or at least"):
+        make_generator(lora).generate([[9]], 1, temperature)
