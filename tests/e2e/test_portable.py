@@ -30,6 +30,7 @@ def join_with_gpu(network: LabNetwork, folder: Path, cleanup: ExitStack) -> Back
     settings = network.get_environment("gpu")
     del settings["SENTINEL_NETWORK"]
     join = ["join", network.folder.read_join_line(), "--key", "gpu", "--slot", "0", "--min-pay", "0"]
+    join += ["--private-for", "*"]
     on_gpu = gpu_environment(Gpu(other_rounding=True))
     gpu = cleanup.enter_context(BackgroundCommand(folder / "gpu.log", join, **settings, **on_gpu))
     cleanup.callback(gpu.kill)
