@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import argparse
+import os
+import pickle
 import subprocess
 import time
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from multiprocessing import Pipe
 from typing import Any, Final
 
 import torch
@@ -23,6 +26,7 @@ from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.engine.completions import Completions
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.sampling import sample_tokens
 from sentinel_market.train.models.base_model import resolve_model
 from sentinel_market.utils.memory import reuse_freed_memory
 
@@ -42,6 +46,20 @@ def _time(task: Callable[[], tuple[Tensor, Tensor]]) -> tuple[float, Completions
     start = time.process_time()
     completions = Completions(*task(), scores=torch.zeros(0))
     return time.process_time() - start, completions
+
+
+def _time_together(tasks: list[Callable[[], tuple[Tensor, Tensor]]]) -> list[tuple[float, Completions]]:
+    """Run tasks at the same time on one core, so that a change in the machine's speed affects all alike."""
+    os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
+    pipes = []
+    for task in tasks:
+        reader, writer = Pipe(duplex=False)
+        if os.fork() == 0:
+            writer.send_bytes(pickle.dumps(_time(task)))
+            os._exit(0)
+        writer.close()
+        pipes.append(reader)
+    return [reader.recv() for reader in pipes]
 
 
 def main() -> None:
@@ -67,14 +85,15 @@ def main() -> None:
 
     rows = []
     for index in range(arguments.repeats):
-        seconds, sampled = _time(partial(model.sample, prompts, config, index))
+        samplers = [sample_tokens, load_earlier_sampler(arguments.before)] if arguments.before else [sample_tokens]
+        results = _time_together([partial(sampler, model, prompts, config, index) for sampler in samplers])
+        seconds, sampled = results[0]
         others = {}
-        if arguments.portable:
-            others["forced pass"] = partial(model.sample, prompts, config, index, sampled)
         if arguments.before:
-            others["earlier decoder"] = partial(load_earlier_sampler(arguments.before), model, prompts, config, index)
-        for name, task in others.items():
-            other_seconds, other = _time(task)
+            others["earlier decoder"] = results[1]
+        if arguments.portable:
+            others["forced pass"] = _time(partial(model.sample, prompts, config, index, sampled))
+        for name, (other_seconds, other) in others.items():
             is_equal = other.tokens.equal(sampled.tokens) and other.probabilities.equal(sampled.probabilities)
             rows.append((name, f"{int(other.lengths().sum()):,}", f"{other_seconds / seconds:.2f}", str(is_equal)))
     print_table(("against sampling", "tokens", "CPU time", "same bits"), rows)

@@ -352,7 +352,9 @@ def test_full_training_and_tensor_parallelism_are_refused(job: Job, full: ModelS
 
 
 def test_the_memory_estimate_counts_the_cache_and_offers_no_streaming(lora: ModelSection) -> None:
-    few, many = (grpo_spec(lora, batch_size=size) for size in (2048, 4096))
+    few, many = (
+        grpo_spec(lora, batch_size=4096, sampling=replace(DIGITS_SAMPLING, wave_size=size)) for size in (2048, 4096)
+    )
     assert memory.group_sizes(many) == [memory.RESIDENT]
     longer = replace(many, model=replace(lora, seq_len=32))
     key_bytes = 4 * 4096 * 16 * lora.num_layers * lora.dim // 2  # The model has half as many key heads as query heads.
