@@ -15,7 +15,7 @@ from typing import Final
 from unittest.mock import patch
 
 from lab.harness.shapes import PROMPT_TOKENS, grpo_spec
-from lab.harness.step_count import time_kernel
+from lab.harness.step_count import SLOW_LAUNCH_SECONDS, time_kernel
 from lab.harness.tables import print_table
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.compute import fusion, graphs
@@ -25,7 +25,6 @@ from sentinel_market.train.estimates.memory import RESIDENT
 from tests.support.simulated_cuda import Gpu, Launch, call_on_gpu, trace_kernels
 from tests.support.simulated_cuda.inductor import generate_triton, require_triton
 
-_LAUNCH_SECONDS: Final = 30e-6
 # In deterministic mode, CUDA sorts the indices of an indexed write. That takes about this many small kernels.
 _INDEXED_WRITE_KERNELS: Final = 12
 
@@ -59,8 +58,8 @@ def _measure(spec: JobSpec) -> tuple[str, ...]:
     kernels = sum(count * _time(distinct[key]) for key, count in counts.items())
     num_replays = sum(launch.name == "graph" for launch in launches)
     num_syncs = sum(launch.name in ("to_host", "_local_scalar_dense", "equal") for launch in launches)
-    with_graphs = kernels + _LAUNCH_SECONDS * (len(distinct) + num_replays)
-    without_graphs = max(kernels, _LAUNCH_SECONDS * len(launches))  # Here the launches overlap with the kernels.
+    with_graphs = kernels + SLOW_LAUNCH_SECONDS * (len(distinct) + num_replays)
+    without_graphs = max(kernels, SLOW_LAUNCH_SECONDS * len(launches))  # Here the launches overlap with the kernels.
     return (
         str(config.sampling.wave_size),
         f"{sum(launch.in_graph for launch in launches) // num_replays:,}",

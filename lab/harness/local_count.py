@@ -16,7 +16,7 @@ import torch
 from peft.tuners.lora import LoraLayer
 
 from lab.harness.machines import MACHINES
-from lab.harness.step_count import time_kernel
+from lab.harness.step_count import SLOW_LAUNCH_SECONDS, time_kernel
 from sentinel_market.train.compute.classes import apply_settings
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.config.spec import DataSection, ModelSection, TrainSpec
@@ -35,7 +35,6 @@ from tests.support.simulated_cuda.state import CONTEXT_BYTES
 CARD: Final = Gpu(memory_gib=24, has_values=False)
 BATCH_SIZE: Final = 32
 SEQ_LEN: Final = 2048
-_LAUNCH_SECONDS: Final = 30e-6
 _BLOCKING: Final = ("to_device", "to_host", "_local_scalar_dense")
 
 
@@ -95,7 +94,7 @@ def time_launches(launches: Sequence[Launch]) -> float:
     """Return the seconds until the last kernel ends. A kernel waits for its launch, and for the kernel before it."""
     host = gpu = 0.0
     for launch in launches:
-        host += _LAUNCH_SECONDS
+        host += SLOW_LAUNCH_SECONDS
         gpu = max(gpu, host) + time_kernel(launch)
         if launch.name in _BLOCKING:
             host = gpu

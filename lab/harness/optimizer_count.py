@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 import torch
 
-from lab.harness.step_count import time_kernel
+from lab.harness.step_count import SLOW_LAUNCH_SECONDS, time_kernel
 from sentinel_market.train.config.spec import ModelSection, TrainSpec
 from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.train.engine.codecs.gradients import quantize_gradient
@@ -26,7 +26,6 @@ from sentinel_market.train.estimates.memory import RESIDENT
 from sentinel_market.train.models.layout import ParameterSpec, flat_size
 from tests.support.simulated_cuda import Gpu, Launch, call_on_gpu, trace_kernels
 
-_LAUNCH_SECONDS: Final = 30e-6
 _MEASURED_WEIGHTS: Final = 1 << 25
 _REPEATS: Final = 3
 
@@ -70,7 +69,7 @@ def count_optimizer(spec: TrainSpec, *, on_device: bool) -> OptimizerCount:
         launches=len(launches),
         syncs=len(copies) + sum(launch.name == "_local_scalar_dense" for launch in launches),
         copied_bytes=sum(launch.outputs[0].nbytes for launch in copies),
-        gpu=sum(max(time_kernel(launch), _LAUNCH_SECONDS) for launch in launches),
+        gpu=sum(max(time_kernel(launch), SLOW_LAUNCH_SECONDS) for launch in launches),
         host=0.0 if on_device else flat_size(spec.model, 0, 1) * measure_host(spec.training.bits).cpu,
     )
 

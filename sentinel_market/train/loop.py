@@ -412,7 +412,7 @@ def _build_stages(spec: TrainSpec, plan: LocalPlan) -> tuple[list[StageModel], M
         if spec.compute_class.is_portable:
             enter_implementation(device, require_implementation(device))
         plans = with_device_optimizer(spec, list_local_plans(spec, on_gpu=not is_cpu(device)), device)
-        # Only the planned one keeps layers. If the free memory has shrunk since, all layers are recomputed.
+        # Only `plan.memory` keeps layers. If the free memory has shrunk since, all layers are recomputed.
         memory = require_free_memory([plan.memory, *plans], device, max_device_bytes=plan.memory.device_bytes)
         runner = LayerRunner(kept_layers=memory.kept_layers, is_compiled=plan.request.options.compile)
         stages = [

@@ -62,7 +62,8 @@ def _make_causal_mask(
         continues = continues & attention_mask[rows, later - 1]
     starts = functional.pad(~continues, (1, 0), value=True)
     if not isinstance(q_offset, Tensor):
-        starts = starts.cpu()  # The host skips what is hidden. A single token must not wait for this copy.
+        # The host reads the mask to skip hidden tiles. Decoding leaves it on the device, because a copy would sync.
+        starts = starts.cpu()
     indices = torch.arange(kv_length, device=starts.device)
     document_starts = indices - position_ids(starts)
     first_keys = document_starts if local_size is None else document_starts.maximum(indices - local_size + 1)

@@ -83,7 +83,7 @@ def sample_tokens(
 
 @contextmanager
 def _fuse_adapters(transformer: nn.Module) -> Iterator[None]:
-    """Run each LoRA layer in bf16 with four kernels. With `peft`'s seven, they launch half of all kernels."""
+    """Run each LoRA layer in bf16 with four kernels, where `peft` launches seven."""
     from peft.tuners.lora import Linear
 
     layers: list[Any] = [module for module in transformer.modules() if isinstance(module, Linear)]
