@@ -179,6 +179,8 @@ class UpdateMessage(StepMessage):
         claim: The digests of the step claim: the weights, the inputs and the outputs.
         blob: The digest of the blob with the quantized gradient. In the last stage, it also holds the losses or
             the completions.
+        audit_key: The address of the step's audit key (see `verification.proofs`). It is None if the quantized gradient
+            is zero, because anybody could derive that key.
         loss: The mean loss of the step. Only the last stage has one, and GRPO has none.
         metrics: In GRPO, the mean `reward` and the other metrics of the completions, sorted by name. Like the loss,
             verifiers check them against the blob.
@@ -191,6 +193,7 @@ class UpdateMessage(StepMessage):
     steps: Annotated[Uint32, Field(exclude_if=lambda steps: steps == 1)] = 1
     claim: ClaimDigests
     blob: Digest
+    audit_key: Address | None = None
     loss: Loss | None
     metrics: Annotated[
         tuple[tuple[_MetricName, _Metric], ...], Field(max_length=16, fail_fast=True, exclude_if=operator.not_)
@@ -314,10 +317,19 @@ class VoteMessage(_JobMessage):
 
 
 class AuditMessage(_JobMessage):
-    """A swarm's update has passed a verifier's audit after its record. `update` is its `Work.newest_update`."""
+    """A verifier proves that it has replayed an update. See `verification.proofs`.
+
+    Attributes:
+        verifier: The verifier's account.
+        update: The worker's signed `UpdateMessage`, so that the proof can be checked without the feed.
+        signature: The signature of the account and the update by the update's audit key. It is None if the update has
+            no key, or is a swarm's draw that the verifier refuses. See `verification.ledger`.
+    """
 
     kind: Literal["audit"] = "audit"
-    update: Digest
+    verifier: Address
+    update: Envelope
+    signature: Signature | None
 
 
 class PaidStep(StepEvidence):
@@ -442,7 +454,9 @@ M_co = TypeVar("M_co", bound=Message, covariant=True)
 
 
 VERDICTS_TOPIC: Final = "verdicts"
-"""The topic of cuts, passes, votes, audits, findings and held-out losses."""
+"""The topic of cuts, passes, votes, findings and held-out losses."""
+PROOFS_TOPIC: Final = "proofs"
+"""The topic of the proofs of audits."""
 NEWCOMERS_TOPIC: Final = "newcomers"
 """The topic of qualifying steps."""
 CASES_TOPIC: Final = "cases"
@@ -470,6 +484,8 @@ def find_topic(message: Message, num_stages: int) -> str:
         return stage_topic(message.run, stage)
     if isinstance(message, QualifyingStepMessage):
         return NEWCOMERS_TOPIC
+    if isinstance(message, AuditMessage):
+        return PROOFS_TOPIC
     return CASES_TOPIC if isinstance(message, ReportMessage | RulingMessage) else VERDICTS_TOPIC
 
 

@@ -146,7 +146,7 @@ def plan_round(job_id: str, spec: JobSpec, record: RoundRecord | None, record_di
         else:
             previous = (record_digest,) * num_stages
         remaining = len(spec.remaining_batches(replica, record.cursors[replica]))
-        run = _make_run_id(job_id, "" if spec.rules.runs_ahead else record_digest, members)
+        run = make_run_id(job_id, "" if spec.rules.runs_ahead else record_digest, members)
         replicas.append(
             ReplicaPlan(
                 replica=replica,
@@ -184,7 +184,8 @@ def number_step(spec: JobSpec, replica: int, cursor: int) -> int:
     return cursor * spec.parallelism.replicas + replica + 1
 
 
-def _make_run_id(job_id: str, record_digest: str, members: Sequence[LeaseId]) -> str:
+def make_run_id(job_id: str, record_digest: str, members: Sequence[LeaseId]) -> str:
+    """Return `ReplicaPlan.run`. A single replica's run spans several records, so its `record_digest` is empty."""
     parts = [job_id, record_digest, [vars(member) for member in members]]
     return digest_blob(json.dumps(parts).encode())
 

@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Sequence
 from functools import lru_cache
 from typing import Any
 
+from blake3 import blake3
 from eth_hash.auto import keccak
 from eth_keys.datatypes import PrivateKey, Signature
 from eth_keys.exceptions import BadSignature
@@ -80,6 +81,12 @@ class SigningKey:
 
     def __reduce__(self) -> str | tuple[object, ...]:
         raise TypeError("a SigningKey is not pickled: open its keystore where it is needed")
+
+
+def derive_key(secret: bytes, context: str) -> SigningKey:
+    """Return a key that only those who know the secret can derive. Each context gives another key."""
+    digest = blake3(secret, derive_key_context=f"sentinel-market/key/{context}").digest()
+    return SigningKey(digest)  # A digest is outside the curve's range with a probability below 2^-127.
 
 
 @lru_cache(maxsize=4096)

@@ -10,6 +10,7 @@ A step passes through these modules in this order. `verifier.checker` calls them
 6. `evidence` packs a step into a file, which other verifiers replay again.
 7. `judge` rules on a report from its `evidence_folder`, and `cases` collects the outcome of each report.
 
+A passed audit leaves a proof (`proofs`), and `ledger` compares the proofs with the audits that each verifier owes.
 `qualifying` defines the step with which a new worker shows that its machine reproduces the compute class.
 `screen_log` keeps the screen's metrics for plots. Tensor shapes use the letters of `sentinel_market.train.engine`.
 """

@@ -1,0 +1,215 @@
+"""The audits that a job's verifiers owe, and those that they have proven.
+
+The submitter, the coordinator and `sentinel model verify` all count with an `AuditLedger`. A verifier is paid for every
+record, so it owes audits for every record, whether or not it has signed it:
+
+- With a single replica, it owes `count_owed_audits` for each paid worker, and chooses the steps itself.
+- In a swarm, it owes the updates of `draw.list_draws`, or all paid updates with `--audit all`.
+
+Two kinds of update cannot be proven. The verifier names them in an `AuditMessage` without a signature:
+
+- An update without a gradient has no audit key. It is *exempt*, so the verifier must choose among the others, if any.
+- A swarm's update that has failed its audit is *refused*. It is exempt once other verifiers have convicted its worker.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter, defaultdict
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.market import Address, Job, Lease, LeaseId, RoundRecord
+from sentinel_market.protocol.messages import AuditMessage, Signed, UpdateMessage
+from sentinel_market.protocol.rounds import make_run_id, max_stall_seconds
+from sentinel_market.utils.text import format_count, short_address
+from sentinel_market.verification.draw import list_draws
+
+_Series = tuple[LeaseId, str]
+"""A worker's consecutive updates, named by their run. In a swarm it is one update, named by its digest, at cursor 0."""
+_Outcome = Literal["proven", "exempt", "refused"]
+
+
+def count_owed_audits(spec: JobSpec, steps: int) -> int:
+    """Return the audits that a verifier owes for a single replica's worker to which a record pays these steps."""
+    if spec.audits_every_step:
+        return steps
+    drawn = steps * spec.verification.num_audits // spec.training.steps
+    return max(1, min(drawn, int(steps * spec.rules.max_audit_rate)))
+
+
+def count_due_records(spec: JobSpec, job: Job) -> int:
+    """Return the number of records whose proofs must have arrived. In a job's first rounds it is negative."""
+    lag = spec.verification.lag if spec.is_swarm else 0
+    if job.time >= job.ends_at + lag * max_stall_seconds(spec):
+        return job.rounds
+    # One more round is allowed, because a verifier whose vote was not needed may be a little behind.
+    return job.rounds - lag - 1
+
+
+def is_convicted(lease: Lease, threshold: int) -> bool:
+    """Return whether at least two verifiers have found a paid worker faulty, in the court or in a record."""
+    return lease.slashed or (lease.burnt and threshold > 1)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Duty:
+    """A verifier's audits of one worker in one record, whose number counts from 1. `AuditTally` explains the counts."""
+
+    verifier: str
+    record: int
+    owed: int
+    proven: int
+    unconfirmed: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class AuditTally:
+    """A verifier's audits in one job.
+
+    Attributes:
+        proven: The owed audits with a proof. Further audits do not count, so they cannot make up for missing ones.
+        pending: The missing proofs that are not due yet.
+        overdue: The missing proofs that call for a warning. They leave out an absence that is over.
+        unconfirmed: The missing proofs of updates that it has refused, but whose worker is not convicted.
+    """
+
+    verifier: Address
+    owed: int
+    proven: int
+    pending: int
+    overdue: int
+    unconfirmed: int
+
+    def describe(self) -> str:
+        """Return the counts as one or two sentences."""
+        owed = format_count(self.owed, "owed audit")
+        text = f"Verifier {short_address(self.verifier)} has proven {self.proven} of {owed}"
+        if self.overdue:
+            text += f", with {self.overdue} overdue"
+        if self.unconfirmed:
+            text += f". It says that {self.unconfirmed} failed, which no other verifier has confirmed"
+        return f"{text}."
+
+
+class AuditLedger:
+    """Matches a job's proofs with its records. A proof may arrive before its record, and more than once.
+
+    Args:
+        verifiers: The accounts of the job's verifiers.
+        threshold: The number of them that must sign a record.
+    """
+
+    def __init__(self, spec: JobSpec, verifiers: Sequence[str], threshold: int) -> None:
+        self._spec = spec
+        self._verifiers = verifiers
+        self._threshold = threshold
+        self._num_records = 0
+        self._paid_until: dict[_Series, int] = {}  # The first cursor that no record pays.
+        self._owed: list[tuple[str, int, _Series, range]] = []  # The verifier, the record, and the updates to audit.
+        self._cursors: dict[tuple[str, _Series, _Outcome], list[int]] = defaultdict(list)  # Each list is sorted.
+
+    def add_record(self, record: RoundRecord, block_hash: str) -> None:
+        """Add the job's next record, beginning with its acceptance. `block_hash` is as in `list_draws`."""
+        spec = self._spec
+        self._num_records += 1
+        run = make_run_id(record.job, "", [work.worker for work in record.work])
+        paid = {}
+        for work in record.work:
+            if spec.is_swarm:
+                series, cursors = (work.worker, work.newest_update), range(1)
+            else:
+                series, cursors = (work.worker, run), range(record.total_steps - work.steps, record.total_steps)
+            paid[work] = series, cursors
+            self._paid_until[series] = cursors.stop
+
+        has_draws = spec.is_swarm and not spec.audits_every_step
+        for verifier in self._verifiers:
+            owed = list_draws(spec, record, block_hash, verifier=verifier) if has_draws else record.work
+            self._owed += [(verifier, self._num_records, *paid[work]) for work in owed]
+
+    def add_proof(self, proof: AuditMessage, update: Signed[UpdateMessage]) -> None:
+        """Add a checked proof. `update` is the result of `open_proof`, and its lease's key has signed it."""
+        outcome: _Outcome = "proven"
+        if proof.signature is None:
+            outcome = "refused" if update.message.audit_key else "exempt"
+        series, cursor = self._locate(update)
+        cursors = self._cursors[proof.verifier, series, outcome]
+        if not _count_within(cursors, range(cursor, cursor + 1)):
+            cursors.insert(bisect_left(cursors, cursor), cursor)
+
+    def is_paid(self, update: Signed[UpdateMessage]) -> bool:
+        """Return whether one of the records pays an update."""
+        series, cursor = self._locate(update)
+        return cursor < self._paid_until.get(series, 0)
+
+    def _locate(self, update: Signed[UpdateMessage]) -> tuple[_Series, int]:
+        message = update.message
+        if self._spec.is_swarm:
+            return (message.worker, update.digest), 0
+        return (message.worker, message.run), message.cursor
+
+    def list_duties(self, convicted: Collection[LeaseId]) -> list[Duty]:
+        """Return all duties, oldest first. `convicted` has the leases for which `is_convicted` holds."""
+        duties = []
+        for verifier, record, series, paid in self._owed:
+            proven = _count_within(self._cursors[verifier, series, "proven"], paid)
+            exempt = _count_within(self._cursors[verifier, series, "exempt"], paid)
+            # A single replica is audited before its record, so an honest verifier has refused no paid step.
+            is_refused = self._spec.is_swarm and not proven and bool(self._cursors[verifier, series, "refused"])
+            worker, _ = series
+            if is_refused and worker in convicted:
+                continue
+            owed = min(count_owed_audits(self._spec, len(paid)), len(paid) - exempt)
+            duties.append(
+                Duty(verifier=verifier, record=record, owed=owed, proven=min(proven, owed), unconfirmed=int(is_refused))
+            )
+        return duties
+
+    def tally(self, convicted: Collection[LeaseId], *, due_records: int) -> list[AuditTally]:
+        """Return the audits of each verifier.
+
+        Args:
+            convicted: As in `list_duties`.
+            due_records: The result of `count_due_records`, for the job as it was before the proofs were read.
+        """
+        duties = self.list_duties(convicted)
+        # For each verifier, the number of its missing proofs by record.
+        missing: dict[str, Counter[int]] = {verifier: Counter() for verifier in self._verifiers}
+        for duty in duties:
+            missing[duty.verifier][duty.record] += duty.owed - duty.proven
+
+        tallies = []
+        for verifier in self._verifiers:
+            own = [duty for duty in duties if duty.verifier == verifier]
+            owed = sum(duty.owed for duty in own)
+            proven = sum(duty.proven for duty in own)
+            pending = sum(count for record, count in missing[verifier].items() if record > due_records)
+            overdue = owed - proven - pending
+
+            # Any machine can be down for a while. That warning ends if the verifier has proven most of its audits,
+            # among them all of a later record, and enough others have proven theirs to sign the missed record.
+            if proven > overdue:
+                complete = [duty.record for duty in own if duty.proven and not missing[verifier][duty.record]]
+                for record in range(min(max(complete, default=0), due_records + 1)):
+                    if sum(not counts[record] for counts in missing.values()) >= self._threshold:
+                        overdue -= missing[verifier][record]
+
+            unconfirmed = sum(duty.unconfirmed for duty in own)
+            tallies.append(
+                AuditTally(
+                    verifier=verifier,
+                    owed=owed,
+                    proven=proven,
+                    pending=pending,
+                    overdue=overdue,
+                    unconfirmed=unconfirmed,
+                )
+            )
+        return tallies
+
+
+def _count_within(sorted_cursors: Sequence[int], cursors: range) -> int:
+    return bisect_left(sorted_cursors, cursors.stop) - bisect_left(sorted_cursors, cursors.start)

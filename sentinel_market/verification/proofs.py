@@ -1,0 +1,55 @@
+"""Audit keys, and the proofs that verifiers sign with them.
+
+1. A worker derives an *audit key* from its lease and from its step's secret, which only the whole step yields. Its
+   update states the key's address.
+2. A verifier's replay yields the same key. It signs its own account and the update with it (`make_proof`).
+3. Anybody can check that *proof* without the model (`open_proof`). It is of no use to another verifier.
+
+`verification.ledger` compares the proofs with the audits that each verifier owes.
+"""
+
+from __future__ import annotations
+
+from typing import cast
+
+from sentinel_market.protocol.market import LeaseId
+from sentinel_market.protocol.messages import AuditMessage, Signed, UpdateMessage, open_envelope
+from sentinel_market.protocol.signing import SigningKey, derive_key, is_signed_by
+from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.errors import MalformedError
+
+
+def derive_audit_key(secret: bytes, job_id: str, worker: LeaseId) -> SigningKey:
+    """Return the audit key of a step. Two leases get different keys from the same secret."""
+    return derive_key(secret, f"audit/{job_id}/{worker.slot}/{worker.lease}")
+
+
+def make_proof(verifier: str, update: Signed[UpdateMessage], key: SigningKey | None) -> AuditMessage:
+    """Return the message with which a verifier accounts for an update.
+
+    Args:
+        verifier: The verifier's checksummed account.
+        key: The audit key from its replay. It is None if the update has no key, or has failed its audit.
+    """
+    signature = None if key is None else key.sign(bytes.fromhex(_digest_proof(verifier, update.digest))).hex()
+    return AuditMessage(job=update.message.job, verifier=verifier, update=update.envelope, signature=signature)
+
+
+def open_proof(proof: AuditMessage) -> Signed[UpdateMessage]:
+    """Check an untrusted proof, and return its update. The caller must check that the update's lease has signed it.
+
+    Raises:
+        MalformedError: It holds no update of its job, or its signature is not for this verifier and this update.
+    """
+    signed = open_envelope(proof.update)
+    update = signed.message
+    if not isinstance(update, UpdateMessage) or update.job != proof.job:
+        raise MalformedError("the proof is not about an update of its job")
+    digest = _digest_proof(proof.verifier, signed.digest)
+    if proof.signature is not None and not is_signed_by(update.audit_key or "", digest, proof.signature):
+        raise MalformedError("the proof is not signed with the update's audit key")
+    return cast("Signed[UpdateMessage]", signed)
+
+
+def _digest_proof(verifier: str, update_digest: str) -> str:
+    return digest_blob(f"sentinel-market/proof/{verifier}/{update_digest}".encode())
