@@ -9,15 +9,15 @@ from __future__ import annotations
 import logging
 import secrets
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
 from sentinel_market.protocol.causes import Cause, Trigger
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import Reason, ScreenHistory, StepMessage, to_printable
+from sentinel_market.protocol.messages import Reason, ScreenHistory, StepMessage, UpdateMessage, to_printable
 from sentinel_market.protocol.rounds import audit_rate, number_step
 from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.train.engine.pipeline import boundary_shape, decode_published
@@ -27,6 +27,7 @@ from sentinel_market.utils.errors import ProcessFailedError, RewardError
 from sentinel_market.utils.files import write_atomically
 from sentinel_market.verification.audit import AuditResult, audit_claim
 from sentinel_market.verification.draw import is_drawn
+from sentinel_market.verification.proofs import derive_audit_key
 from sentinel_market.verification.rules import find_broken_rule, find_false_scores
 from sentinel_market.verification.screen import (
     FALSE_ALARMS_PER_ROUND,
@@ -208,7 +209,7 @@ class StepChecker:
         )
 
     def replay(self, claim: SignedStepClaim, *, after_local_step: StepCallback = lambda _: None) -> AuditResult:
-        """Audit a claim, and once more if it fails. Any thread may call this.
+        """Audit a claim and the address of its audit key, and once more if that fails. Any thread may call this.
 
         Raises:
             ProcessFailedError: The step is not deterministic here, so no worker could have matched it.
@@ -217,8 +218,9 @@ class StepChecker:
             audit_claim, self._stages[claim.stage], claim.claim, self._config, after_local_step=after_local_step
         )
         with self.device:
-            result = audit()
-            if not result.passed and audit().result != result.result:
+            first = audit()
+            result = _check_audit_key(claim.signed.message, first)
+            if not result.passed and audit() != first:
                 raise ProcessFailedError("two replays of the same step differ")
         return result
 
@@ -289,13 +291,15 @@ class StepChecker:
         failed = self._find_first_false([update for update in step.updates if update.stage in triggers])
         if failed is None:
             return None
-        faulty = self._find_first_false([*step.tensors, *step.updates]) or failed
+        # A wrong audit key is no violation, so it must not take the blame for a step that also has a false claim.
+        suspects = (claim for claim in (*step.tensors, *step.updates) if not self._audit(claim).has_wrong_key)
+        faulty = self._find_first_false(suspects) or failed
         # The faulty stage may have had no trigger of its own, if the audit of another stage has led to it.
         trigger, details = triggers.get(faulty.stage, (Trigger.FOLLOW_UP, f"stage {failed.stage} has failed its audit"))
         history = build_history(screen_log, faulty.stage, _find_flag(flags, faulty.stage)) if screen_log else None
         return self._make_fault(faulty, trigger, details, screen=history)
 
-    def _find_first_false(self, claims: Sequence[SignedStepClaim]) -> SignedStepClaim | None:
+    def _find_first_false(self, claims: Iterable[SignedStepClaim]) -> SignedStepClaim | None:
         return next((claim for claim in claims if not self._audit(claim).passed), None)
 
     def _audit(self, claim: SignedStepClaim) -> AuditResult:
@@ -322,6 +326,18 @@ class StepChecker:
             audit=FailedAudit(claim, result.result, result.reason),
             screen=screen,
         )
+
+
+def _check_audit_key(message: StepMessage, audit: AuditResult) -> AuditResult:
+    """Add the audit key to the result of a true update, or fail it if its message states another address."""
+    if not audit.passed or not isinstance(message, UpdateMessage):
+        return audit
+    key = derive_audit_key(audit.secret, message.job, message.worker) if audit.secret else None
+    address = key.address if key else None
+    if message.audit_key == address:
+        return replace(audit, key=key)
+    # An honest machine may differ in a last bit that quantization hides. Without a result, nobody reports it.
+    return AuditResult(passed=False, reason="its audit key differs from the replay", result=None, has_wrong_key=True)
 
 
 def _find_flag(flags: Sequence[ScreenFlag], stage: int) -> ScreenFlag | None:

@@ -240,6 +240,9 @@ class StepCollector:
         self._require_signed(stage, claim, message.claim)
         if (message.loss, message.metrics) != encode_metrics(step_metrics(claim.update, self._config)):
             raise MalformedError("the stated loss or metrics do not follow from the update")
+        # No proof is owed for an update without a key, so this cannot wait for an audit.
+        if message.audit_key is None and update.gradient is not None and not update.gradient.is_zero():
+            raise MalformedError("the update has a gradient, but states no audit key")
 
         self._updates[stage] = SignedStepClaim(stage, claim, signed)
         self.compute_ms[stage] = message.compute_ms

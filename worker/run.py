@@ -46,6 +46,7 @@ from sentinel_market.utils.errors import (
     RecoverableError,
     RewardError,
 )
+from sentinel_market.verification.proofs import derive_audit_key
 from worker.lease import LeaseManager
 from worker.link import StepLink
 from worker.pay_tracker import PayTracker, StepId
@@ -175,7 +176,9 @@ class TrainingRun:
             return self._lease_manager.is_in_last_round or now + step_seconds > stop_at
 
         with link:
-            update = compute_update(model, weights, batch, config=self.config, link=link, after_local_step=should_stop)
+            update = compute_update(
+                model, weights, batch, config=self.config, link=link, after_local_step=should_stop, with_secret=True
+            )
         return update, link.digest_step(update)
 
     @contextmanager
@@ -195,12 +198,14 @@ class TrainingRun:
         seconds = self._clock.now() - self._step_began_at
         blob = encode_update(update)
         loss, metrics = encode_metrics(step_metrics(update, self.config))
+        audit_key = derive_audit_key(update.secret, self._lease.job, self._lease.id).address if update.secret else None
         message = UpdateMessage(
             **self._step_fields(),
             previous=self._previous_digest,
             steps=update.num_steps,
             claim=claim,
             blob=digest_blob(blob),
+            audit_key=audit_key,
             loss=loss,
             metrics=metrics,
             grad_norm=encode_metric(update.grad_norm),

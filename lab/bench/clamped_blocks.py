@@ -95,7 +95,7 @@ def publish_updates(job: ScriptedJob) -> None:
     ]
     control = merge_round(model, state, contributions, config=config, steps=range(2 * REPLICAS), check_loss=False)
     report_loss(job, "without the check", control.state.weights)
-    published = [Update((), update, step_losses=torch.full((2,), 4.0)) for update in updates]
+    published = [Update((), update, step_losses=torch.full((2,), 4.0), secret=b"made up") for update in updates]
     with (
         patch("tests.support.scripted_job.compute_update", side_effect=published),
         patch.object(job, "rebuild", lambda: [state]),

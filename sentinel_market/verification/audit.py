@@ -10,12 +10,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 import torch
 from torch import Tensor
 
+from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.train.engine.batches import Batch
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import present_tensors
@@ -37,11 +38,18 @@ class AuditResult:
         passed: Whether every bit of the worker's outputs equals the replay.
         reason: A phrase for logs and for the web page. The distance in it decides nothing.
         result: The digest of the replayed outputs, or None if the replay gives NaN or Inf.
+        secret: The replay's `Update.secret`, if the outputs are true.
+        key: The audit key of an update that has passed and has a gradient. The verifier derives it from `secret`.
+        has_wrong_key: Whether the outputs are true, and the audit has failed only for the address of its key. That is
+            no violation, so `result` is None.
     """
 
     passed: bool
     reason: str
     result: str | None
+    secret: bytes | None = field(default=None, repr=False)
+    key: SigningKey | None = field(default=None, repr=False, compare=False)
+    has_wrong_key: bool = False
 
 
 def audit_claim(
@@ -59,7 +67,7 @@ def audit_claim(
         return AuditResult(passed=False, reason="its replay gives NaN or Inf", result=None)
     result = digest_update(replayed)
     if result == digest_update(claim.update):
-        return AuditResult(passed=True, reason="it equals the replay", result=result)
+        return AuditResult(passed=True, reason="it equals the replay", result=result, secret=replayed.secret)
     return AuditResult(passed=False, reason=_describe_difference(model, claim, replayed, config), result=result)
 
 
@@ -69,9 +77,13 @@ def _replay(model: Stage, claim: StepClaim, config: TrainingConfig, after_local_
     if signed is not None:
         assert claim.batch.prompts is not None
         batch = replace(claim.batch, prompts=replace(claim.batch.prompts, claimed=signed))
-        return compute_update(model, claim.weights, batch, config=config, grade=lambda *_: signed.scores)
+        return compute_update(
+            model, claim.weights, batch, config=config, grade=lambda *_: signed.scores, with_secret=True
+        )
     if claim.update.gradient is not None:
-        return compute_update(model, claim.weights, claim.batch, config=config, after_local_step=after_local_step)
+        return compute_update(
+            model, claim.weights, claim.batch, config=config, after_local_step=after_local_step, with_secret=True
+        )
     return Update(run_passes(model, claim.weights, claim.batch, config=config), None)
 
 
@@ -106,8 +118,8 @@ def _named_tensors(model: Stage, batch: Batch, update: Update, config: TrainingC
     """Yield the values of all outputs, decoded one at a time."""
     names = {"losses": "loss", "activation": "activation", "input_gradient": "input gradient"}
     for microbatch, output in zip(batch.microbatches, update.outputs, strict=True):
-        for field, tensor in present_tensors(output).items():
-            yield names[field], decode_published(field, tensor, boundary_shape(model, microbatch), config)
+        for kind, tensor in present_tensors(output).items():
+            yield names[kind], decode_published(kind, tensor, boundary_shape(model, microbatch), config)
     if update.step_losses is not None:
         yield "loss", update.step_losses
     if update.gradient is not None:

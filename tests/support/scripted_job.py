@@ -71,6 +71,7 @@ from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import CoordinatorUnavailableError, RewardError, SentinelError
 from sentinel_market.verification.claims import StepClaim, digest_claim
+from sentinel_market.verification.proofs import derive_audit_key
 from sentinel_market.verification.qualifying import compute_qualifying_claim
 from tests.support.in_memory import JOB, ManualClock, MemoryChain, MemoryCoordinator, Storage
 from tests.support.models import chats, make_job_spec, with_corpus
@@ -592,7 +593,7 @@ class _ScriptedStep:
             for model in reversed(stages):
                 batch = batches[-1] if model.is_last else with_output_gradients(batches[model.stage], outputs)
                 state = states[model.stage]
-                update = compute_update(model, state.weights, batch, config=config)
+                update = compute_update(model, state.weights, batch, config=config, with_secret=True)
                 if not spec.rules.merges_updates:
                     state = apply_gradient(model, state, update.gradient, config=config, position=position)
                 outputs = update.outputs
@@ -600,6 +601,8 @@ class _ScriptedStep:
                     self._send_tensors(model, "backward", batch, outputs)
                 loss, metrics = encode_metrics(step_metrics(update, config))
                 fields = self._describe(model, batch, update, encode_update(update)) | {"steps": update.num_steps}
+                if update.secret:
+                    fields["audit_key"] = derive_audit_key(update.secret, JOB, fields["worker"]).address
                 previous = self.run.previous[model.stage]
                 self.run.previous[model.stage] = self._send(
                     UpdateMessage(**fields, previous=previous, loss=loss, metrics=metrics, compute_ms=1)

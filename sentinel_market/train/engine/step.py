@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from statistics import fmean
 
@@ -18,7 +18,7 @@ from torch import Tensor
 
 from sentinel_market.train.engine.batches import Batch, LocalSteps
 from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
-from sentinel_market.train.engine.codecs.gradients import QuantizedGradient, quantize_gradient
+from sentinel_market.train.engine.codecs.gradients import QuantizedGradient, digest_block_sums, quantize_gradient
 from sentinel_market.train.engine.completions import Completions, Grade, grade_completions
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput
@@ -48,6 +48,8 @@ class Update:
         completions: The completions of a step that samples.
         grad_norm: The gradient's norm before clipping. It is only for logging, so no blob or claim holds it.
         step_losses: The mean loss of each of n local steps: fp32, shape [n].
+        secret: A digest of the gradient before quantization. Only a machine that has computed the whole step knows it,
+            so it must never be sent or logged. It is None unless it was asked for, and for a gradient of zeros.
     """
 
     outputs: tuple[MicrobatchOutput, ...]
@@ -55,6 +57,7 @@ class Update:
     completions: Completions | None = None
     grad_norm: float = 0.0
     step_losses: Tensor | None = None
+    secret: bytes | None = field(default=None, repr=False)
 
     @property
     def num_steps(self) -> int:
@@ -83,6 +86,7 @@ def compute_update(
     link: PipelineLink | None = None,
     grade: Grade = grade_completions,
     after_local_step: StepCallback = lambda _: None,
+    with_secret: bool = False,
 ) -> Update:
     """Run a step forward and backward, and return its outputs with the clipped and quantized gradient.
 
@@ -91,6 +95,7 @@ def compute_update(
         link: The source of a pipeline stage's incoming tensors. Without one, the batch must hold their codes.
         grade: The source of the scores in a step that samples. By default Python rewards run in the sandbox.
         after_local_step: If it ends the update after n steps, the result has the bits of `batch.take_steps(n)`.
+        with_secret: Whether to compute `Update.secret`, which takes one more pass over the gradient on the host.
 
     Raises:
         NonFiniteError: An output or the gradient contains NaN or Inf.
@@ -98,25 +103,30 @@ def compute_update(
     """
     _load(model, weights, batch)
     if batch.local_steps is not None:
-        return _run_local_steps(model, weights, batch.local_steps, config, after_local_step)
-    batch, completions = TRAINING_OBJECTIVES[config.objective].roll_out(model, batch, config, grade)
-    outputs = _run_loaded(model, batch, config, link)
-    gradient = quantize_gradient(model.compute_gradient(config), config.bits)
-    # The losses of sampled tokens follow from the rewards, so they are not published.
-    return Update(outputs if completions is None else (), gradient, completions, model.grad_norm)
+        update = _run_local_steps(model, batch.local_steps, config, after_local_step)
+        gradient = model.compute_change(weights)
+    else:
+        batch, completions = TRAINING_OBJECTIVES[config.objective].roll_out(model, batch, config, grade)
+        outputs = _run_loaded(model, batch, config, link)
+        gradient = model.compute_gradient(config)
+        # The losses of sampled tokens follow from the rewards, so they are not published.
+        update = Update(outputs if completions is None else (), None, completions, model.grad_norm)
+
+    quantized = quantize_gradient(gradient, config.bits)
+    # A gradient of 32 bits has no scales, and one of zeros has only zero scales. Anybody could compute their digests.
+    has_secret = with_secret and quantized.scales is not None and quantized.scales.any()
+    return replace(update, gradient=quantized, secret=digest_block_sums(gradient) if has_secret else None)
 
 
-def _run_local_steps(
-    model: Stage, weights: Tensor, steps: LocalSteps, config: TrainingConfig, after_step: StepCallback
-) -> Update:
+def _run_local_steps(model: Stage, steps: LocalSteps, config: TrainingConfig, after_step: StepCallback) -> Update:
+    """Take the local steps, and return their update without its change of weights."""
     losses, norms = [], []
     for batch, lr in zip(steps.batches(config), steps.learning_rates(config), strict=True):
         losses.append(mean_loss(_run_loaded(model, batch, config, link=None)))
         norms.append(model.step_locally(lr, config))
         if after_step(losses[-1]):
             break
-    change = quantize_gradient(model.compute_change(weights), config.bits)
-    return Update((), change, grad_norm=fmean(norms), step_losses=torch.tensor(losses))
+    return Update((), None, grad_norm=fmean(norms), step_losses=torch.tensor(losses))
 
 
 def compute_gradient(

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from functools import cache, cached_property
 from typing import Any
 
+import blake3
 import numpy as np
 import torch
 from numpy.typing import NDArray
@@ -142,13 +143,29 @@ def max_code(bits: int) -> int:
 
 
 def squared_block_norms(gradient: Tensor) -> Array:
-    """Return the sum of the squares in each block of a gradient's chunk (fp32, n elements): shape [n / 256].
+    """Return the sum of the squares in each block of a gradient's chunk (fp32, n elements): shape [n / 256]."""
+    blocks = as_array(gradient).reshape(-1, BLOCK_SIZE)
+    return _sum_blocks(blocks * blocks)
+
+
+def digest_block_sums(gradient: Tensor) -> bytes:
+    """Return the BLAKE3 digest of the sum of each block of a gradient (fp32, shape [N]).
+
+    It is the same on every machine. Unlike a block's norm or maximum, its sum does not follow from its scale.
+    """
+    blocks = as_array(gradient.cpu()).reshape(-1, BLOCK_SIZE)
+    sums = np.concatenate(map_chunks(lambda part: _sum_blocks(blocks[_to_blocks(part)]), len(gradient)))
+    # Quantization ignores the sign of a zero and subnormal numbers, so the digest must not depend on them either.
+    sums[abs(sums) < _MIN_SCALE] = 0
+    return blake3.blake3(sums.tobytes()).digest()
+
+
+def _sum_blocks(terms: Array) -> Array:
+    """Return the sum of each row of an array of shape [blocks, 256], with the same bits on every machine.
 
     The halves of a block are added until one number is left. A library's sum would order its terms by the width of the
     processor's vectors.
     """
-    blocks = as_array(gradient).reshape(-1, BLOCK_SIZE)
-    terms = blocks * blocks
     while terms.shape[1] > 1:
         half = terms.shape[1] // 2
         terms = terms[:, :half] + terms[:, half:]
