@@ -107,7 +107,7 @@ def measure(model: str, folder: Path, *, steps: int, precision: Precision) -> No
         start_up = _count_seconds(network)
         *_, progress = client.follow(number)
         cpu = {name: seconds - start_up[name] for name, seconds in _count_seconds(network).items()}
-        audits = sum(len(vote.audited) for vote in client.history(number).votes)
+        audits = len(client.history(number).proofs)
         plain = plain_run.result()
 
     plain_total = plain.steps_seconds + plain.held_out_seconds * len(progress.held_out)

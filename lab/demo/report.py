@@ -50,12 +50,11 @@ def write_report(history: JobHistory, path: Path) -> None:
 
 def _describe_job(history: JobHistory) -> str:
     job, terms = history.job, history.job.terms
-    audited = {step for vote in history.votes for step in vote.audited}
     sentences = [
         f"{history.spec.model.name} has had {job.recorded_steps} of {terms.steps} steps, in {job.rounds} records.",
         f"Stages: {terms.stages}. Replicas: {terms.replicas}.",
         f"Verifiers: {len(terms.verifiers)}, with a threshold of {terms.threshold}.",
-        f"Steps that were audited in full: {len(audited)}.",
+        *(tally.describe() for tally in history.audits),
     ]
     if len(history.held_out) > 1:
         sentences.append(

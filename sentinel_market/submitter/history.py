@@ -34,23 +34,22 @@ from sentinel_market.protocol.messages import (
 )
 from sentinel_market.protocol.rounds import ReplicaPlan, RoundPlan, max_unrecorded_steps, plan_round
 from sentinel_market.submitter.records import (
-    OpenDraw,
     RecordedRound,
-    StepId,
     UnauditedSteps,
     find_unaudited,
     read_metrics,
     read_recorded_metrics,
 )
 from sentinel_market.train.config.metrics import HeldOutPoint, StepMetrics
-from sentinel_market.utils.errors import ChainUnavailableError, CoordinatorUnavailableError
+from sentinel_market.utils.errors import ChainUnavailableError, CoordinatorUnavailableError, MalformedError
 from sentinel_market.verification.cases import Case, collect_cases
-from sentinel_market.verification.draw import list_draws
+from sentinel_market.verification.ledger import AuditLedger, AuditTally, count_due_records, is_convicted
+from sentinel_market.verification.proofs import open_proof
 
 _MAX_READING_SECONDS: Final = 600
 # A verifier votes again when it has accepted more steps, so several of its votes can wait for a record.
 _MAX_WAITING_VOTES: Final = 16
-_VERIFIER_MESSAGES: Final = (VoteMessage, AuditMessage, FindingMessage, HeldOutLossMessage, ReportMessage)
+_VERIFIER_MESSAGES: Final = (VoteMessage, FindingMessage, HeldOutLossMessage, ReportMessage)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,14 +59,12 @@ class RecordedVote:
     Attributes:
         verifier: The verifier's account.
         record: The number of the record, counted from 1.
-        audited: The steps of that round that the verifier has replayed.
         drops: The reason for each dropped worker.
         failure: The reason why the job cannot go on, or None.
     """
 
     verifier: str
     record: int
-    audited: frozenset[StepId]
     drops: dict[LeaseId, Reason]
     failure: Reason | None
 
@@ -91,6 +88,7 @@ class JobHistory:
     Attributes:
         job: The job as the chain last showed it.
         rounds: The rounds that have a record, oldest first.
+        block_hashes: The hash of the block of each record.
         leases: Every lease so far, with the worker's account and signing key.
         cases: The reports against the job's workers, with their rulings and slashes.
         metrics: The loss or reward and the other metrics that the workers state, by position. A single
@@ -104,11 +102,13 @@ class JobHistory:
         self.coordinator = coordinator
         self.job = chain.market.get_job(job_id)
         self._spec = spec
+        self._job_before_feed = self.job
         self._reset()
 
     def _reset(self) -> None:
         """Start with nothing read from the chain or the feed."""
         self.rounds: list[RecordedRound] = []
+        self.block_hashes: list[str] = []
         self.leases: dict[LeaseId, Lease] = {}
         self.metrics: dict[int, StepMetrics] = {}
         self.cases: list[Case] = []
@@ -129,8 +129,8 @@ class JobHistory:
         self._round_metrics: list[dict[int, StepMetrics]] = []
         self._held_out: dict[tuple[str, int], HeldOutLossMessage] = {}  # by (verifier, steps)
         self._findings: dict[tuple[str, LeaseId], FindingMessage] = {}  # by (verifier, accused)
-        self._draws: list[OpenDraw] = []
-        self._passed_by: dict[str, set[str]] = {}  # The verifiers that have passed each paid update, by its digest.
+        self._ledger: AuditLedger | None = None
+        self._proofs: dict[object, tuple[AuditMessage, Signed[UpdateMessage]]] = {}
         self._votes: dict[tuple[int, str], RecordedVote] = {}  # by (record number, verifier)
         self._waiting_votes: dict[str, deque[VoteMessage]] = defaultdict(lambda: deque(maxlen=_MAX_WAITING_VOTES))
 
@@ -140,6 +140,7 @@ class JobHistory:
         Raises:
             ChainUnavailableError, CoordinatorUnavailableError: Nothing is lost, and a later call goes on from there.
         """
+        job_before_feed = self.job
         try:
             for page in read_pages(self.coordinator, self.job, self._feed_id, position=self._feed_position):
                 # The chain is read after the page, so it knows every lease and record that the page speaks of.
@@ -149,6 +150,9 @@ class JobHistory:
         except CoordinatorUnavailableError:
             self._read_chain()
             raise
+        self._job_before_feed = job_before_feed
+        if self.job.rounds > job_before_feed.rounds and self.job.has_ended:
+            self.refresh()  # The proofs of the last record may have arrived between the last page and that record.
         self.metrics = self.metrics_until(len(self.rounds))
         for replica, cursors in self._open_steps():
             self.metrics |= read_metrics(replica, cursors, self._stated)
@@ -207,6 +211,32 @@ class JobHistory:
         return [self._votes[key] for key in sorted(self._votes)]
 
     @property
+    def ledger(self) -> AuditLedger:
+        """The audits that the records call for, and the proofs so far."""
+        self._ledger = self._ledger or AuditLedger(self.spec, self.job.terms.verifiers, self.job.terms.threshold)
+        return self._ledger
+
+    @property
+    def due_records(self) -> int:
+        """The number of records whose proofs were due before the feed was last read."""
+        return count_due_records(self.spec, self._job_before_feed)
+
+    @property
+    def convicted(self) -> tuple[LeaseId, ...]:
+        """The leases that at least two verifiers have found faulty."""
+        return tuple(lease.id for lease in self.leases.values() if is_convicted(lease, self.job.terms.threshold))
+
+    @property
+    def audits(self) -> list[AuditTally]:
+        """The owed and the proven audits of each verifier."""
+        return self.ledger.tally(self.convicted, due_records=self.due_records)
+
+    @property
+    def proofs(self) -> list[tuple[AuditMessage, Signed[UpdateMessage]]]:
+        """The valid proofs of paid updates, each with its update."""
+        return [(proof, update) for proof, update in self._proofs.values() if self.ledger.is_paid(update)]
+
+    @property
     def unaudited(self) -> list[UnauditedSteps]:
         """The recorded steps that fewer than a threshold of verifiers audited, of workers that failed an audit."""
         return self.unaudited_until(len(self.rounds))
@@ -252,21 +282,14 @@ class JobHistory:
         """Return the unaudited steps of workers that failed an audit, within the first `record` records."""
         accused = {finding.accused for finding in self.findings if finding.trigger is not Trigger.REWARD}
         failed = {worker: lease.worker for worker, lease in self.leases.items() if worker in accused or lease.slashed}
-        # A verifier can claim any audit, so a step counts as audited only if a threshold of verifiers say so.
-        audits = Counter(step for vote in self._votes.values() for step in vote.audited)
-        audited = {step for step, count in audits.items() if count >= self.job.terms.threshold}
-        passed = {update for update, verifiers in self._passed_by.items() if len(verifiers) >= self.job.terms.threshold}
-        return find_unaudited(self.rounds[:record], audited, failed, passed=passed)
-
-    def list_open_draws(self, record: int) -> list[OpenDraw]:
-        """Return the open draws of the first `record` records. A verifier skips the draws of a worker it has caught."""
-        open_draws = []
-        for draw in self._draws:
-            has_passed = draw.verifier in self._passed_by[draw.work.newest_update]
-            is_caught = (draw.verifier, draw.work.worker) in self._findings
-            if draw.record <= record and not has_passed and not is_caught:
-                open_draws.append(draw)
-        return open_draws
+        # A worker can give its audit key to a verifier, so an update counts as audited only with a threshold of proofs.
+        provers = Counter(update.message for proof, update in self.proofs if proof.signature)
+        audited = {
+            (update.worker, (update.replica, update.cursor))
+            for update, count in provers.items()
+            if count >= self.job.terms.threshold
+        }
+        return find_unaudited(self.rounds[:record], audited, failed)
 
     def drop_reason(self, worker: LeaseId) -> str | None:
         """Return the reason for dropping a lease: "" if no vote says so, and None if it was not dropped."""
@@ -338,16 +361,9 @@ class JobHistory:
                 self._read_lease(worker)
             self._open_plan = plan_round(self.job.id, self.spec, record, self.chain.domain.record_digest(record))
             self._add_round(RecordedRound(len(self.rounds) + 1, plan, record))
-            if self.spec.is_swarm:
-                self._add_draws(record, block_hash)
+            self.block_hashes.append(block_hash)
+            self.ledger.add_record(record, block_hash)
         self._stated = {key: stages for key, stages in self._stated.items() if self._find_members(*key)}
-
-    def _add_draws(self, record: RoundRecord, block_hash: str) -> None:
-        """Add the audits that each verifier owes for the newest record."""
-        self._passed_by |= {work.newest_update: set() for work in record.work}
-        for verifier in self.job.terms.verifiers:
-            for work in list_draws(self.spec, record, block_hash, verifier=verifier):
-                self._draws.append(OpenDraw(verifier=verifier, record=len(self.rounds), work=work))
 
     def _add_round(self, round_: RecordedRound) -> None:
         """Add a round that has its record, and the votes that arrived before that record."""
@@ -383,9 +399,11 @@ class JobHistory:
         for signed in messages:
             if isinstance(signed.message, UpdateMessage):
                 self._add_update(signed.signer, signed.message)
-                continue
-            for verifier in self._find_verifiers(signed.signer):
-                self._add_verifier_message(verifier, signed)
+            elif isinstance(signed.message, AuditMessage):
+                self._add_proof(signed.message)
+            else:
+                for verifier in self._find_verifiers(signed.signer):
+                    self._add_verifier_message(verifier, signed)
         if any(isinstance(signed.message, ReportMessage | RulingMessage) for signed in messages):
             self._add_rulings(messages)
             self._collect_cases()
@@ -413,12 +431,30 @@ class JobHistory:
 
     def _add_update(self, signer: str, update: UpdateMessage) -> None:
         """Keep an update's metrics if a worker of that step has signed it. Each worker's first version counts."""
-        lease, members = self.leases.get(update.worker), self._find_members(update.run, update.cursor)
-        if lease is not None and lease.key == signer and update.worker in members:
+        if self._is_from_member(signer, update):
+            members = self._find_members(update.run, update.cursor)
             stages = self._stated.setdefault((update.run, update.cursor), {})
             stages.setdefault(members.index(update.worker), update.read_metrics())
             if update.run in self._runs:
                 del self._round_metrics[self._runs[update.run].rounds_before :]
+
+    def _add_proof(self, proof: AuditMessage) -> None:
+        """Keep a valid proof. Its sender is not checked, so that it still counts after a change of hot keys."""
+        try:
+            signed = open_proof(proof)
+        except MalformedError:
+            return
+        update = signed.message
+        key = (proof.verifier, update.worker, update.run, update.cursor, proof.signature is None)
+        is_expected = proof.verifier in self.job.terms.verifiers and self._is_from_member(signed.signer, update)
+        if is_expected and key not in self._proofs:
+            self._proofs[key] = proof, signed
+            self.ledger.add_proof(proof, signed)
+
+    def _is_from_member(self, signer: str, update: UpdateMessage) -> bool:
+        """Return whether a worker of an update's step has signed it."""
+        lease = self.leases.get(update.worker)
+        return lease is not None and lease.key == signer and lease.id in self._find_members(update.run, update.cursor)
 
     def _find_members(self, run: str, cursor: int) -> Sequence[LeaseId]:
         """Return the worker of each stage of a step, or none if it is not recorded and cannot be recorded soon."""
@@ -438,8 +474,6 @@ class JobHistory:
         message = signed.message
         if isinstance(message, VoteMessage):
             self._add_vote(verifier, message)
-        elif isinstance(message, AuditMessage) and message.update in self._passed_by:
-            self._passed_by[message.update].add(verifier)
         elif isinstance(message, FindingMessage) and message.accused in self.leases:
             self._findings.setdefault((verifier, message.accused), message)
         elif isinstance(message, HeldOutLossMessage) and (message.steps, message.checkpoint) in self._checkpoints:
@@ -457,13 +491,11 @@ class JobHistory:
         if round_ is None:
             self._waiting_votes[verifier].append(vote)
         elif round_.record == vote.record:
-            audited = frozenset(round_.steps().intersection(vote.audited))
             self._votes.setdefault(
                 (round_.number, verifier),
                 RecordedVote(
                     verifier=verifier,
                     record=round_.number,
-                    audited=audited,
                     drops=collect_drops([vote]),
                     failure=vote.failure,
                 ),

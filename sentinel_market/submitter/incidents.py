@@ -24,6 +24,12 @@ def describe_incidents(history: JobHistory) -> list[str]:
     for case in history.cases:
         worker = history.leases[case.report.accused].worker
         notes += [f"Case {case.id[:8]}: {line}" for line in describe_case(case, worker)]
+    for tally in history.audits:
+        if tally.overdue:  # The line has no counts, because it would be shown again with each record.
+            notes.append(
+                f"Warning: Verifier {tally.verifier} has not proven audits that are due, so false steps may go unseen. "
+                f"The job's page has the counts. `sentinel job close {history.job.number}` stops a running job."
+            )
     if not history.is_training:
         notes += history.describe_unaudited()
     # Several verifiers can publish the same finding, so equal lines are shown once.

@@ -15,7 +15,6 @@ from sentinel_market.network.transport.progress import show_transfer
 from sentinel_market.node.catch_up import BlobMissingError, CheckpointSource
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.messages import UpdateMessage
-from sentinel_market.protocol.rounds import audited_share
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.receipt import Receipt, UpdateSigner
 from sentinel_market.submitter.records import paid_steps
@@ -96,18 +95,30 @@ def _make_receipt(history: JobHistory, record: int) -> Receipt:
     """Return the receipt of the checkpoint in the record with this number."""
     records = tuple(history.records[:record])
     leases = [history.leases[worker] for worker in paid_steps(records)]
-    return Receipt(
+    receipt = Receipt(
         job_id=history.job.id,
         job_number=history.job.number,
         domain=history.chain.domain,
         spec=history.spec,
         verifiers=history.job.terms.verifiers,
         allowed_workers=history.job.terms.allowed_workers,
+        threshold=history.job.terms.threshold,
         records=records,
+        block_hashes=tuple(history.block_hashes[:record]),
         signers=tuple(UpdateSigner(worker=lease.id, account=lease.worker, key=lease.key) for lease in leases),
         unaudited=tuple(history.unaudited_until(record)),
-        open_draws=tuple(history.list_open_draws(record)),
+        convicted=history.convicted,
+        due_records=history.due_records,
     )
+    # The history may have later records, so the audits are counted again without them.
+    ledger = receipt.make_ledger()
+    proofs = []
+    for proof, update in history.proofs:
+        if ledger.is_paid(update):
+            ledger.add_proof(proof, update)
+            proofs.append(proof)
+    audits = ledger.tally(receipt.convicted, due_records=receipt.due_records)
+    return receipt.model_copy(update={"audits": tuple(audits), "proofs": tuple(proofs)})
 
 
 def _make_run_record(history: JobHistory, receipt: Receipt, source: RunSources) -> RunRecord:
@@ -135,14 +146,11 @@ def _make_run_record(history: JobHistory, receipt: Receipt, source: RunSources) 
 def _describe_provenance(receipt: Receipt) -> dict[str, str]:
     """Return the market's rows of the model card."""
     spec, steps_by_account = receipt.spec, receipt.steps_by_account()
-    audited = (
-        "every step" if spec.audits_every_step else f"about {max(1, round(100 * audited_share(spec)))} % of the steps"
-    )
     rows = {
         "job": str(receipt.job_number),
         # The class's name comes from a stranger's listing, so it must not be read as Markdown.
         "compute class": re.sub(r"[^\w .,()@+-]", " ", str(spec.compute_class)),
-        "audits": f"{audited}, replayed bit for bit",
+        "audits": " ".join(tally.describe() for tally in receipt.audits),
     }
     for account, steps in steps_by_account.items():
         rows[f"work done by {account}"] = f"{100 * steps / sum(steps_by_account.values()):.1f} %"

@@ -11,11 +11,13 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Address, Domain, LeaseId, RoundRecord
+from sentinel_market.protocol.messages import AuditMessage
 from sentinel_market.protocol.rounds import plan_round
-from sentinel_market.submitter.records import OpenDraw, RecordedRound, UnauditedSteps, paid_steps
+from sentinel_market.submitter.records import RecordedRound, UnauditedSteps, paid_steps
 from sentinel_market.train.config.spec import Digest, StartSection
 from sentinel_market.train.output.record import parse_result_file
 from sentinel_market.utils.text import format_count
+from sentinel_market.verification.ledger import AuditLedger, AuditTally
 
 RECEIPT_FILE: Final = "receipt.json"
 
@@ -38,11 +40,16 @@ class Receipt(BaseModel):
         domain: The chain and the contracts on which the job ran.
         spec: The job file.
         verifiers: The accounts of the job's verifiers.
+        threshold: The number of them that must sign a record.
         allowed_workers: The only accounts that could read its data. It is empty if any worker could.
         records: All round records, from the acceptance to the record whose checkpoint the folder holds.
+        block_hashes: The hash of each record's block, from which a swarm's draws follow.
         signers: The workers that those records pay, with their keys.
         unaudited: Steps that too few verifiers audited, by workers that failed an audit.
-        open_draws: The audits that a swarm's verifiers still owed when the result was written.
+        convicted: The workers that at least two verifiers had found faulty when the result was written.
+        due_records: The number of records whose proofs were due by then.
+        audits: The owed and the proven audits of each verifier. They follow from the other fields.
+        proofs: The proofs of the audits, each with its worker's signed update. See `verification.proofs`.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -52,11 +59,16 @@ class Receipt(BaseModel):
     domain: Domain
     spec: JobSpec
     verifiers: tuple[Address, ...]
+    threshold: int
     allowed_workers: tuple[Address, ...] = ()
     records: Annotated[tuple[RoundRecord, ...], Field(min_length=1)]
+    block_hashes: tuple[str, ...]
     signers: tuple[UpdateSigner, ...]
     unaudited: tuple[UnauditedSteps, ...] = ()
-    open_draws: tuple[OpenDraw, ...] = ()
+    convicted: tuple[LeaseId, ...]
+    due_records: int
+    audits: tuple[AuditTally, ...] = ()
+    proofs: tuple[AuditMessage, ...] = ()
 
     @property
     def end(self) -> StartSection:
@@ -72,15 +84,25 @@ class Receipt(BaseModel):
         return dict(steps)
 
     def warnings(self) -> tuple[str, ...]:
-        """Return a warning for each worker whose unaudited steps are in the model, and one for the open draws."""
+        """Return a warning for each worker whose unaudited steps are in the model, and for missing proofs."""
         warnings = [steps.describe(self.job_number, self.spec) for steps in self.unaudited]
-        if self.open_draws:
+        warnings += [
+            f"{tally.describe()} So false steps may have gone unseen." for tally in self.audits if tally.overdue
+        ]
+        num_pending = sum(tally.pending for tally in self.audits)
+        if num_pending:
             warnings.append(
-                f"The verifiers still owed {format_count(len(self.open_draws), 'audit')}, from record "
-                f"{self.open_draws[0].record} on, when this result was written; see `open_draws` in {RECEIPT_FILE}. "
-                f"If one fails later, `sentinel job watch {self.job_number}` says so."
+                f"The verifiers still had time for {format_count(num_pending, 'audit')} when this result was written. "
+                f"For their outcome and proofs, run `sentinel job pull {self.job_number} FOLDER` again later."
             )
         return tuple(warnings)
+
+    def make_ledger(self) -> AuditLedger:
+        """Return a ledger with the audits that the records call for, and no proofs yet."""
+        ledger = AuditLedger(self.spec, self.verifiers, self.threshold)
+        for record, block_hash in zip(self.records, self.block_hashes, strict=True):
+            ledger.add_record(record, block_hash)
+        return ledger
 
     def rounds(self) -> list[RecordedRound]:
         """Return each record with its plan. Raises MalformedError if a record does not fit the job."""

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.market import LeaseId, RoundRecord, Work
+from sentinel_market.protocol.market import LeaseId, RoundRecord
 from sentinel_market.protocol.rounds import ReplicaPlan, RoundPlan, number_step
 from sentinel_market.train.config.metrics import StepMetrics, average_metrics
 from sentinel_market.utils.text import short_address
@@ -36,13 +36,6 @@ class RecordedRound:
         """Return the cursors of the updates that the record pays to a replica."""
         paid = range(replica.cursor, self.record.cursors[replica.replica])
         return paid if len(self.plan.cursors) == 1 else paid[:1]  # In a swarm, one update has all steps of the round.
-
-    def steps(self) -> set[StepId]:
-        """Return the steps that the record pays, of all replicas."""
-        steps: set[StepId] = set()
-        for replica in self.plan.replicas:
-            steps.update((replica.replica, cursor) for cursor in self.cursors(replica))
-        return steps
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,43 +61,23 @@ class UnauditedSteps:
         )
 
 
-@dataclass(frozen=True, kw_only=True)
-class OpenDraw:
-    """An audit that a swarm's verifier owes, and whose outcome it has not published.
-
-    Attributes:
-        record: The number of the record that pays the drawn update.
-        work: The entry of that update in the record.
-    """
-
-    verifier: str
-    record: int
-    work: Work
-
-
 def find_unaudited(
-    rounds: Sequence[RecordedRound],
-    audited: Collection[StepId],
-    failed: Mapping[LeaseId, str],
-    *,
-    passed: Collection[str],
+    rounds: Sequence[RecordedRound], audited: Collection[tuple[LeaseId, StepId]], failed: Mapping[LeaseId, str]
 ) -> list[UnauditedSteps]:
     """Return the unaudited steps of some workers, the earliest first.
 
     Args:
-        audited: The recorded steps that count as audited.
+        audited: The worker and the step of the updates that count as audited.
         failed: The account of each lease to look for.
-        passed: The digests of a swarm's updates that count as audited after their records.
     """
     steps: dict[LeaseId, list[StepId]] = defaultdict(list)
     last_clean_record: dict[LeaseId, int] = {}
     for round_ in rounds:
-        cleared = {work.worker for work in round_.record.work if work.newest_update in passed}
         for replica in round_.plan.replicas:
             paid = [(replica.replica, cursor) for cursor in round_.cursors(replica)]
-            unaudited = [step for step in paid if step not in audited]
             for worker in replica.members:
-                if unaudited and worker in failed and worker not in cleared:
+                unaudited = [step for step in paid if (worker, step) not in audited]
+                if unaudited and worker in failed:
                     steps[worker] += unaudited
                     last_clean_record.setdefault(worker, round_.number - 1)
     return [

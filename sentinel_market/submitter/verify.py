@@ -1,7 +1,7 @@
 """Verifies that a result directory holds the output of its job. This is `sentinel model verify`.
 
-The trainer compares the files and the weights with `run.json`. This module compares `run.json` with the receipt, and
-the receipt with the chain. Only the last comparison shows that the folder is not forged as a whole.
+The trainer compares the files and the weights with `run.json`. This module compares `run.json` with the receipt, checks
+the proofs, and compares the receipt with the chain. Only the last comparison exposes a wholly forged folder.
 """
 
 from __future__ import annotations
@@ -19,6 +19,8 @@ from sentinel_market.utils.errors import (
     ChainUnavailableError,
     MalformedError,
 )
+from sentinel_market.verification.ledger import is_convicted
+from sentinel_market.verification.proofs import open_proof
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,12 +54,13 @@ def verify_result(folder: Path, chain: ChainClient | None) -> ResultCheck:
                 "NOT CHECKED: how they were trained, because a local run has no verifier and no chain.",
             )
         )
-    problems = differences_from_receipt(folder, run, receipt)
+    problems = differences_from_receipt(folder, run, receipt) or differences_from_proofs(receipt)
     if problems:
         return ResultCheck(problems=tuple(problems))
     sentences = [
         f"{matches} Nobody signs the tokenizer, the losses or the README.",
         f"The weights are those of record {len(receipt.records)} of job {receipt.job_number}, after {run.steps} steps.",
+        *(tally.describe() for tally in receipt.audits if not tally.overdue),  # The others get a warning.
     ]
     unchecked_reason = "no network can be reached"
     try:
@@ -99,6 +102,25 @@ def differences_from_receipt(folder: Path, run: RunRecord, receipt: Receipt) -> 
     return differences
 
 
+def differences_from_proofs(receipt: Receipt) -> list[str]:
+    """Return a sentence if a proof is invalid, or the receipt states other audits than it proves. It needs no chain."""
+    if len(receipt.block_hashes) != len(receipt.records):
+        return [f"{RECEIPT_FILE} needs one block hash for each record"]
+    ledger = receipt.make_ledger()
+    keys = {signer.worker: signer.key for signer in receipt.signers}
+    for number, proof in enumerate(receipt.proofs, start=1):
+        try:
+            update = open_proof(proof)
+        except MalformedError as error:
+            return [f"proof {number} in {RECEIPT_FILE} is invalid: {error}"]
+        if update.signer != keys.get(update.message.worker) or not ledger.is_paid(update):
+            return [f"proof {number} in {RECEIPT_FILE} is not about a paid update"]
+        ledger.add_proof(proof, update)
+    if tuple(ledger.tally(receipt.convicted, due_records=receipt.due_records)) != receipt.audits:
+        return [f"{RECEIPT_FILE} states other audits than its proofs show"]
+    return []
+
+
 def differences_from_chain(receipt: Receipt, chain: ChainClient) -> list[str]:
     """Return one sentence for each difference between a receipt and the chain. A forger can invent a whole receipt.
 
@@ -112,12 +134,15 @@ def differences_from_chain(receipt: Receipt, chain: ChainClient) -> list[str]:
     differences = []
     if job.terms.job_file != receipt.spec.digest():
         differences.append("the job on the chain has other settings")
-    if job.terms.verifiers != receipt.verifiers:
+    if job.terms.verifiers != receipt.verifiers or job.terms.threshold != receipt.threshold:
         differences.append("the job on the chain has other verifiers")
-    if tuple(chain.market.list_records(job)[: len(receipt.records)]) != receipt.records:
+    on_chain = list(chain.market.iter_record_blocks(job))[::-1]
+    if on_chain[: len(receipt.records)] != list(zip(receipt.records, receipt.block_hashes, strict=True)):
         return [*differences, "the job on the chain has other records"]
-    leases = (chain.market.get_lease(job.id, worker) for worker in paid_steps(receipt.records))
+    leases = [chain.market.get_lease(job.id, worker) for worker in paid_steps(receipt.records)]
     signers = [(lease.id, lease.worker, lease.key) for lease in leases]
     if signers != [(signer.worker, signer.account, signer.key) for signer in receipt.signers]:
         differences.append("the job on the chain has other workers")
+    if any(lease.id in receipt.convicted and not is_convicted(lease, receipt.threshold) for lease in leases):
+        differences.append("the job on the chain has other convicted workers")
     return differences

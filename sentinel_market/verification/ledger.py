@@ -33,8 +33,11 @@ _Outcome = Literal["proven", "exempt", "refused"]
 
 
 def count_owed_audits(spec: JobSpec, steps: int) -> int:
-    """Return the audits that a verifier owes for a single replica's worker to which a record pays these steps."""
-    if spec.audits_every_step:
+    """Return the audits that a verifier owes for a worker whose record pays this many steps with an audit key.
+
+    That is the share of `rounds.audit_rate`, rounded down, and at least one. So a swarm's drawn update needs one audit.
+    """
+    if spec.audits_every_step or steps == 0:
         return steps
     drawn = steps * spec.verification.num_audits // spec.training.steps
     return max(1, min(drawn, int(steps * spec.rules.max_audit_rate)))
@@ -162,7 +165,7 @@ class AuditLedger:
             worker, _ = series
             if is_refused and worker in convicted:
                 continue
-            owed = min(count_owed_audits(self._spec, len(paid)), len(paid) - exempt)
+            owed = count_owed_audits(self._spec, len(paid) - exempt)
             duties.append(
                 Duty(verifier=verifier, record=record, owed=owed, proven=min(proven, owed), unconfirmed=int(is_refused))
             )

@@ -77,8 +77,7 @@ def test_the_draws_are_finished_and_the_warning_leads_to_a_clean_model(network: 
 
         def is_settled() -> bool:
             history = client.history(number)
-            draws = history.list_open_draws(len(history.records))
-            is_owed = any(draw.verifier == killed and draw.work.newest_update in owed for draw in draws)
+            is_owed = owed - {update.digest for proof, update in history.proofs if proof.verifier == killed}
             return history.job.has_ended and not is_owed and any(lease.slashed for lease in history.leases.values())
 
         wait_until(network, is_settled)

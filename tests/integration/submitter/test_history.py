@@ -11,20 +11,21 @@ import pytest
 from lab.demo.report import write_report
 from sentinel_market.network.chain.submitter import close_and_refund
 from sentinel_market.protocol.causes import Cause, Trigger
-from sentinel_market.protocol.market import GAP, RoundRecord
+from sentinel_market.protocol.market import GAP, RoundRecord, Work
 from sentinel_market.protocol.messages import (
-    AuditMessage,
     ClaimDigests,
     FindingMessage,
     HeldOutLossMessage,
     Message,
     Reason,
+    Signed,
     UpdateMessage,
     VoteMessage,
     sign_message,
     to_micronats,
 )
 from sentinel_market.protocol.rounds import plan_round
+from sentinel_market.protocol.signing import derive_key
 from sentinel_market.protocol.status import Status
 from sentinel_market.submitter import Client
 from sentinel_market.submitter.history import JobHistory
@@ -32,7 +33,6 @@ from sentinel_market.submitter.incidents import describe_incidents
 from sentinel_market.submitter.progress import JobProgress, TimeLeftReader
 from sentinel_market.submitter.pull import pull_result
 from sentinel_market.submitter.receipt import read_receipt
-from sentinel_market.submitter.records import OpenDraw
 from sentinel_market.submitter.verify import verify_result
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.config.spec import ModelSection
@@ -43,7 +43,8 @@ from sentinel_market.train.output.store import RunStore
 from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError
 from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.text import short_address
-from tests.support.jobs_on_chain import accept_job, close_round, make_record
+from sentinel_market.verification.proofs import make_proof
+from tests.support.jobs_on_chain import accept_job, close_round
 from tests.support.localnet import Party
 from tests.support.market import Market, make_spec
 from tests.support.models import chats
@@ -52,6 +53,7 @@ from tests.unit.train.output.test_folder import forge_record
 pytestmark = pytest.mark.chain
 
 CLAIM = ClaimDigests(**dict.fromkeys(ClaimDigests.__annotations__, "00" * 32))
+AUDIT_KEY = derive_key(b"secret", "test")
 
 
 class ScriptedJob:
@@ -84,7 +86,7 @@ class ScriptedJob:
         with self.market.connect(party) as client:
             client.post_message(self.job_id, sign_message(party.key, message).envelope)
 
-    def update(self, cursor: int, loss: int, *, signer: Party | None = None, run: str = "") -> None:
+    def update(self, cursor: int, loss: int, *, signer: Party | None = None, run: str = "") -> Signed[UpdateMessage]:
         with self.market.connect(self.worker) as client:
             blob = client.put_blob(self.job_id, b"update")
         message = UpdateMessage(
@@ -96,10 +98,16 @@ class ScriptedJob:
             previous=self.job_id,
             claim=CLAIM,
             blob=blob,
+            audit_key=AUDIT_KEY.address,
             loss=to_micronats(loss),
             compute_ms=1,
         )
         self.publish(signer or self.worker, message)
+        return sign_message((signer or self.worker).key, message)
+
+    def prove(self, party: Party, *cursors: int) -> None:
+        for cursor in cursors:
+            self.publish(party, make_proof(party.account, self.update(cursor, 5), AUDIT_KEY))
 
     def held_out(self, party: Party, record: int, steps: int, loss: int) -> None:
         checkpoint = self.checkpoints[record - 2]
@@ -111,14 +119,12 @@ class ScriptedJob:
         for party in self.verifiers[:2]:
             self.held_out(party, record, steps, loss)
 
-    def vote(
-        self, party: Party, record: RoundRecord, *, audited: tuple[int, ...] = (), reason: Reason | None = None
-    ) -> None:
+    def vote(self, party: Party, record: RoundRecord, *, reason: Reason | None = None) -> None:
         message = VoteMessage(
             job=self.job_id,
             record=record,
             signature=party.key.sign(bytes.fromhex(self.market.chain.domain.record_digest(record))).hex(),
-            audited=tuple((0, cursor) for cursor in audited),
+            audited=(),
             drops=(reason,) if reason and record.dropped else (),
             failure=None if record.dropped else reason,
         )
@@ -175,26 +181,21 @@ def test_a_verifier_that_names_the_hot_key_of_another_does_not_take_its_votes(sc
     record = script.record(2)
     for party in others:
         party.cold_chain.vault.set_hot_key(honest.key.address, 0)
-    script.vote(honest, record, audited=(0,))
+    script.vote(honest, record)
     script.history.refresh()
     assert honest.account in [vote.verifier for vote in script.history.votes]
 
 
-def test_audits_count_only_in_votes_for_the_record_on_the_chain(script: ScriptedJob, tmp_path: Path) -> None:
+def test_a_cheats_drop_and_its_steps_without_proofs_are_described(script: ScriptedJob, tmp_path: Path) -> None:
     history, (first, second, third) = script.history, script.verifiers
     for cursor in range(4):
         script.update(cursor, 5)
-    rival = make_record(script.market.job(script.job_id), script.lease, 1, checkpoint=script.checkpoints[0])
-    for party in (first, second):
-        script.vote(party, rival, audited=(0, 1, 2, 3))
+    script.prove(first, 0, 3)
     history.refresh()
-    record = script.record(2)
-    for party in (first, third):
-        script.vote(party, record, audited=(0, 2))
-    script.vote(second, replace(rival, parent=script.market.job(script.job_id).newest_record), audited=(2, 3))
-    record = script.record(1)
-    for party in (second, third):
-        script.vote(party, record, audited=(2,))
+    script.record(2)
+    script.record(1)
+    script.prove(second, 2, 3)
+    script.prove(third, 0, 2)
     script.accuse(first, "<script>")
     script.vote(
         first,
@@ -221,9 +222,9 @@ def test_audits_count_only_in_votes_for_the_record_on_the_chain(script: Scripted
 
 def test_one_verifier_cannot_hide_the_unaudited_steps_of_a_cheat(script: ScriptedJob) -> None:
     honest, liar, _ = script.verifiers
-    record = script.record(3)
-    script.vote(honest, record, audited=(0,))
-    script.vote(liar, record, audited=(0, 1, 2))
+    script.record(3)
+    script.prove(honest, 0)
+    script.prove(liar, 0, 1, 2)
     script.accuse(honest, "it is false")
     script.history.refresh()
 
@@ -288,6 +289,8 @@ def test_an_unfit_record_is_named_and_the_job_can_be_closed(script: ScriptedJob)
 
 
 def test_a_job_that_fails_at_its_verifiers_has_not_diverged(script: ScriptedJob) -> None:
+    for party in script.verifiers:
+        script.prove(party, 0)
     script.vote(
         script.verifiers[0], script.record(1, last=True), reason=Reason.from_error("its process keeps crashing")
     )
@@ -364,22 +367,91 @@ def test_a_swarms_result_names_each_draw_until_its_own_verifier_has_settled_it(
 ) -> None:
     script = ScriptedJob(market, base, replicas=2, local_steps=2, num_audits=3)  # Each update is drawn.
     history, (first, second, third) = script.history, script.verifiers
-    [work] = script.record(2).work
-    passed = AuditMessage(job=script.job_id, update=work.newest_update)
-    script.publish(first, passed)
-    script.publish(second, AuditMessage(job=script.job_id, update="ab" * 32))
+    update = script.update(0, 5)
+    script.record(2, work=(Work(slot=0, lease=1, steps=2, newest_update=update.digest),))
+    script.prove(first, 0)
     script.accuse(third, "it is false")
+    script.publish(third, make_proof(third.account, update, None))
     history.refresh()
 
     result = pull_result(history, tmp_path / "result", source=RunSources(model=base.name))
 
-    assert read_receipt(tmp_path / "result").open_draws == (OpenDraw(verifier=second.account, record=3, work=work),)
+    assert [tally.pending for tally in read_receipt(tmp_path / "result").audits] == [0, 1, 1]
     assert "confirmed its recorded update 1." in result.warnings[0]
-    assert "still owed 1 audit, from record 3 on" in result.warnings[1]
-    assert history.list_open_draws(2) == []
+    assert "still had time for 2 audits" in result.warnings[1]
+    assert verify_result(tmp_path / "result", market.chain).confirmed_by_chain
 
-    script.publish(second, passed)
+    script.prove(second, 0)
+    script.record(2, work=(), dropped=(script.lease,), faulty=(script.lease,))
     history.refresh()
 
-    assert history.list_open_draws(3) == []
+    assert [tally.pending for tally in history.audits] == [0, 0, 0]
     assert history.unaudited == []
+
+
+def test_a_verifier_without_valid_proofs_is_named_in_a_warning(
+    script: ScriptedJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    history, (first, second, lazy) = script.history, script.verifiers
+    script.prove(first, 0)
+    script.prove(second, 1)
+    update = script.update(0, 5)
+    forgeries = [
+        make_proof(first.account, update, AUDIT_KEY).model_copy(update={"verifier": lazy.account}),
+        make_proof(lazy.account, update, lazy.key),
+        make_proof(lazy.account, sign_message(lazy.key, update.message), AUDIT_KEY),
+        make_proof(lazy.account, script.update(0, 5, run="ee" * 32), AUDIT_KEY),
+        make_proof(script.worker.account, update, AUDIT_KEY),
+    ]
+    page = script.market.client.read_feed(script.job_id)
+    smuggled = [sign_message(lazy.key, proof) for proof in forgeries]
+    # The first page is read just before the proofs and the last record arrive.
+    pages = [replace(page, messages=[]), replace(page, messages=smuggled + page.messages)]
+    monkeypatch.setattr(history.coordinator, "read_feed", lambda *_, **__: pages.pop(0))
+    script.record(2, last=True)
+
+    history.refresh()
+
+    [warning] = describe_incidents(history)
+    assert f"Verifier {short_address(lazy.account)} has not proven audits" in warning
+    assert len(history.proofs) == 2
+
+
+def test_a_receipt_fails_after_any_change_of_its_proofs(
+    script: ScriptedJob, base: ModelSection, tmp_path: Path
+) -> None:
+    folder, (first, second, lazy) = tmp_path / "result", script.verifiers
+    script.prove(first, 0, 2)
+    script.prove(second, 1)
+    script.record(2)
+    script.record(1, last=True)
+    script.history.refresh()
+    pull_result(script.history, folder, source=RunSources(model=base.name), record=3)
+
+    text = " ".join(verify_result(folder, None).sentences)
+    assert text.count("has proven 1 of 1 owed audit.") == 2
+    assert f"{short_address(lazy.account)} has proven 0 of 1 owed audit, with 1 overdue. So false steps" in text
+
+    receipt = read_receipt(folder)
+    kept, proof = receipt.proofs
+
+    def forge(chain: Any = None, **changes: Any) -> str:
+        receipt.model_copy(update=changes).write(folder)
+        forge_record(folder)
+        return " ".join(verify_result(folder, chain).problems)
+
+    self_signed = sign_message(second.key, script.update(1, 5).message)
+    for changed, problem in (
+        (proof.model_copy(update={"verifier": lazy.account}), "proof 2 in receipt.json is invalid"),
+        (proof.model_copy(update={"update": kept.update}), "is invalid"),
+        (proof.model_copy(update={"signature": kept.signature}), "is invalid"),
+        (proof.model_copy(update={"signature": None}), "states other audits"),
+        (kept, "states other audits"),
+        (make_proof(second.account, script.update(2, 5), AUDIT_KEY), "not about a paid update"),
+        (make_proof(second.account, self_signed, AUDIT_KEY), "not about a paid update"),
+    ):
+        assert problem in forge(proofs=(kept, changed))
+    assert "one block hash for each record" in forge(block_hashes=())
+    assert "other records" in forge(script.market.chain, block_hashes=receipt.block_hashes[::-1])
+    assert "other verifiers" in forge(script.market.chain, threshold=1)
+    assert "other convicted workers" in forge(script.market.chain, convicted=(script.lease,))

@@ -104,11 +104,11 @@ def test_a_job_is_pulled_verified_and_continued(market: Market, base: ModelSecti
 
     # A forger can make a receipt that agrees with itself, but not one that agrees with the chain.
     other_rate = replace(spec, training=replace(spec.training, learning_rate=0.002))
-    other_key = (replace(receipt.signers[0], key=verifier.party.account),)
+    other_account = (replace(receipt.signers[0], account=verifier.party.account),)
     other_record = (*receipt.records[:-1], replace(receipt.records[-1], last=False))
     for forged, word in (
         ({"spec": other_rate}, "settings"),
-        ({"signers": other_key}, "workers"),
+        ({"signers": other_account}, "workers"),
         ({"records": other_record}, "records"),
     ):
         forged_receipt = receipt.model_copy(update=forged)
@@ -177,7 +177,7 @@ def test_the_unaudited_steps_of_a_refuted_worker_are_named(market: Market, base:
         assert words in notes
 
     source = RunSources(model=base.name)
-    assert pull_result(history, tmp_path / "last", source=source).warnings == (unaudited.describe(1, history.spec),)
+    assert pull_result(history, tmp_path / "last", source=source).warnings[0] == unaudited.describe(1, history.spec)
     assert "**Warning.** " + unaudited.describe(1, history.spec) in (tmp_path / "last" / "README.md").read_text()
     assert unaudited.describe(1, history.spec) in verify_result(tmp_path / "last", market.chain).sentences
     pull_result(history, tmp_path / "clean", source=source, record=unaudited.record)
