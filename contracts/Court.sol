@@ -18,7 +18,7 @@ contract Court is EIP712 {
         LeaseId accused;
         address key; // The key of the lease. After a reorganization, the report must not fit another worker.
         address reporter;
-        bytes32 violation; // The digest of the false update or activation.
+        bytes32 violation; // The address of a key that follows from the false step's true result.
         bytes32 evidence; // The digest of the evidence.
     }
 

@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Final
 
 from sentinel_market.network.retry import WarningLog
@@ -45,7 +46,7 @@ from sentinel_market.utils.errors import (
 )
 from sentinel_market.utils.files import disk_errors
 from sentinel_market.utils.text import escape_controls
-from sentinel_market.verification.cases import Case, collect_cases
+from sentinel_market.verification.cases import Case, collect_cases, prove_replay
 from sentinel_market.verification.judge import Ruling
 from verifier import votes
 
@@ -75,9 +76,9 @@ def count_turns(
     Args:
         with_class: The verifiers that list the job's compute class. They come first.
     """
-    num_upheld = sum(ruling.outcome == "upheld" for ruling in case.rulings)
+    num_upheld = len(case.countersignatures)
     num_needed = countersignatures - num_upheld
-    judges = set(admitted) - {case.report.reporter, *(ruling.verifier for ruling in case.rulings)}
+    judges = set(admitted) - {case.report.reporter, *case.blind_judges, *(ruling.verifier for ruling in case.rulings)}
     is_decided = num_needed <= 0 or len(case.rulings) - num_upheld >= _MAX_DISSENTS
     if is_decided or account not in judges:
         return None
@@ -335,7 +336,7 @@ class Judge:
             case=case.id,
             verifier=participant.account,
             outcome=ruling.outcome,
-            result=ruling.result,
+            proof=None if ruling.replay_key is None else prove_replay(ruling.replay_key, case.id, participant.account),
             reason=to_printable(ruling.reason),
             signature=participant.key.sign(bytes.fromhex(case.id)).hex() if ruling.outcome == "upheld" else None,
         )
@@ -343,18 +344,17 @@ class Judge:
         log.info("Case %s is %s: %s.", case.id[:8], ruling.outcome, message.reason)
 
     def _send_slash(self, case: Case, progress: _Progress) -> None:
-        """Send a slash that has enough signatures, in this signer's turn."""
+        """Send a slash that has enough proven countersignatures, in this signer's turn."""
         participant, needed = self._participant, self._deployment.countersignatures
-        upheld = [ruling for ruling in case.rulings if ruling.outcome == "upheld"][:needed]
-        signers = [*(ruling.verifier for ruling in upheld), case.report.reporter]
-        if len(upheld) < needed or participant.account not in signers or case.signature is None:
+        countersignatures = dict(islice(case.countersignatures.items(), needed))
+        signers = [*countersignatures, case.report.reporter]
+        if len(countersignatures) < needed or participant.account not in signers or case.signature is None:
             return
         delay = votes.SEND_DELAY_SECONDS + participant.idle_seconds
         if progress.send_at is None:
             progress.send_at = self._clock.now() + signers.index(participant.account) * delay
         if self._clock.now() >= progress.send_at:
             progress.send_at = self._clock.now() + len(signers) * delay
-            countersignatures = {ruling.verifier: bytes.fromhex(ruling.signature or "") for ruling in upheld}
             try:
                 participant.chain.court.slash(case.report, bytes.fromhex(case.signature), countersignatures)
                 log.info("Case %s: slashed the worker in %s.", case.id[:8], case.report.accused)

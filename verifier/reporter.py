@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 
 from sentinel_market.node.session import JobSession
-from sentinel_market.protocol.market import Lease, LeaseId, Report
+from sentinel_market.protocol.market import Lease, LeaseId, Report, pad_address
 from sentinel_market.protocol.messages import (
     EvidenceIndex,
     FindingMessage,
@@ -21,6 +21,7 @@ from sentinel_market.protocol.messages import (
 from sentinel_market.protocol.rounds import ReplicaPlan, number_step
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.text import short_address
+from sentinel_market.verification.cases import derive_replay_key
 from verifier.checker import FailedAudit, StageFault
 from verifier.qualifying import QualifyingSteps, pack_step
 
@@ -95,16 +96,17 @@ class Reporter:
         )
         session.publish(finding, label=FINDINGS_LABEL, blobs=finding_blobs)
         if evidence is not None and fault.audit is not None:
-            self._report(lease, violation=fault.audit.claim.signed.digest, blobs=blobs)
+            self._report(lease, fault.audit, blobs)
 
-    def _report(self, lease: Lease, *, violation: str, blobs: list[bytes]) -> None:
+    def _report(self, lease: Lease, audit: FailedAudit, blobs: list[bytes]) -> None:
+        assert audit.result is not None
         session, participant = self._session, self._session.participant
         report = Report(
             job=session.job_id,
             accused=lease.id,
             key=lease.key,
             reporter=participant.account,
-            violation=violation,
+            violation=pad_address(derive_replay_key(audit.result).address),
             evidence=digest_blob(blobs[-1]),
         )
         case_id = participant.chain.domain.report_digest(report)
@@ -130,5 +132,5 @@ class Reporter:
             return []
         qualifying_step, qualifying_tensors = qualifying
         false_step, false_tensors = pack_step(audit.claim)
-        index = EvidenceIndex(qualifying_step=qualifying_step, false_step=false_step, result=audit.result)
+        index = EvidenceIndex(qualifying_step=qualifying_step, false_step=false_step)
         return [qualifying_tensors, false_tensors, index.to_bytes()]

@@ -80,9 +80,8 @@ def replay(context: CommandContext, folder: Path, device: str) -> int:
     except (ConfigError, ProcessFailedError) as error:
         raise ConfigError(f"the evidence cannot be judged here: {error}") from None
     text = f"The report against {entry.report.accused} is {ruling.outcome}: {ruling.reason}."
-    if ruling.result is not None:
-        text += f" The replay has the digest {ruling.result[:16]}."
-    context.print_result({"case": entry.case, "key": entry.report.key, **vars(ruling)}, format_paragraph(text))
+    result = {"case": entry.case, "key": entry.report.key, "outcome": ruling.outcome, "reason": ruling.reason}
+    context.print_result(result, format_paragraph(text))
     return 0 if ruling.outcome == "upheld" else _UNPROVEN_EXIT_CODE
 
 
@@ -107,20 +106,28 @@ def read_cases(chain: ChainClient, coordinator: CoordinatorClient, job: Job) -> 
 
 def print_cases(context: CommandContext, cases: Sequence[tuple[Job, Case]], *, when_empty: str) -> None:
     """Print each case with its report, its rulings and its slash."""
-    from sentinel_market.verification.events import describe_case
+    from sentinel_market.verification.events import describe_case, describe_event
 
     paragraphs = []
     for job, entry in cases:
         heading = f"Case {entry.id} in job {job.number}, {entry.report.accused}: {entry.outcome}"
         sentences = describe_case(entry, f"key {entry.report.key}")
+        # The page and a running submitter may lack a ruling, so only this reader of the whole feed says that.
+        sentences += [describe_event("unproven", account) for account in entry.unproven_signers]
         paragraphs.append("\n  ".join([heading, *map(escape_controls, sentences)]))
     context.print_result([_case_to_json(job, entry) for job, entry in cases], "\n\n".join(paragraphs) or when_empty)
 
 
 def _case_to_json(job: Job, entry: Case) -> dict[str, Any]:
     """Return a case for `--json`."""
-    rulings = [ruling.model_dump(include={"verifier", "outcome", "reason", "result"}) for ruling in entry.rulings]
-    return {**vars(entry), "job": job.number, "outcome": entry.outcome, "rulings": rulings}
+    rulings = [ruling.model_dump(include={"verifier", "outcome", "reason", "proof"}) for ruling in entry.rulings]
+    return {
+        **vars(entry),
+        "job": job.number,
+        "outcome": entry.outcome,
+        "rulings": rulings,
+        "unproven_signers": entry.unproven_signers,
+    }
 
 
 def _find_case(context: CommandContext, coordinator: CoordinatorClient, number: int, text: str) -> Case:

@@ -49,10 +49,12 @@ for _command in (verifiers, *OWNER_COMMANDS):
     "--verifier",
     multiple=True,
     metavar="NAME|ADDRESS",
-    help="Admit this verifier instead of running two of your own; repeatable.",
+    help="Admit this verifier instead of running your own; repeatable.",
 )
 @click.option(
-    "--countersignatures", type=click.IntRange(1, 255), help="Number of other verifiers that must confirm a report. [1]"
+    "--countersignatures",
+    type=click.IntRange(1, 255),
+    help="Number of other verifiers that must confirm a report. [1; real: 2]",
 )
 @click.option(
     "--contact-seconds", type=click.IntRange(1, 3600), help="Drop workers that are unreachable for this long. [60]"
@@ -112,7 +114,8 @@ for _command in (verifiers, *OWNER_COMMANDS):
 def up(context: CommandContext, *, share: str | None, detach: bool, service: bool, **options: Any) -> None:
     """Start a network, and run until Ctrl-C.
 
-    It has a chain, a coordinator and two admitted verifiers. Without --share, only this machine can reach it.
+    It has a chain, a coordinator and two admitted verifiers, or four with a real token.
+    Without --share, only this machine can reach it.
     The same command brings it back later with its stakes, jobs and options.
     A change of the prices or of --contact-seconds gives it a new join line.
     The defaults marked "real" hold with --token ADDRESS.

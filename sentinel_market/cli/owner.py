@@ -28,7 +28,8 @@ if TYPE_CHECKING:  # These are slow to import.
 def admit(context: CommandContext, verifier: str) -> None:
     """Admit a verifier, as the network's owner.
 
-    Admit only verifiers that you trust: one can approve a poisoned model, and two can slash an honest worker.
+    Admit only verifiers that you trust: one can approve a poisoned model, and a reporter with its countersigners
+    can slash an honest worker.
     """
     account = _resolve_holder(context, verifier)
     _send(context, context.reader.registry.owner(), lambda registry: registry.admit(account))
@@ -42,6 +43,7 @@ def remove(context: CommandContext, verifier: str, yes: bool) -> None:
     """Permanently remove a verifier, as the network's owner.
 
     Its signatures become invalid immediately. Jobs left with too few verifiers end, and their budgets can be refunded.
+    Admit another first if a slash needs it: `sentinel network status` shows how many verifiers that takes.
     """
     account = context.resolve_account(verifier)
     question = f"Remove {account} for good, and end the jobs that need it?"
@@ -76,7 +78,7 @@ def accept_ownership(context: CommandContext) -> None:
 @command("reports", example="sentinel network reports\nsentinel network reports --json")
 @click.option("--key", metavar="NAME", help="Authenticate as this admitted verifier instead of the owner.")
 def reports(context: CommandContext, key: str | None) -> None:
-    """List the reports that did not lead to a slash, with the other verifiers' rulings.
+    """List the reports that did not lead to a slash, or that a verifier has signed without proving its replay.
 
     A refused report means that its reporter or its judge is faulty or dishonest. Replay the evidence with `sentinel
     case`, and remove the verifier that is wrong with `sentinel network remove`. A multisig owner can authenticate with
@@ -97,8 +99,8 @@ def reports(context: CommandContext, key: str | None) -> None:
     signing_key = home.keystore.open_cold(identity.name, home.get_password(identity.name))
     with connect_coordinator(chain, signing_key, account=account) as coordinator:
         jobs = sorted(map(chain.market.get_job, coordinator.get_reported_jobs()), key=lambda job: job.number)
-        cases = [(job, case) for job in jobs for case in read_cases(chain, coordinator, job) if case.slash is None]
-    print_cases(context, cases, when_empty="No report is open, undecided or refused.")
+        cases = [(job, case) for job in jobs for case in read_cases(chain, coordinator, job) if case.needs_review]
+    print_cases(context, cases, when_empty="No report is open, undecided, refused or signed blind.")
 
 
 COMMANDS = (admit, remove, reports, transfer_ownership, accept_ownership)

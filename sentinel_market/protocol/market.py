@@ -290,6 +290,11 @@ class Job:
         return newest is not None and 1 <= lease.lease <= newest.id.lease
 
 
+def pad_address(address: str) -> str:
+    """Return an address as the 64 hex digits of a `bytes32`, with leading zeros."""
+    return address.removeprefix("0x").lower().zfill(64)
+
+
 @with_config(STRICT)
 @dataclass(frozen=True, kw_only=True)
 class Report:
@@ -298,8 +303,8 @@ class Report:
     Attributes:
         key: The key of the accused lease. It ties the report to one worker if the chain is reorganized.
         reporter: The account of one of the job's verifiers.
-        violation: The digest of the worker's false message.
-        evidence: The digest of the `messages.EvidenceIndex`, which names the tensors and the step's true digest.
+        violation: The address of the step's replay key (see `verification.cases`), from `pad_address`.
+        evidence: The digest of the `messages.EvidenceIndex`, which has the worker's messages and names their tensors.
     """
 
     job: Digest
@@ -325,7 +330,7 @@ class Slash:
     Attributes:
         case: The digest of the report.
         worker: The account that was slashed and banned.
-        countersigners: The other verifiers that have replayed the step.
+        countersigners: The other verifiers that have signed the report.
         amount: The stake that was taken.
     """
 

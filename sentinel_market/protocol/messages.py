@@ -413,6 +413,13 @@ class ReportMessage(_JobMessage):
         return (self.report.evidence,)
 
 
+class ReplayProof(JsonModel):
+    """The address of a judge's replay key, and that key's signature. See `verification.cases.prove_replay`."""
+
+    address: Address
+    signature: Signature
+
+
 class RulingMessage(_JobMessage):
     """Another admitted verifier has judged a report.
 
@@ -421,7 +428,7 @@ class RulingMessage(_JobMessage):
         verifier: The account of the judge.
         outcome: A report is `refused` if its evidence is malformed or the worker's step is true, and `undecided` if
             the machines disagree in a way that proves nothing.
-        result: The digest of the step's true outputs in the judge's replay, or None if there was no replay.
+        proof: The proof of the judge's replay, or None if there was no finite replay.
         signature: The countersignature of `case`, if the report is upheld.
     """
 
@@ -429,7 +436,7 @@ class RulingMessage(_JobMessage):
     case: Digest
     verifier: Address
     outcome: Literal["upheld", "refused", "undecided"]
-    result: Digest | None = None
+    proof: ReplayProof | None = None
     reason: PrintableText
     signature: Signature | None = None
 
@@ -540,17 +547,13 @@ def _message_digest(text: str) -> bytes:
 class EvidenceIndex(JsonModel):
     """The index of the evidence against a worker. A report to the court names it by its digest.
 
-    So whoever countersigns the report also signs `result`.
-
     Attributes:
         qualifying_step: An earlier step of the same lease, which shows that its machine reproduces the class.
         false_step: The step that is reported.
-        result: The digest of that step's true outputs, as the reporter has replayed them.
     """
 
     qualifying_step: StepEvidence
     false_step: StepEvidence
-    result: Digest
 
 
 MAX_INDEX_BYTES: Final = 32 * 1024

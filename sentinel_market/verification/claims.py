@@ -67,8 +67,20 @@ def _update_tensors(update: Update) -> dict[str, dict[str, Tensor]]:
 
 
 def digest_update(update: Update) -> str:
-    """Return one digest of all outputs of a step, as 64 hex digits."""
-    return blake3.blake3("".join(map(digest_tensors, _update_tensors(update).values())).encode()).hexdigest()
+    """Return one digest of all outputs of a step, as 64 hex digits. It is the secret of the step's replay key.
+
+    A worker that repeats a reported step publishes the true `ClaimDigests`, so this must not follow from them. It
+    hashes the tensors themselves, and under other names, because an activation can be a claim's only output.
+    """
+    return digest_tensors(merge_groups(_update_tensors(update)))
+
+
+def merge_groups(groups: dict[str, dict[str, Tensor]]) -> dict[str, Tensor]:
+    """Return the tensors of all groups, named like `sent.activation.0`."""
+    tensors: dict[str, Tensor] = {}
+    for group, members in groups.items():
+        tensors |= with_prefix(group, members)
+    return tensors
 
 
 def digest_weights(weights: Tensor) -> str:

@@ -39,6 +39,8 @@ _SENTENCES: Final[dict[str, str]] = {
     "upheld": "Verifier {account} replayed the step, and countersigned",
     "refused": "Verifier {account} refused the report",
     "undecided": "Verifier {account} could not decide",
+    "blind": "Verifier {account} signed blind: its ruling does not prove that it replayed the step",
+    "unproven": "The slash has the signature of verifier {account}, but the coordinator holds no proof of its replay",
 }
 
 
@@ -46,7 +48,7 @@ def describe_event(kind: str, account: str | None, *, amount: int = 0, reason: s
     """Return the sentence for one event of a job.
 
     Args:
-        kind: The kind of a contract's event, a `Trigger`, "finding", "report", or the outcome of a ruling.
+        kind: The kind of a contract's event, a `Trigger`, the outcome of a ruling, or another key of `_SENTENCES`.
         account: The address of the party that the event is about.
         amount: The money that the event moves, in base units. For a drop, it is the burnt deposit.
         reason: A verifier's own words. They are untrusted, so the caller must escape the sentence.
@@ -72,6 +74,7 @@ def describe_case(case: Case, worker: str) -> list[str]:
     """Return a sentence for the report against this worker, for each ruling, and for the slash if there is one."""
     sentences = [describe_event("report", case.report.reporter, worker=worker)]
     sentences += [describe_event(ruling.outcome, ruling.verifier, reason=ruling.reason) for ruling in case.rulings]
+    sentences += [describe_event("blind", judge) for judge in case.blind_judges]
     if case.slash is not None:
         sentences.append(describe_event("slashed", case.slash.worker, amount=case.slash.amount))
     return sentences

@@ -16,7 +16,7 @@ from sentinel_market.train.engine.stage import Stage
 from sentinel_market.train.engine.step import Update
 from sentinel_market.train.engine.tensors import load_tensors, pop_prefixed, require_tensor, save_tensors
 from sentinel_market.utils.errors import MalformedError
-from sentinel_market.verification.claims import StepClaim, claim_tensors
+from sentinel_market.verification.claims import StepClaim, claim_tensors, merge_groups
 from sentinel_market.verification.evidence_folder import max_payload_bytes
 from sentinel_market.verification.rules import require_valid_claim
 
@@ -26,11 +26,7 @@ _TENSORS_PER_MICROBATCH = 6
 
 def encode_evidence(claim: StepClaim) -> bytes:
     """Return all tensors of a claim as a safetensors file."""
-    tensors = {}
-    for group, members in claim_tensors(claim).items():
-        for name, tensor in members.items():
-            tensors[f"{group}.{name}"] = tensor
-    return save_tensors(tensors)
+    return save_tensors(merge_groups(claim_tensors(claim)))
 
 
 def decode_evidence(data: bytes, model: Stage, config: TrainingConfig) -> StepClaim:

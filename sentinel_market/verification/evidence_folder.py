@@ -6,7 +6,7 @@ Anybody who has the base model and a machine of the job's compute class can judg
 |---|---|
 | case.json | the report |
 | job.json | the job file |
-| index.json | the worker's two signed messages, the digests of their tensors, and the reporter's result |
+| index.json | the worker's two signed messages, and the digests of their tensors |
 | qualifying-step.safetensors | the weights, inputs and outputs of a step that the worker has computed correctly |
 | false-step.safetensors | the same for the reported step |
 """

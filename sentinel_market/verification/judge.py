@@ -2,7 +2,7 @@
 
 `judge_evidence` checks the worker's signatures, and replays two of its steps in the job's compute class. It upholds the
 report only if three machines are consistent: the worker's earlier step equals the replay, its reported step does not,
-and the replay of that step has exactly the digest that the reporter computed.
+and the replay of that step yields the replay key whose address is in the report.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Literal
 
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.market import Report
+from sentinel_market.protocol.market import Report, pad_address
 from sentinel_market.protocol.messages import (
     MAX_INDEX_BYTES,
     ClaimDigests,
@@ -25,10 +25,12 @@ from sentinel_market.protocol.messages import (
     UpdateMessage,
     open_envelope,
 )
+from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.train.engine.stage import Stage
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.verification.audit import audit_claim
+from sentinel_market.verification.cases import derive_replay_key
 from sentinel_market.verification.claims import StepClaim
 from sentinel_market.verification.evidence import decode_evidence
 from sentinel_market.verification.evidence_folder import (
@@ -50,12 +52,12 @@ class Ruling:
 
     Attributes:
         outcome: See `RulingMessage`.
-        result: The digest of the reported step's outputs in this machine's replay, if there was one.
+        replay_key: The key from this machine's replay of the reported step, if there was a finite one.
     """
 
     outcome: Literal["upheld", "refused", "undecided"]
     reason: str
-    result: str | None = None
+    replay_key: SigningKey | None = None
 
 
 def judge_evidence(folder: Path, open_stage: Callable[[JobSpec, int], AbstractContextManager[Stage]]) -> Ruling:
@@ -89,13 +91,14 @@ def judge_evidence(folder: Path, open_stage: Callable[[JobSpec, int], AbstractCo
 
         config = training_config(spec)
         audit = audit_claim(model, reported, config)
+        replay_key = None if audit.result is None else derive_replay_key(audit.result)
         if audit.passed:
-            return Ruling("refused", "the reported step equals the replay", audit.result)
-        if audit.result != index.result:
-            return Ruling("undecided", "the replay equals neither the worker's step nor the reporter's", audit.result)
+            return Ruling("refused", "the reported step equals the replay", replay_key)
+        if replay_key is None or pad_address(replay_key.address) != report.violation:
+            return Ruling("undecided", "the replay equals neither the worker's step nor the reporter's", replay_key)
         if not audit_claim(model, qualifying, config).passed:
-            return Ruling("undecided", "the worker's qualifying step differs from the replay too", audit.result)
-        return Ruling("upheld", audit.reason, audit.result)
+            return Ruling("undecided", "the worker's qualifying step differs from the replay too", replay_key)
+        return Ruling("upheld", audit.reason, replay_key)
 
 
 def _open_messages(
@@ -108,8 +111,8 @@ def _open_messages(
     """
     earlier, later = open_envelope(index.qualifying_step.message), open_envelope(index.false_step.message)
     qualifying, reported = earlier.message, later.message
-    if not isinstance(reported, UpdateMessage | TensorMessage) or later.digest != report.violation:
-        raise MalformedError("the evidence is not about the message that the report names")
+    if not isinstance(reported, UpdateMessage | TensorMessage):
+        raise MalformedError("the reported step is neither an update nor a tensor")
     if not isinstance(qualifying, UpdateMessage | QualifyingStepMessage):
         raise MalformedError("the qualifying step is not an update")
     for signer, message in ((earlier.signer, qualifying), (later.signer, reported)):

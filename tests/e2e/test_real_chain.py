@@ -112,6 +112,8 @@ def test_a_stranger_gets_from_the_join_line_to_pay(
 
         assert chain.network.decimals == (18 if has_faucet else 6)
         assert chain.network.faucet == has_faucet
+        assert chain.deployment.countersignatures == (1 if has_faucet else 2)
+        assert len(chain.registry.list_verifiers()) == (2 if has_faucet else 4)
         account = worker.json("key", "list")[0]["account"]
         funds = chain.vault.get_account(account)
         gift = parse_amount("100", 18) if has_faucet else funds.stake

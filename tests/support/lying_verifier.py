@@ -25,6 +25,7 @@ from sentinel_market.protocol.messages import (
     VoteMessage,
 )
 from sentinel_market.protocol.status import Awaited, State, Status
+from sentinel_market.verification.cases import prove_replay
 from tests.support.in_memory import JOB
 from tests.support.scripted_job import ScriptedJob
 
@@ -167,6 +168,7 @@ class LyingVerifier:
             case=case,
             verifier=self._random.choice(self._job.parties).account,
             outcome=self._random.choice(["upheld", "refused", "undecided"]),
+            proof=prove_replay(self.party.key, case, self.party.account),
             reason="",
             signature=self._sign(case),
         )

@@ -15,7 +15,8 @@ import psutil
 
 from lab.harness.local_chain import LocalChain
 from lab.harness.ports import find_free_port
-from sentinel_market.network.hosting.bootstrap import OWN_VERIFIERS
+from sentinel_market.network.hosting.bootstrap import list_own_verifiers
+from sentinel_market.network.hosting.options import resolve_options
 from sentinel_market.network.manifest import Network, load_network
 from sentinel_market.utils.settings import environment_without_settings
 
@@ -105,7 +106,7 @@ def run_shared_network(folder: Path, *options: str, host: str = "127.0.0.1") -> 
 
 def assert_no_verifier_has_crashed(home: Path) -> None:
     """`sentinel network up` restarts a verifier that crashes, so only the logs show it."""
-    for name in OWN_VERIFIERS:
+    for name in list_own_verifiers(resolve_options({}, None)):
         log = (home / "logs" / f"{name}.log").read_text()
         assert log.count("Waiting for jobs that name") == 1, log
         assert "Traceback" not in log, log

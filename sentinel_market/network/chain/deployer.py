@@ -50,7 +50,7 @@ class DeploymentParameters:
     owner: str
     min_stake: int
     min_deposit: int
-    countersignatures: int = 1
+    countersignatures: int
     acceptance_period: int = ACCEPTANCE_SECONDS
     min_hold_period: int = MIN_HOLD_SECONDS
     grace_period: int

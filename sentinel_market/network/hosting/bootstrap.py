@@ -1,6 +1,6 @@
 """The operator's transactions: deploying the contracts, admitting the verifiers, and refilling gas.
 
-The *operator* runs `sentinel network up`, and with it two verifiers, unless the options name other accounts.
+The *operator* runs `sentinel network up`, and with it the first verifiers, unless the options name other accounts.
 `launch.py` calls this at every start.
 """
 
@@ -29,8 +29,6 @@ from sentinel_market.utils.files import write_atomically
 
 OPERATOR: Final = "operator"
 """The identity that deploys, is the first owner, funds its verifiers, and gets the coordinator's fees."""
-OWN_VERIFIERS: Final = ("verifier-1", "verifier-2")
-"""The identities of the operator's verifiers. It takes two to slash a worker."""
 
 _DEPLOYMENT_GAS: Final = 18_000_000
 _ACCOUNT_GAS: Final = 1_000_000
@@ -41,7 +39,9 @@ _HOT_KEY_GAS: Final = 20_000_000
 
 def list_own_verifiers(options: ShareOptions) -> tuple[str, ...]:
     """Return the identities of the verifiers that the operator runs. There are none if other accounts are named."""
-    return () if options.verifier else OWN_VERIFIERS
+    if options.verifier:
+        return ()
+    return tuple(f"verifier-{index + 1}" for index in range(options.min_verifiers))
 
 
 class Bootstrapper:

@@ -1,4 +1,4 @@
-"""Run the network of `sentinel network up`: a chain, a coordinator, and by default two verifiers of the operator.
+"""Run the network of `sentinel network up`: a chain, a coordinator, and by default the operator's own verifiers.
 
 The chain is either given with `--rpc`, or is a local Anvil test chain. The first start deploys the contracts.
 Later starts resume from the `NetworkFolder`. With a host, the coordinator has a public port with TLS. Otherwise it

@@ -45,7 +45,7 @@ _FIXED: Final = (
     "confirmations",
 )
 """The options that cannot change after the first start, because the deployment has used them."""
-_TEST_TOKEN_DEFAULTS: Final = {"min_stake": "0.1", "grace_minutes": 20, "slashable_minutes": 40}
+_TEST_TOKEN_DEFAULTS: Final = {"countersignatures": 1, "min_stake": "0.1", "grace_minutes": 20, "slashable_minutes": 40}
 
 
 class ShareOptions(BaseModel):
@@ -60,7 +60,7 @@ class ShareOptions(BaseModel):
         store_url: See `Manifest.store_url`. It may change, and the network then has a new join line.
         device: The device of the operator's verifiers. With None they choose, as `sentinel join` does.
         private_for: The submitters for which the operator's verifiers serve models that are not public.
-        verifier: The accounts that are admitted at the start. Without any, the operator runs two verifiers.
+        verifier: The accounts that are admitted at the start. Without any, the operator runs `min_verifiers`.
         slashing_class: See `Manifest.slashing_classes`. They may change, and the network then has a new join line.
         contact_seconds, gas_price, storage_price: See `Manifest`, but as decimal numbers. They may change too.
         countersignatures, min_stake, min_deposit: See `Deployment`. The amounts are decimal numbers of the currency.
@@ -87,7 +87,7 @@ class ShareOptions(BaseModel):
     contact_seconds: int = 60
     gas_price: str = "0.03"
     storage_price: str = "0.001"  # A little more than object storage costs, in dollars.
-    countersignatures: int = 1
+    countersignatures: int = 2
     min_stake: str = "1"
     min_deposit: str = "0.01"
     fee_bps: int = 200
@@ -95,6 +95,11 @@ class ShareOptions(BaseModel):
     slashable_minutes: int = 1440
     faucet_cap: str = "0.5"
     confirmations: int = 3
+
+    @property
+    def min_verifiers(self) -> int:
+        """A slash takes a reporter and its countersigners. Real money needs one more, so that one may be away."""
+        return self.countersignatures + (1 if self.token == TEST_TOKEN else 2)
 
     def parse_prices(self, currency: Currency) -> tuple[int, int]:
         """Return the gas price and the storage price in base units. Raises ConfigError."""
@@ -156,6 +161,11 @@ def resolve_options(given: dict[str, Any], stored: ShareOptions | None) -> Share
         raise ConfigError(f"--store-url {options.store_url} needs S3; add --blobs s3://BUCKET/PREFIX")
     if stored is not None:
         _require_same_network(options, stored)
+    elif options.token != TEST_TOKEN and 0 < len(options.verifier) < options.min_verifiers:
+        raise ConfigError(
+            f"this network needs {options.min_verifiers} verifiers to slash while one is away, and --verifier names "
+            f"{len(options.verifier)}; name more, or none to run your own"
+        )
     return options
 
 

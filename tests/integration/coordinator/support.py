@@ -16,7 +16,7 @@ from sentinel_market.network.transport.api import sign_access_token
 from sentinel_market.network.transport.client import CoordinatorClient, RequestRefusedError
 from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.market import GAP, Job, LeaseId, Report, RoundRecord, Work
+from sentinel_market.protocol.market import GAP, Job, LeaseId, Report, RoundRecord, Work, pad_address
 from sentinel_market.protocol.messages import (
     ClaimDigests,
     Envelope,
@@ -31,11 +31,13 @@ from sentinel_market.protocol.messages import (
     sign_message,
 )
 from sentinel_market.train.config.manifest import CheckpointManifest
+from sentinel_market.verification.cases import derive_replay_key, prove_replay
 from tests.support.coordinator import RunningCoordinator
 from tests.support.jobs_on_chain import accept_job, make_report, send_record
 from tests.support.localnet import Party, TestNetwork
 from tests.unit.coordinator.support import DIGEST, make_spec, make_terms
 
+_REPLAY_KEY = derive_replay_key("7" * 64)
 CLAIM = ClaimDigests(**dict.fromkeys(ClaimDigests.__annotations__, DIGEST))
 
 
@@ -124,11 +126,11 @@ class PostedJob:
     def report(self, accused: LeaseId, *, evidence: str) -> ReportMessage:
         """Return the first verifier's report."""
         reporter = self.parties.verifiers[0]
-        report = make_report(self.id, reporter, accused, evidence=evidence)
+        report = make_report(self.id, reporter, accused, violation=pad_address(_REPLAY_KEY.address), evidence=evidence)
         signature = reporter.key.sign(bytes.fromhex(reporter.chain.domain.report_digest(report)))
         return ReportMessage(job=self.id, report=report, signature=signature.hex())
 
-    def ruling(self, report: Report, outcome: Any = "refused", *, result: str | None = None) -> RulingMessage:
+    def ruling(self, report: Report, outcome: Any = "refused") -> RulingMessage:
         judge = self.parties.judge
         case_id = judge.chain.domain.report_digest(report)
         return RulingMessage(
@@ -136,7 +138,7 @@ class PostedJob:
             case=case_id,
             verifier=judge.account,
             outcome=outcome,
-            result=result,
+            proof=prove_replay(_REPLAY_KEY, case_id, judge.account),
             reason="Replayed.",
             signature=judge.key.sign(bytes.fromhex(case_id)).hex() if outcome == "upheld" else None,
         )

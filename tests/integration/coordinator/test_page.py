@@ -35,7 +35,6 @@ from tests.unit.coordinator.support import COMPUTE_CLASS, DATA, PRICE, make_list
 pytestmark = pytest.mark.chain
 
 EVIDENCE = b"the private batch of the false step"
-TRUE_RESULT = "7" * 64
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -103,7 +102,7 @@ def play_job(parties: Parties, server: Server) -> SlashedJob:
     server.post(verifier, job.finding(roster[0]))
     report = job.report(roster[1], evidence=evidence)
     server.post(verifier, report)
-    server.post(parties.judge, job.ruling(report.report, "upheld", result=TRUE_RESULT))
+    server.post(parties.judge, job.ruling(report.report, "upheld"))
     case_id = slash(report.report, verifier, [parties.judge])
     server.client(honest).put_listing(make_listing(honest.account).model_copy(update={"name": "attic-rig"}))
     server.client(verifier).put_listing(make_listing(verifier.account).model_copy(update={"role": "verifier"}))

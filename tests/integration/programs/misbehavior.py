@@ -74,7 +74,7 @@ def tampering_client(market: Market, party: Party, change: Callable[[Any], Messa
     return Tampering(market.coordinator.url, market.chain.domain, party.key, account=party.account)
 
 
-def post_report(market: Market, job_id: str, reporter: Party, *, violation: str, evidence: str) -> str:
+def post_report(market: Market, job_id: str, reporter: Party, *, evidence: str) -> str:
     """Report the first worker of slot 0, and return the id of the case."""
     accused = market.chain.market.get_lease(job_id, LeaseId(0, 1))
     report = Report(
@@ -82,7 +82,7 @@ def post_report(market: Market, job_id: str, reporter: Party, *, violation: str,
         accused=accused.id,
         key=accused.key,
         reporter=reporter.account,
-        violation=violation,
+        violation="ab" * 32,
         evidence=evidence,
     )
     case_id = market.chain.domain.report_digest(report)
@@ -100,9 +100,9 @@ def frame_worker(market: Market, spec: JobSpec, job_id: str, reporter: Party) ->
             StepEvidence(message=signed.envelope, tensors=client.put_blob(job_id, encode_evidence(claim)))
             for signed, claim in zip(updates, compute_first_claims(spec), strict=True)
         )
-        index = EvidenceIndex(qualifying_step=first, false_step=second, result="ab" * 32)
+        index = EvidenceIndex(qualifying_step=first, false_step=second)
         evidence = client.put_blob(job_id, index.to_bytes())
-    return post_report(market, job_id, reporter, violation=updates[1].digest, evidence=evidence)
+    return post_report(market, job_id, reporter, evidence=evidence)
 
 
 def run_with_faulty_worker(

@@ -149,7 +149,7 @@ def test_one_verifier_of_three_lies(
     assert shown.id == case_id
     assert shown.outcome == "refused"
     assert shown.report.reporter == liar.account
-    assert all(ruling.result is not None for ruling in shown.rulings)  # Both have replayed the step.
+    assert all(ruling.proof is not None for ruling in shown.rulings)  # Both have replayed the step.
 
     sentinel = open_command_line(market, tmp_path / "home", monkeypatch)
     assert case_id[:8] in sentinel("network", "reports", "--key", "vera").output

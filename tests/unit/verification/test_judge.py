@@ -12,13 +12,14 @@ import torch
 
 from lab.harness.pipeline import Lie
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.market import LeaseId, Report
+from sentinel_market.protocol.market import LeaseId, Report, pad_address
 from sentinel_market.protocol.messages import EvidenceIndex, Signed, StepEvidence, UpdateMessage, sign_message
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.verification import evidence_folder
+from sentinel_market.verification.cases import derive_replay_key
 from sentinel_market.verification.claims import StepClaim, digest_claim, digest_update
 from sentinel_market.verification.evidence import encode_evidence
 from sentinel_market.verification.judge import Ruling, judge_evidence
@@ -59,22 +60,19 @@ class Trial:
         message = UpdateMessage(**(fields | changes), cursor=cursor, claim=digests, loss=None, compute_ms=0)
         return Step(sign_message(key, message), claim)
 
-    def judge(self, qualifying: Step, reported: Step, *, result: str | None = None, **changes: Any) -> Ruling:
+    def judge(self, qualifying: Step, reported: Step, *, result: str | None = None) -> Ruling:
         """Write a report's folder and rule on it. Unless `result` is given, the reporter states the true one."""
-        index = EvidenceIndex(
-            qualifying_step=qualifying.evidence,
-            false_step=reported.evidence,
-            result=result or digest_update(self.true.update),
-        )
+        index = EvidenceIndex(qualifying_step=qualifying.evidence, false_step=reported.evidence)
+        replay_key = derive_replay_key(result or digest_update(self.true.update))
         report = Report(
             job=JOB,
             accused=ACCUSED,
             key=WORKER.address,
             reporter=REPORTER.address,
-            violation=reported.signed.digest,
+            violation=pad_address(replay_key.address),
             evidence=digest_blob(index.to_bytes()),
         )
-        case = evidence_folder.CaseFile(case=JOB, report=replace(report, **changes), job_file=self._spec.digest())
+        case = evidence_folder.CaseFile(case=JOB, report=report, job_file=self._spec.digest())
         files = {
             evidence_folder.CASE_FILE: case.to_bytes(),
             evidence_folder.JOB_FILE: self._spec.to_bytes(),
@@ -95,7 +93,8 @@ def trial(lora: ModelSection, tmp_path_factory: pytest.TempPathFactory) -> Trial
 def test_a_false_step_after_a_true_one_is_upheld(trial: Trial) -> None:
     ruling = trial.judge(trial.sign(trial.true, 0), trial.sign(trial.false, 1))
     assert ruling.outcome == "upheld"
-    assert ruling.result == digest_update(trial.true.update)
+    assert ruling.replay_key is not None
+    assert ruling.replay_key.address == derive_replay_key(digest_update(trial.true.update)).address
 
 
 def test_a_report_of_a_true_step_is_refused(trial: Trial) -> None:
@@ -122,11 +121,6 @@ def test_a_reporter_cannot_attach_other_tensors_to_a_signed_step(trial: Trial) -
     assert trial.judge(trial.sign(trial.true, 0), framed).outcome == "refused"
     falsely_qualified = replace(trial.sign(trial.false, 0), claim=trial.true)
     assert trial.judge(falsely_qualified, trial.sign(trial.false, 1)).outcome == "refused"
-
-
-def test_the_evidence_must_be_about_the_reported_message(trial: Trial) -> None:
-    ruling = trial.judge(trial.sign(trial.true, 0), trial.sign(trial.false, 1), violation=OTHER_DIGEST)
-    assert ruling.outcome == "refused"
 
 
 @pytest.mark.parametrize("cursor", [1, 2])

@@ -14,7 +14,14 @@ from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.limits import REPLAY_SHARE
 from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.protocol.market import LeaseId, Report
-from sentinel_market.protocol.messages import EvidenceIndex, ReportMessage, RulingMessage, open_envelope, sign_message
+from sentinel_market.protocol.messages import (
+    EvidenceIndex,
+    ReplayProof,
+    ReportMessage,
+    RulingMessage,
+    open_envelope,
+    sign_message,
+)
 from sentinel_market.utils.errors import DeviceError, ProcessFailedError
 from sentinel_market.verification.cases import Case
 from sentinel_market.verification.judge import Ruling
@@ -82,10 +89,12 @@ def post_report(job: ScriptedJob, sender: Participant, blob: bytes = b"junk", **
     return case
 
 
-def post_ruling(job: ScriptedJob, sender: Participant, outcome: Any, *, verifier: str = "") -> None:
+def post_ruling(
+    job: ScriptedJob, sender: Participant, outcome: Any, *, verifier: str = "", proof: ReplayProof | None = None
+) -> None:
     case = job.chain.domain.report_digest(job.messages(ReportMessage)[0].report)
     fields = {"verifier": verifier or sender.account, "signature": sender.key.sign(bytes.fromhex(case)).hex()}
-    job.post(sender, RulingMessage(job=JOB, case=case, outcome=outcome, reason="", **fields))
+    job.post(sender, RulingMessage(job=JOB, case=case, outcome=outcome, proof=proof, reason="", **fields))
 
 
 def outcomes(job: ScriptedJob) -> list[str]:
@@ -205,7 +214,6 @@ def test_doctored_evidence_is_never_upheld(start_job: StartJob) -> None:
         return false.model_copy(update={"tensors": digest})
 
     attempts = [
-        ({"result": JOB}, "undecided", "neither"),
         ({"qualifying_step": signed_by(worker, cursor=0)}, "undecided", "qualifying step differs"),
         ({"qualifying_step": false, "false_step": first}, "refused", "does not come before"),
         ({"false_step": signed_by(worker, claim=replace(message.claim, compute_class="ab" * 32))}, "refused", "abab"),
@@ -217,7 +225,7 @@ def test_doctored_evidence_is_never_upheld(start_job: StartJob) -> None:
     for changes, outcome, reason in attempts:
         job.storage.feed.clear()
         doctored = index.model_copy(update=changes)
-        post_report(job, reporter, doctored.to_bytes(), violation=open_envelope(doctored.false_step.message).digest)
+        post_report(job, reporter, doctored.to_bytes(), violation=genuine.violation)
         Bench(job, judge).advance()
         (ruling,) = job.messages(RulingMessage)
         assert ruling.outcome == outcome, ruling
@@ -254,7 +262,7 @@ def test_reports_of_strangers_and_about_nobody_are_ignored(start_job: StartJob) 
 def test_rulings_in_the_name_of_others_do_not_close_a_case(start_job: StartJob) -> None:
     job = catch_cheat(start_job)
     bench, stranger = Bench(job), job.add_participant()
-    post_ruling(job, stranger, "upheld")
+    post_ruling(job, stranger, "refused")
     post_ruling(job, job.parties[0], "refused", verifier=bench.participant.account)
     bench.advance()
 
@@ -386,9 +394,8 @@ def test_a_failed_replay_is_no_ruling_and_is_tried_again_after_a_pause(
 
 def test_a_countersigner_cannot_end_a_case_by_changing_its_hot_key(start_job: StartJob) -> None:
     job = catch_cheat(start_job)
-    liar, honest = admit(job), Bench(job)
-    post_ruling(job, liar, "upheld")
-    honest.advance()
+    liar = Bench(job).advance(2).participant
+    honest = Bench(job).advance()
     assert not honest.started
 
     job.chain.hot_keys[liar.account] = worker_address(9)

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from sentinel_market.network.hosting.bootstrap import list_own_verifiers
 from sentinel_market.network.hosting.options import ShareOptions, contract_parameters, public_url, resolve_options
 from sentinel_market.utils.amounts import TEST_CURRENCY
 from sentinel_market.utils.errors import ConfigError
@@ -102,3 +103,21 @@ def test_a_stores_url_needs_s3() -> None:
 def test_a_stores_url_is_a_bare_endpoint(url: str) -> None:
     with pytest.raises(ConfigError, match=url):
         resolve_options({"blobs": "s3://bucket", "store_url": url}, None)
+
+
+@pytest.mark.parametrize(
+    ("given", "countersignatures", "num_verifiers"), [({}, 1, 2), ({"countersignatures": 2}, 2, 3), (REAL, 2, 4)]
+)
+def test_a_real_token_has_two_countersignatures_and_a_spare_verifier(
+    given: dict[str, Any], countersignatures: int, num_verifiers: int
+) -> None:
+    options = resolve_options(given, None)
+    assert contract_parameters(options, TEST_CURRENCY, operator=ACCOUNT).countersignatures == countersignatures
+    assert len(list_own_verifiers(options)) == num_verifiers
+
+
+def test_a_real_token_does_not_start_with_three_external_verifiers() -> None:
+    accounts = tuple("0x" + digit * 40 for digit in "1234")
+    assert list_own_verifiers(resolve_options(REAL | {"verifier": accounts}, None)) == ()
+    with pytest.raises(ConfigError, match="needs 4"):
+        resolve_options(REAL | {"verifier": accounts[:3]}, None)

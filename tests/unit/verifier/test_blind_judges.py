@@ -1,0 +1,195 @@
+"""A judge that does not replay is not used and is shown to the owner, and every kind of false step is still slashed."""
+
+from __future__ import annotations
+
+import logging
+import re
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus
+from sentinel_market.cli.case import print_cases
+from sentinel_market.protocol.market import pad_address
+from sentinel_market.protocol.messages import EvidenceIndex, RulingMessage, TensorMessage, UpdateMessage
+from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.engine.completions import read_completion
+from sentinel_market.train.engine.inputs import training_config
+from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.verification.audit import audit_claim
+from sentinel_market.verification.cases import Case, collect_cases, derive_replay_key
+from sentinel_market.verification.claims import StepClaim
+from sentinel_market.verification.evidence import decode_evidence
+from tests.support.models import pairs
+from tests.support.scripted_job import FIRST, ROUNDS, SMALL_LIE, ScriptedJob, StartJob, scale
+from tests.unit.verifier.test_judging import (
+    SEND_SECONDS,
+    TURN_SECONDS,
+    Bench,
+    admit,
+    catch_cheat,
+    outcomes,
+    post_report,
+    post_ruling,
+)
+
+pytestmark = pytest.mark.usefixtures("replay_in_this_process")
+
+FALSE_ACTIVATION = {0: ("activation", scale(1.01))}
+
+
+def read_case(job: ScriptedJob) -> Case:
+    (case,) = collect_cases(job.storage.feed, job.chain.slashes, job.chain.domain)
+    return case
+
+
+def read_false_step(job: ScriptedJob) -> StepClaim:
+    """Return the reported step of stage 0 from the evidence."""
+    index = EvidenceIndex.from_bytes(job.storage.blobs[read_case(job).report.evidence])
+    return decode_evidence(
+        job.storage.blobs[index.false_step.tensors], job.build_stages()[0], training_config(job.spec)
+    )
+
+
+def show_to_owner(job: ScriptedJob) -> str:
+    printed = []
+    context: Any = SimpleNamespace(print_result=lambda _, text: printed.append(text))
+    print_cases(context, [(job.chain.get_job(), read_case(job))], when_empty="")
+    return printed[0]
+
+
+def assert_only_a_replay_slashes(job: ScriptedJob) -> None:
+    """A lazy judge upholds first, and the reporter gets the time to use that. Then an honest judge is admitted."""
+    lazy = admit(job)
+    post_ruling(job, lazy, "upheld")
+    reporter = Bench(job, job.parties[0]).advance()
+    job.clock.advance(SEND_SECONDS)
+    reporter.advance()
+    assert job.chain.slashes == []
+
+    honest = Bench(job).advance().participant
+    assert [slash.countersigners for slash in job.chain.slashes] == [(honest.account,)]
+    assert read_case(job).needs_review
+    assert re.findall(r"(\w+) signed blind", show_to_owner(job)) == [lazy.account]
+
+
+@pytest.mark.parametrize(
+    ("stages", "lies"),
+    [(1, SMALL_LIE), (2, FALSE_ACTIVATION), (2, {1: ("input_gradient", scale(1.01))})],
+    ids=["gradient", "activation", "input gradient"],
+)
+def test_a_false_tensor_is_slashed(start_job: StartJob, stages: int, lies: Any) -> None:
+    job = start_job(audit="all", stages=stages)
+    job.train()
+    job.train(lies=lies)
+    assert_only_a_replay_slashes(job)
+
+
+def test_false_local_steps_are_slashed(start_job: StartJob) -> None:
+    job = start_job(audit="all", replicas=2, local_steps=2, rounds=replace(ROUNDS, seconds=5))
+    job.train_round(lies={FIRST: SMALL_LIE[0]})
+    assert_only_a_replay_slashes(job)
+
+
+def test_a_false_dpo_step_is_slashed(lora: ModelSection, tmp_path: Path) -> None:
+    job = ScriptedJob(replace(lora, seq_len=24), tmp_path, audit="all", corpus=pairs(), objective="dpo").start()
+    job.train()
+    job.train(lies=SMALL_LIE)
+    assert_only_a_replay_slashes(job)
+
+
+@pytest.mark.parametrize("has_gradient", [True, False])
+def test_a_false_grpo_step_is_slashed(start_job: StartJob, monkeypatch: pytest.MonkeyPatch, has_gradient: bool) -> None:
+    job = start_job(
+        audit="all", corpus=digits_corpus(), objective="grpo", sampling=DIGITS_SAMPLING, batch_size=8, microbatch_size=8
+    )
+    job.train()
+    if not has_gradient:  # Equal rewards give zero advantages.
+        monkeypatch.setattr("sentinel_market.train.engine.completions.read_completion", read_as_eight)
+    job.train(lies={0: ("probabilities", scale(0.99))})
+
+    assert read_false_step(job).update.gradient.is_zero() != has_gradient
+    assert_only_a_replay_slashes(job)
+
+
+def read_as_eight(vocabulary: Any, prompt: Any, _completion: Any, sampling: Any) -> Any:
+    return read_completion(vocabulary, prompt, [8], sampling)
+
+
+@pytest.mark.parametrize(("stages", "lies"), [(1, SMALL_LIE), (2, FALSE_ACTIVATION)], ids=["gradient", "activation"])
+def test_nothing_public_holds_the_secret_after_a_successor_has_signed_the_true_step(
+    start_job: StartJob, caplog: pytest.LogCaptureFixture, stages: int, lies: Any
+) -> None:
+    caplog.set_level(logging.DEBUG)
+    job = start_job(audit="all", stages=stages)
+    job.train()
+    job.train(lies=lies)
+    successor = job.claim()
+    job.settle()
+    job.train(2)
+    Bench(job).advance()
+    steps = job.messages(UpdateMessage | TensorMessage)
+    assert any(step.worker == successor and step.cursor == job.findings[0].cursor for step in steps)
+
+    secret = audit_claim(job.build_stages()[0], read_false_step(job), training_config(job.spec)).result
+    assert pad_address(derive_replay_key(secret).address) == read_case(job).report.violation
+    texts = [
+        caplog.text,
+        show_to_owner(job),
+        *job.storage.blobs,
+        *(signed.envelope.text for signed in job.storage.feed),
+    ]
+    texts += [digest_blob((step.claim.losses + step.claim.sent + step.claim.gradient).encode()) for step in steps]
+    public = b"".join([*map(str.encode, texts), *job.storage.blobs.values()])
+    assert public.count(secret.encode()) == 0
+    assert public.count(bytes.fromhex(secret)) == 0
+
+
+def test_a_copied_proof_is_no_second_countersignature(start_job: StartJob) -> None:
+    job = catch_cheat(start_job)
+    job.chain.deployment.countersignatures = 2
+    first, lazy = Bench(job).advance(), admit(job)
+    post_ruling(job, lazy, "upheld", proof=job.messages(RulingMessage)[0].proof)
+    first.advance()
+    assert job.chain.slashes == []
+
+    second = Bench(job).advance()
+    first.advance()
+    assert job.chain.slashes[0].countersigners == (first.participant.account, second.participant.account)
+
+
+@pytest.mark.parametrize("away", range(3))
+def test_four_verifiers_slash_with_two_countersignatures_while_one_is_away(start_job: StartJob, away: int) -> None:
+    job = catch_cheat(start_job)
+    job.chain.deployment.countersignatures = 2
+    benches = [Bench(job) for _ in range(3)]
+    del benches[away]
+    for _ in range(3):
+        for bench in benches:
+            bench.advance()
+        job.clock.advance(TURN_SECONDS)
+
+    assert len(job.chain.slashes) == 1
+    assert not read_case(job).needs_review
+
+
+def test_a_judge_that_sends_the_slash_itself_without_a_ruling_is_shown(start_job: StartJob) -> None:
+    job = catch_cheat(start_job)
+    case, lazy = read_case(job), admit(job)
+    job.chain.slash(case.report, bytes.fromhex(case.signature), {lazy.account: lazy.key.sign(bytes.fromhex(case.id))})
+
+    assert f"{lazy.account}, but the coordinator holds no proof" in show_to_owner(job)
+
+
+def test_a_report_with_a_wrong_address_makes_no_judge_look_blind(start_job: StartJob) -> None:
+    job = catch_cheat(start_job)
+    index, reporter = job.storage.blobs[read_case(job).report.evidence], job.parties[0]
+    job.storage.feed.clear()
+    post_report(job, reporter, index, violation=pad_address(reporter.key.address))
+    Bench(job).advance()
+
+    assert outcomes(job) == ["undecided"]
+    assert read_case(job).blind_judges == ()
