@@ -423,6 +423,8 @@ def test_a_receipt_fails_after_any_change_of_its_proofs(
     folder, (first, second, lazy) = tmp_path / "result", script.verifiers
     script.prove(first, 0, 2)
     script.prove(second, 1)
+    self_signed = sign_message(second.key, script.update(1, 5).message)
+    later = script.update(2, 5)
     script.record(2)
     script.record(1, last=True)
     script.history.refresh()
@@ -440,14 +442,13 @@ def test_a_receipt_fails_after_any_change_of_its_proofs(
         forge_record(folder)
         return " ".join(verify_result(folder, chain).problems)
 
-    self_signed = sign_message(second.key, script.update(1, 5).message)
     for changed, problem in (
         (proof.model_copy(update={"verifier": lazy.account}), "proof 2 in receipt.json is invalid"),
         (proof.model_copy(update={"update": kept.update}), "is invalid"),
         (proof.model_copy(update={"signature": kept.signature}), "is invalid"),
         (proof.model_copy(update={"signature": None}), "states other audits"),
         (kept, "states other audits"),
-        (make_proof(second.account, script.update(2, 5), AUDIT_KEY), "not about a paid update"),
+        (make_proof(second.account, later, AUDIT_KEY), "not about a paid update"),
         (make_proof(second.account, self_signed, AUDIT_KEY), "not about a paid update"),
     ):
         assert problem in forge(proofs=(kept, changed))
