@@ -72,6 +72,8 @@ def train_lease(session: JobSession, lease_manager: LeaseManager, trainer: Stage
             require_working_devices(session.participant.devices, policy.listed_classes)
             log.warning("Job %d: %s. It is started again.", lease_manager.job.number, error)
         session.wait()
+    pay.settle_steps(session.snapshot)
+    pay.log_pay(session.snapshot)
 
 
 def _download_corpus(session: JobSession) -> Corpus:

@@ -2,6 +2,7 @@
 
 A worker computes first, and a round record pays it later. Training pauses while too many steps wait for a record.
 The worker leaves a job that stalls, does not pay, or pays much less for an hour than it promised.
+Its log shows the real hourly pay, and all work that went unpaid.
 """
 
 from __future__ import annotations
@@ -13,9 +14,10 @@ from sentinel_market.node.clock import Clock
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.costs.rates import hourly_price
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.market import Lease
+from sentinel_market.protocol.market import Lease, LeaseId
 from sentinel_market.protocol.rounds import max_stall_seconds, max_unrecorded_seconds, max_unrecorded_steps
 from sentinel_market.utils.amounts import show_amount
+from sentinel_market.utils.text import format_count
 
 log = logging.getLogger(__name__)
 
@@ -78,6 +80,10 @@ class PayTracker:
         self._min_hourly_pay = min_hourly_pay
         self._worker = lease.id
         self._price = lease.price
+        self._promised_pay = (
+            "unknown" if promised_seconds is None else show_amount(hourly_price(lease.price, promised_seconds))
+        )
+        self._pipeline: tuple[LeaseId, ...] = ()  # The workers of its replica at the last `update`.
         self._newest_step_seconds: float | None = None
         self._next_log_time = self._clock.now() + _LOG_SECONDS
         self._unrecorded: dict[StepId, _Update] = {}
@@ -85,7 +91,7 @@ class PayTracker:
         self._settled_seconds = 0.0
         self._paid_steps = 0
         self._training_seconds = 0.0
-        self._progress_time = self._step_time = self._update_time = self._clock.now()
+        self._start_time = self._progress_time = self._step_time = self._update_time = clock.now()
 
     @property
     def seconds_since_step(self) -> float:
@@ -131,7 +137,8 @@ class PayTracker:
         if is_training:
             self._training_seconds += now - self._update_time
         self._update_time = now
-        self._settle_steps(snapshot)
+        self.settle_steps(snapshot)
+        self._require_enough_paid()
         self._log_progress(snapshot)
         limit = max_stall_seconds(self._spec)
         if now - self._progress_time > limit:
@@ -144,28 +151,64 @@ class PayTracker:
             min_hourly_pay=self._min_hourly_pay,
         ):
             actual = show_amount(hourly_price(self._price * self.num_steps, self._training_seconds))
-            promised = show_amount(hourly_price(self._price, self._promised_seconds))
-            raise JobNotWorthwhileError(f"it pays {actual} an hour, and has promised {promised}")
+            raise JobNotWorthwhileError(f"it pays {actual} an hour, and has promised {self._promised_pay}")
 
-    def _settle_steps(self, snapshot: JobSnapshot) -> None:
-        """Settle the steps that a record has passed or discarded, and check that enough of them were paid.
-
-        An honest job discards steps too, as when another stage cheats. So the limit grows with the paid steps.
-
-        Raises:
-            JobNotWorthwhileError: Too many steps were not paid.
-        """
-        replica = snapshot.plan.find_replica(self._worker)
+    def settle_steps(self, snapshot: JobSnapshot) -> None:
+        """Settle the steps that a record has passed or discarded, or that none can pay now. Log the unpaid ones."""
+        replica = None if snapshot.job.has_ended else snapshot.plan.find_replica(self._worker)
+        newly_settled = 0
         for step in list(self._unrecorded):
             if replica is None or step.run != replica.run or step.cursor < replica.cursor:
                 update = self._unrecorded.pop(step)
-                self._settled_steps += update.num_steps
+                newly_settled += update.num_steps
                 self._settled_seconds += update.seconds
-        paid_steps = snapshot.paid_steps.get(self._worker, 0)
-        if paid_steps > self._paid_steps:
-            self._paid_steps = paid_steps
+        self._settled_steps += newly_settled
+        newly_paid = max(0, snapshot.paid_steps.get(self._worker, 0) - self._paid_steps)
+        if newly_paid:
+            self._paid_steps += newly_paid
             self._progress_time = self._clock.now()
+        if newly_settled > newly_paid:
+            self.log_unpaid(snapshot, format_count(newly_settled - newly_paid, "step"))
+        if replica is not None:
+            self._pipeline = replica.members
 
+    def log_unpaid(self, snapshot: JobSnapshot, work: str) -> None:
+        """Log that some work, such as "3 steps", went unpaid, with the reason that the chain shows."""
+        job = snapshot.job
+        if any(self._worker in record.dropped for record in snapshot.recent_records):
+            reason = "this worker was dropped"
+        elif job.is_closed:
+            reason = "the job was closed or has ended"
+        elif self._worker not in job.holders:
+            reason = "this worker has left its slot"
+        elif any(member not in job.holders for member in self._pipeline):
+            reason = "another stage of its pipeline was dropped or has left"
+        elif self._spec.is_swarm:
+            reason = "its replica missed the round's cut"
+        else:
+            reason = "the verifiers' record left that work out"
+        log.info("Job %d, record %d: %s went unpaid, because %s.", job.number, job.rounds, work, reason)
+
+    def log_pay(self, snapshot: JobSnapshot) -> None:
+        """Log the hourly pay over all the time in the slot, with every wait.
+
+        Steps that await a record count as pending pay, or else the rate would lag by up to three rounds.
+        """
+        earned = self._price * self._paid_steps
+        pending = self._price * self._num_unrecorded
+        hourly = hourly_price(earned + pending, max(1, self._clock.now() - self._start_time))
+        log.info(
+            "Job %d: %s earned and %s pending, which is %s an hour (expected: %s).",
+            snapshot.job.number,
+            *map(show_amount, (earned, pending, hourly)),
+            self._promised_pay,
+        )
+
+    def _require_enough_paid(self) -> None:
+        """Raise JobNotWorthwhileError if too many settled steps were not paid.
+
+        An honest job discards steps too, as when another stage cheats. So the limit grows with the paid steps.
+        """
         # `limit` is the most steps that may be unrecorded at once, by count and by time at the mean speed so far.
         limit = max_unrecorded_steps(self._spec)
         if self._settled_seconds > 0:
@@ -179,15 +222,15 @@ class PayTracker:
             raise JobNotWorthwhileError(f"its records have left {unpaid} steps of this worker unpaid")
 
     def _log_progress(self, snapshot: JobSnapshot) -> None:
-        """Log a line after the first step, and then once a minute."""
+        """Log the step and the pay after the first step, and then once a minute."""
         seconds = self._newest_step_seconds
         if seconds is None or self._clock.now() < self._next_log_time:
             return
         self._next_log_time = self._clock.now() + _LOG_SECONDS
         steps = snapshot.job.terms.steps
         step = min(steps, snapshot.plan.recorded_steps + self._num_unrecorded)
-        earned = show_amount(self._price * self._paid_steps)
-        log.info("Job %d: step %d/%d, %.1f s/step, %s earned.", snapshot.job.number, step, steps, seconds, earned)
+        log.info("Job %d: step %d/%d, %.1f s/step.", snapshot.job.number, step, steps, seconds)
+        self.log_pay(snapshot)
 
     def may_start_step(self) -> bool:
         """Return whether the unrecorded work is below its limit."""

@@ -80,9 +80,13 @@ class SwarmMember:
         # A worker that has restarted may have published this round's update already.
         if run.reuse_published_update(batch) is None:
             stop_at = run.retry(self._find_deadline) - self._delivery_seconds
-            with run.reporting_divergence():
-                update, claim = run.compute_update(state.weights, batch, stop_at=stop_at)
-            run.require_running()  # If the round has been recorded meanwhile, the upload would only delay the next one.
+            try:
+                with run.reporting_divergence():
+                    update, claim = run.compute_update(state.weights, batch, stop_at=stop_at)
+                run.require_running()  # If the round is recorded by now, the upload would only delay the next one.
+            except RunEndedError:
+                self._context.pay_tracker.log_unpaid(self._session.snapshot, "an unsent update")
+                raise
             run.publish_update(update, claim)
             self._measure_delivery(run)
         run.wait_for_end()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +30,7 @@ from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.waits import find_progress_time, is_stalled
 from sentinel_market.submitter.books import acceptance_fees, describe_refund
 from sentinel_market.utils.amounts import show_amount
-from sentinel_market.utils.errors import SentinelError
+from sentinel_market.utils.errors import RecoverableError, SentinelError
 
 _job_number = click.argument("number", metavar="JOB", type=click.IntRange(1))
 _key = click.option("--key", default="", metavar="NAME", help="Key that submitted the job, if you have several.")
@@ -122,8 +123,12 @@ def watch(context: CommandContext, *, number: int, key: str, once: bool) -> None
                     context.print_note(f"The verifiers ended the job: {progress.failure}.")
                 return
             previous = progress
+        with suppress(RecoverableError):  # The job is done, so an unknown cost is no reason to fail.
+            context.print_note(f"It cost {client.cost(number)}.")
     key_flag = f" --key {key}" if key else ""
-    context.print_note(f"Job {number} is done. Get the model: sentinel job pull {number} FOLDER{key_flag}")
+    context.print_note(
+        f"Job {number} is done. Get the model: sentinel job pull {number} FOLDER{key_flag}"
+    )
 
 
 @subcommand(job_group, "pull", example="sentinel job pull 1 my-model")

@@ -70,7 +70,9 @@ def _confirm_and_post(context: CommandContext, client: Client, quote: Quote, run
     )
     result = evaluate(quote, folder, terminal)
     if context.as_json:
-        context.print_result(result_json(result) | {"job": number, "cost": None if cost is None else str(cost)}, "")
+        context.print_result(
+            result_json(result) | {"job": number, "cost": None if cost is None else cost.to_json()}, ""
+        )
 
 
 def _ask_to_start(context: CommandContext, client: Client, quote: Quote, run: RunFlags) -> bool:
@@ -87,7 +89,7 @@ def _quote_json(quote: Quote) -> dict[str, Any]:
         "device": quote.workload.worker.device,
         "verifier_device": quote.workload.verifier.device,
         "seconds": quote.seconds,
-        "cost": str(quote.cost),
+        "cost": quote.cost.to_json(),
         "budget": str(quote.budget),
         "verifiers": quote.terms.verifiers,
     }

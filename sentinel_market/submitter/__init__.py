@@ -13,14 +13,16 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from sentinel_market.submitter.client import Client, JobRefusedError
+    from sentinel_market.submitter.cost import Cost
     from sentinel_market.submitter.options import Options
     from sentinel_market.submitter.progress import JobProgress
     from sentinel_market.submitter.quoting.quote import EarlierJob, Quote
 
-__all__ = ["Client", "EarlierJob", "JobProgress", "JobRefusedError", "Options", "Quote"]
+__all__ = ["Client", "Cost", "EarlierJob", "JobProgress", "JobRefusedError", "Options", "Quote"]
 
 _MODULES = {
     "Client": "client",
+    "Cost": "cost",
     "EarlierJob": "quoting.quote",
     "JobProgress": "progress",
     "JobRefusedError": "client",

@@ -34,6 +34,7 @@ from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.protocol.status import SeenStatus
 from sentinel_market.submitter import transfers
 from sentinel_market.submitter.books import describe_refund
+from sentinel_market.submitter.cost import Cost, read_cost
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.progress import (
@@ -435,13 +436,13 @@ class Client:
         history = self.history(number)
         return read_curves(history.spec, history.metrics, history.held_out)
 
-    def cost(self, number: int) -> int:
-        """Return a job's cost so far, in base units and with all fees.
+    def cost(self, number: int) -> Cost:
+        """Return what the chain has paid for a job so far, split into workers, verifiers, gas and fees.
 
         Args:
             number: The number of the job.
         """
-        return submitter.get_job(self.chain, number).spent(self.chain.deployment.coordinator_fee_bps)
+        return read_cost(self.history(number))
 
     def result(
         self,

@@ -15,6 +15,7 @@ from sentinel_market.network.transport.progress import show_transfer
 from sentinel_market.node.catch_up import BlobMissingError, CheckpointSource
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.messages import UpdateMessage
+from sentinel_market.submitter.cost import read_cost
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.receipt import Receipt, UpdateSigner
 from sentinel_market.submitter.records import paid_steps
@@ -138,7 +139,7 @@ def _make_run_record(history: JobHistory, receipt: Receipt, source: RunSources) 
         first_reward=first.get("reward"),
         last_reward=last.get("reward"),
         held_out=tuple(point for point in history.held_out if point.steps <= steps),
-        provenance=_describe_provenance(receipt),
+        provenance=_describe_provenance(receipt) | {"cost of the job": str(read_cost(history))},
         warnings=receipt.warnings(),
     )
 

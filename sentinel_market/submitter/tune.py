@@ -13,13 +13,13 @@ from sentinel_market.network.identity import choose_submitter, creating_keys
 from sentinel_market.network.join import join_network
 from sentinel_market.network.keys import Keystore
 from sentinel_market.submitter.client import Client, JobRefusedError
+from sentinel_market.submitter.cost import Cost
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.quote import Quote
 from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.evaluation.trackers import CurveReporter
 from sentinel_market.train.terminal import ProgressPrinter, Terminal
 from sentinel_market.train.tune import TuneResult, choose_folder, evaluate, require_outputs
-from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError, DivergedError, RecoverableError, SentinelError
 from sentinel_market.utils.settings import Settings, load_settings
 
@@ -64,14 +64,14 @@ def train_on_network(
     merge: bool = False,
     report_to: Collection[str] = (),
     resume_flags: str = "",
-) -> tuple[int, int | None]:
+) -> tuple[int, Cost | None]:
     """Post a job, follow it, and write its result. After Ctrl-C the job goes on.
 
     Args:
         resume_flags: The flags for the `sentinel job continue` that is advised if the job ends early.
 
     Returns:
-        The job's number, and its cost in base units, or None if the chain does not answer at the end.
+        The job's number, and its cost, or None if the network does not answer at the end.
 
     Raises:
         SentinelError: See `Client.post`, `Client.follow` and `Client.result`.
@@ -113,7 +113,7 @@ def train_on_network(
         cost = client.cost(number)
     except RecoverableError:  # The model is saved, so an unknown cost is no reason to fail.
         return number, None
-    terminal.print(f"It cost {show_amount(cost)}.")
+    terminal.print(f"It cost {cost}.")
     return number, cost
 
 

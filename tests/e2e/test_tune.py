@@ -142,7 +142,7 @@ def test_jobs_on_a_network_are_refunded_pulled_and_continued(tmp_path: Path, mon
         funds = network.reader.token.balance_of(account)
 
         first = json.loads(sentinel("tune", "base", "rows.jsonl", "--steps", "4", "--audit", "all", *flags))
-        assert funds - network.reader.token.balance_of(account) == int(first["cost"]) < 10**17
+        assert funds - network.reader.token.balance_of(account) == int(first["cost"]["total"]) < 10**17
         assert len(first["answers"]) == 3
         sentinel("tune", "base", "rows.jsonl", "--steps", "4", "--local", "--out", "alone", "--yes")
         assert Path("alone", ADAPTER_FILE).read_bytes() == Path(first["result"], ADAPTER_FILE).read_bytes()
@@ -155,6 +155,7 @@ def test_jobs_on_a_network_are_refunded_pulled_and_continued(tmp_path: Path, mon
         result = sentinel_market.tune("base", "rows.jsonl", steps=2, network=True, out="python", **prices)
         assert result.record.steps == 2
         assert result.record.provenance["job"] == "2"
+        assert "(workers " in result.record.provenance["cost of the job"]
         assert len(result.answers) == 3
 
         second = json.loads(sentinel("job", "continue", "1", "--steps", "2", *flags))

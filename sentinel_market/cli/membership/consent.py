@@ -89,11 +89,14 @@ def describe_terms(
 
 def _describe_pay(hourly_price: int | None) -> str:
     if hourly_price is not None:
-        return f"At least {show_amount(hourly_price)} for an hour of work. Waiting for a job is not paid."
+        return (
+            f"It takes jobs that it estimates at {show_amount(hourly_price)} an hour or more. "
+            "Jobs pay by the step, so waits and unpaid steps can make it much less."
+        )
     cpu, gpu = (show_amount(usual_hourly_price(gpu_bytes)) for gpu_bytes in (0, 24 << 30))
     return (
-        f"At least the usual price of this machine, which is measured next: about {cpu} an hour for a CPU, and "
-        f"{gpu} for a GPU of 24 GB. Waiting for a job is not paid."
+        f"It takes jobs that it estimates at the usual price of this machine or more: about {cpu} an hour for a CPU, "
+        f"and {gpu} for a GPU of 24 GB. Jobs pay by the step, so waits and unpaid steps can make it much less."
     )
 
 

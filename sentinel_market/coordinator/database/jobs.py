@@ -13,6 +13,7 @@ from sqlalchemy import delete, select, update
 from sentinel_market.coordinator.database.engine import Repository
 from sentinel_market.coordinator.database.tables import (
     BLOBS,
+    COMPUTE_TIMES,
     JOBS,
     MESSAGES,
     PARTY_USAGE,
@@ -104,5 +105,5 @@ class JobRepository(Repository):
             lock_submitter(connection, job_id)
             size = sum(connection.scalars(select(PARTY_USAGE.c.size).filter_by(job=job_id)))
             charge_submitter(connection, job_id, -size)
-            for table in (JOBS, MESSAGES, BLOBS, UPLOADS, PARTY_USAGE, STATUSES):
+            for table in (JOBS, MESSAGES, COMPUTE_TIMES, BLOBS, UPLOADS, PARTY_USAGE, STATUSES):
                 connection.execute(delete(table).filter_by(job=job_id))

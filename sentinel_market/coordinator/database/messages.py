@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import Any, Final
 
 from sqlalchemy import ColumnElement, bindparam, func, insert, select, true, update
+from sqlalchemy import text as sql
 
 from sentinel_market.coordinator.database.engine import Repository
 from sentinel_market.coordinator.database.notifications import NewMessage
@@ -53,6 +54,10 @@ _SELECT_PAGE: Final = (
 )
 _SELECT_TOPIC_PAGE: Final = _SELECT_PAGE.where(MESSAGES.c.topic == bindparam("topic"))
 _INSERT: Final = insert(MESSAGES)
+_ADD_COMPUTE_TIME: Final = sql(  # SQLite and PostgreSQL share this syntax, but not SQLAlchemy's builder for it.
+    "INSERT INTO compute_times (job, lease, total_ms) VALUES (:job, :lease, :ms) "
+    "ON CONFLICT (job, lease) DO UPDATE SET total_ms = compute_times.total_ms + excluded.total_ms"
+)
 _NAMES_BLOB: Final = _IS_IN_JOB & (MESSAGES.c.blob == bindparam("blob"))
 _SELECT_TENSOR_TOPICS: Final = select(MESSAGES.c.topic).where(
     # The concatenation keeps SQLite from using the index of kinds, which would scan all tensor messages.
@@ -96,6 +101,11 @@ class MessageRepository(Repository):
             require_space(connection, job_id, author, usage=usage, limits=limits, submitter_bytes=submitter_bytes)
             connection.execute(_INSERT, _build_row(signed, author, appended) | {"expires": expires})
             charge_party(connection, job_id, author, usage=usage)
+            if isinstance(signed.message, UpdateMessage):
+                connection.execute(
+                    _ADD_COMPUTE_TIME,
+                    {"job": job_id, "lease": str(signed.message.worker), "ms": signed.message.compute_ms},
+                )
             if isinstance(signed.message, ReportMessage):
                 connection.execute(update(JOBS).filter_by(job=job_id).values(reported_at=int(time.time())))
             self._engine.notify(connection, appended)

@@ -13,7 +13,7 @@ from typing import Final, Literal
 from sqlalchemy import ColumnElement, func, select
 
 from sentinel_market.coordinator.database.engine import Repository
-from sentinel_market.coordinator.database.tables import JOBS, MESSAGES
+from sentinel_market.coordinator.database.tables import COMPUTE_TIMES, JOBS, MESSAGES
 from sentinel_market.protocol.history import Round
 from sentinel_market.protocol.market import Job, Report
 from sentinel_market.protocol.messages import (
@@ -137,6 +137,21 @@ class ProgressRepository(Repository):
             .group_by(MESSAGES.c.party)
         )
         return dict(self._engine.fetch(query))
+
+    def get_slot_times(self, job: Job) -> dict[int, tuple[int, int]]:
+        """Return the milliseconds in which each slot's newest lease has computed, and those in which it has waited.
+
+        A lease without an update is left out.
+        """
+        leases = {str(slot.newest.id): slot.newest for slot in job.slots if slot.newest}
+        query = select(COMPUTE_TIMES).filter_by(job=job.id).where(COMPUTE_TIMES.c.lease.in_(leases))
+        times = {}
+        for row in self._engine.fetch(query):
+            lease = leases[row.lease]
+            held_ms = 1000 * (min(lease.ends_at, job.time) - lease.claimed_at)
+            computing_ms = min(row.total_ms, held_ms)  # A worker can state any time.
+            times[lease.id.slot] = computing_ms, held_ms - computing_ms
+        return times
 
     def _list_messages(
         self, job_id: str, kind: str, limit: int, *conditions: ColumnElement[bool]

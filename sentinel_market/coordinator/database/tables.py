@@ -48,6 +48,15 @@ MESSAGES: Final = Table(
     Index("messages_that_expire", "expires", "job"),
 )
 
+COMPUTE_TIMES: Final = Table(
+    "compute_times",
+    METADATA,
+    Column("job", String, primary_key=True),
+    Column("lease", String, primary_key=True),  # The text of a `LeaseId`.
+    Column("total_ms", BigInteger),
+)
+"""The sum of `compute_ms` over each lease's updates, so that the web page need not scan a feed."""
+
 BLOBS: Final = Table(
     "blobs",
     METADATA,

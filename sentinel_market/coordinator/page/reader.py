@@ -123,6 +123,7 @@ class ViewReader:
             record=record,
             wait=self._explain_wait(job, spec),
             cursors=cursors,
+            slot_times=self._database.progress.get_slot_times(job),
             metric=metric,
             training_curve=curve,
             held_out_curve=[(point.steps, point.value) for point in thinned if point.value is not None],

@@ -30,6 +30,7 @@ import {
   pageHead,
   progressBar,
   select,
+  slotTime,
   table,
 } from "./components.js";
 import { screenChart, curveName } from "./screen.js";
@@ -189,7 +190,7 @@ function findingsTable(findings) {
   });
 }
 
-function workersCard({ grid: [slots] }) {
+function workersCard({ grid: [slots], slot_times: times }) {
   const slotCell = (slot, stage) =>
     element(
       "div",
@@ -197,6 +198,7 @@ function workersCard({ grid: [slots] }) {
       element("div", { class: "slot-head" }, `Stage ${stage}`, badge(slot.state)),
       slot.worker ? accountLink(slot.worker) : element("span", {}, "No worker"),
       note(slot.step !== null && `Step ${formatCount(slot.step)} · `, `${slot.price} per step`),
+      slot.worker && slotTime(times[slot.slot]),
     );
   const hint = slots.length > 1 && plural(slots.length, "pipeline stage");
   return card("Workers", { hint }, element("div", { class: "slots" }, slots.map(slotCell)));

@@ -2,7 +2,7 @@
 
 import { element } from "./dom.js";
 import { capitalize, formatCount, plural } from "./format.js";
-import { accountLink, badge, card } from "./components.js";
+import { accountLink, badge, card, slotTime } from "./components.js";
 
 const OUTCOMES = {
   merged: "Merged",
@@ -37,7 +37,7 @@ function outcomeStrip(rounds, slot, mostSteps) {
   return element("div", { class: "outcomes", role: "img", "aria-label": label }, rounds.map(mark));
 }
 
-export function swarmCard({ grid, swarm_rounds: rounds }) {
+export function swarmCard({ grid, slot_times: times, swarm_rounds: rounds }) {
   const numStages = grid[0].length;
   const mostSteps = Math.max(1, ...rounds.flatMap((round) => Object.values(round.paid_steps)));
   const cell = ({ slot, state, worker, price }) =>
@@ -53,6 +53,7 @@ export function swarmCard({ grid, swarm_rounds: rounds }) {
       ),
       rounds.length > 0 && outcomeStrip(rounds, slot, mostSteps),
       mostSteps > 1 && element("div", { class: "slot-head" }, plural(rounds.at(-1).paid_steps[slot] ?? 0, "step")),
+      worker && slotTime(times[slot]),
     );
   const row = (slots) => element("div", { class: "slots" }, slots.map(cell));
   // Each record numbers the replicas anew, so the rows keep the order of their first slots instead.

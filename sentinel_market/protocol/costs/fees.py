@@ -27,7 +27,7 @@ _RECORD_GAS: Final = 130_000
 _SLOT_GAS: Final = 40_000
 _UNPAID_SLOT_GAS: Final = 3_000
 _VERIFIER_GAS: Final = 30_000
-_UNPAID_RECORDS: Final = 3
+UNPAID_RECORDS: Final = 3
 """The records of a job that may pay for no step: the acceptance, the first roster and the last record."""
 _SPARE_RECORDS: Final = 50
 """Verifiers bear the cost of this many records, so that a slow start or a few drops do not end a swarm."""
@@ -55,7 +55,7 @@ def min_start_fee(spec: JobSpec, num_verifiers: int, gas_price: int, *, hourly_p
     """Return a verifier's lowest start fee: the gas of unpaid records, its set-up, and `start_seconds` of work."""
     seconds = setup_seconds(spec) + start_seconds
     record = record_cost(spec, num_verifiers, gas_price, num_staffed=spec.parallelism.replicas)
-    return _UNPAID_RECORDS * record + step_price(hourly_price, seconds)
+    return UNPAID_RECORDS * record + step_price(hourly_price, seconds)
 
 
 def min_verifier_price(
@@ -67,13 +67,16 @@ def min_verifier_price(
         busy_seconds: The verifier's compute time per step. See `node.estimates.machines.verifier_seconds`.
     """
     num_staffed = count_priced_replicas(spec)
-    if spec.is_swarm:
-        num_records = divide_up(spec.training.steps, num_staffed * spec.usual_update_steps)
-    else:
-        num_records = count_records(spec, step_seconds=planned_step_seconds(spec))
-    gas = record_cost(spec, num_verifiers, num_records * gas_price, num_staffed=num_staffed)
+    gas = record_cost(spec, num_verifiers, count_paid_records(spec, num_staffed) * gas_price, num_staffed=num_staffed)
     gas_share = divide_up(gas, spec.training.steps)
     return step_price(hourly_price, busy_seconds) + gas_share
+
+
+def count_paid_records(spec: JobSpec, num_staffed: int) -> int:
+    """Return how many records pay for all steps, if `num_staffed` replicas work at the planned pace."""
+    if spec.is_swarm:
+        return divide_up(spec.training.steps, num_staffed * spec.usual_update_steps)
+    return count_records(spec, step_seconds=planned_step_seconds(spec))
 
 
 def runs_at_loss(spec: JobSpec, job: Job, gas_price: int) -> bool:

@@ -134,9 +134,13 @@ def terms_to_post(terms: Terms, *, job_file: str, now: int) -> Terms:
 
 def total_cost(terms: Terms, price: int, fee_bps: int) -> int:
     """Return the cost of all steps at a price, with verifiers and fees. At the highest price this is the budget."""
-    verifier_pay = terms.verifier_price * terms.steps + terms.start_fee
-    pay = price * terms.stages * terms.steps + verifier_pay * len(terms.verifiers)
+    pay = price * terms.stages * terms.steps + total_verifier_pay(terms)
     return pay + coordinator_fee(pay, fee_bps) + terms.storage_fee
+
+
+def total_verifier_pay(terms: Terms) -> int:
+    """Return the pay of all verifiers for all steps, with their start fees."""
+    return (terms.verifier_price * terms.steps + terms.start_fee) * len(terms.verifiers)
 
 
 def _max_stake(terms: Terms, rules: NetworkRules) -> int:
@@ -166,8 +170,7 @@ def _fit_budget(terms: Terms, options: Options, fee_bps: int) -> Terms:
     lowest_price = max(1, terms.opening_price) if options.highest_price is None else terms.highest_price
     # Solve `total_cost` for the worker's price: take out the fees, and then the verifiers' pay.
     pay = (budget - terms.storage_fee) * _BPS // (_BPS + fee_bps)
-    step_pay = (pay - terms.start_fee * len(terms.verifiers)) // terms.steps
-    price = (step_pay - terms.verifier_price * len(terms.verifiers)) // terms.stages
+    price = (pay - total_verifier_pay(terms)) // (terms.steps * terms.stages)
     if price >= lowest_price:
         return replace(terms, highest_price=price)
     needed = total_cost(terms, lowest_price, fee_bps)

@@ -11,6 +11,7 @@ from typing import Any, Final
 from sentinel_market.node.estimates.workload import JobWorkload
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Terms
+from sentinel_market.submitter.cost import Cost, estimate_cost
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms, total_cost
@@ -65,9 +66,9 @@ class Quote(TrainPlan):
         return total_cost(self.terms, self.terms.highest_price, self.request.rules.fee_bps)
 
     @property
-    def cost(self) -> int:
-        """The cost if workers take the job at the opening price, where the auction starts."""
-        return total_cost(self.terms, self.terms.opening_price, self.request.rules.fee_bps)
+    def cost(self) -> Cost:
+        """The cost and its parts if workers take the job at the opening price, where the auction starts."""
+        return estimate_cost(self.plan, self.terms, self.request.rules)
 
     @property
     def seconds(self) -> int:

@@ -13,6 +13,7 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Terms
 from sentinel_market.protocol.rounds import audited_share
 from sentinel_market.submitter.books import acceptance_fees
+from sentinel_market.submitter.cost import estimate_cost
 from sentinel_market.submitter.quoting.pricing import total_cost
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, NetworkRules
 from sentinel_market.train.estimates.workload import disk_seconds
@@ -26,7 +27,6 @@ _EFFICIENT_SHARE: Final = 0.5
 def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: int) -> dict[str, list[str]]:
     """Return the sentences of each topic by its label. `seconds` is the estimated duration of the job."""
     spec, rules = plan.spec, request.rules
-    cost = show_amount(total_cost(terms, terms.opening_price, rules.fee_bps))
     budget = show_amount(total_cost(terms, terms.highest_price, rules.fee_bps))
     readers = "the workers that you allow" if terms.allowed_workers else "any worker (see --allow-workers)"
     topics: dict[str, list[str]] = {
@@ -37,7 +37,8 @@ def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: i
         "Audits": _describe_audits(spec, rules),
         "Time": [f"About {format_duration(seconds)} after all have joined and downloaded."],
         "Price": [
-            f"About {cost}, with {show_amount(acceptance_fees(terms))} of non-refundable fees.",
+            f"About {estimate_cost(plan, terms, rules)}, "
+            f"of which {show_amount(acceptance_fees(terms))} is non-refundable.",
             f"At most {budget}: you pay that now, and the rest is refunded.",
         ],
     }

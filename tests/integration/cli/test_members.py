@@ -131,7 +131,7 @@ def test_joining_asks_once_and_stakes_once(market: SharedMarket, member: Member,
     assert "Depositing 50.00 TEST" in output
     assert "gas =" not in output
     for part in (
-        "0.50 TEST for an hour",
+        "0.50 TEST an hour",
         "up to 7.00 TEST",
         "3 GB",
         "--burn-in 10",

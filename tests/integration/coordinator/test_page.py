@@ -165,6 +165,7 @@ def test_the_job_shows_its_losses_its_workers_and_what_it_waits_for(slashed: Sla
     assert view["held_out_curve"] == [[2, 2.5]]
     slots = [(slot["state"], slot["worker"]) for slot in view["grid"][0]]
     assert slots == [("waiting", slashed.honest.account), ("vacant", None)]
+    assert list(view["slot_times"]) == ["1"]
     assert [(finding["id"], finding["worker"], finding["status"]) for finding in view["findings"]] == [
         (slashed.case_id, slashed.cheat.account, "slashed"),
         (f"{slashed.number}-2", slashed.honest.account, "not reported"),

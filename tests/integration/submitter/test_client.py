@@ -142,7 +142,7 @@ def test_the_chain_takes_the_quoted_budget_and_returns_all_but_the_fees_at_the_d
     sam.market.net.advance_time(720)
     with pytest.raises(FatalError, match="ended after 0 of"):
         list(sam.client.follow(number, interval=0.1))
-    assert acceptance_fees(quote.terms) < FUNDS - sam.wallet() == sam.client.cost(number) < quote.cost
+    assert acceptance_fees(quote.terms) < FUNDS - sam.wallet() == sam.client.cost(number).total < quote.cost.total
 
 
 def test_a_job_that_nobody_accepts_is_refunded_in_full(sam: Submitter) -> None:
@@ -234,7 +234,7 @@ def test_one_command_continues_a_job_whose_only_verifier_is_gone(sam: Submitter)
     assert "sentinel job close 1" in " ".join(output.split())
     market.net.advance_time(market.chain.deployment.grace_period)
     sentinel("job", "close", "1")
-    assert sam.wallet() == FUNDS - sam.client.cost(1) - sam.client.cost(2)
+    assert sam.wallet() == FUNDS - sam.client.cost(1).total - sam.client.cost(2).total
 
 
 def test_a_failed_upload_is_finished_by_the_next_try(sam: Submitter, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -473,6 +473,8 @@ def test_a_swarm_with_local_steps_gives_the_result_of_its_local_run_and_is_conti
 
     # This checkpoint was never uploaded.
     sentinel("job", "pull", "1", "earlier", "--record", "3")
+    assert f"| cost of the job | {sam.client.cost(1)} |" in Path("earlier/README.md").read_text()
+    assert f"It cost {sam.client.cost(1)}." in sentinel("job", "watch", "1")
     sentinel("model", "verify", "earlier", "--chain")
     assert read_record(Path("earlier")).steps == 4
     sentinel("job", "continue", "earlier", "--yes", "--out", "continued")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -16,12 +17,14 @@ from sentinel_market.coordinator.storage.limits import (
     StorageLimits,
 )
 from sentinel_market.protocol.costs.storage import Usage
+from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import (
     UpdateMessage,
     sign_message,
 )
 from sentinel_market.protocol.signing import SigningKey
 from tests.unit.coordinator.support import DIGEST, make_listing, make_update
+from tests.unit.worker.support import accepted_job
 
 
 @pytest.fixture
@@ -70,6 +73,21 @@ def test_the_reward_curve_has_any_sign_and_skips_a_step_without_a_reward(databas
     changes = [{"loss": None, "metrics": metrics} for metrics in stated]
     store_updates(database, [make_update(cursor, 0).model_copy(update=changes[cursor]) for cursor in range(3)])
     assert database.progress.list_training_curve(DIGEST, "reward", max_points=9) == [(1, -5), (3, 2**53 - 1)]
+
+
+@pytest.mark.parametrize(("now", "held_ms"), [(1000, 1_000_000), (20_000, 9_000_000)])
+def test_a_slot_computes_as_long_as_its_lease_states_and_at_most_while_it_is_held(
+    database: Database, now: int, held_ms: int
+) -> None:
+    honest, liar, other = LeaseId(0, 1), LeaseId(1, 1), LeaseId(0, 2)
+    stated = [(honest, 300), (honest, 400), (other, 5), (liar, 2**32 - 1), (liar, 2**32 - 2)]
+    updates = [make_update(0, 0).model_copy(update={"worker": lease, "compute_ms": ms}) for lease, ms in stated]
+    store_updates(database, updates + updates)  # A repeated message counts once.
+    job = accepted_job((0, 1, 2), stages=4, id=DIGEST, time=now)
+    assert database.progress.get_slot_times(job) == {0: (700, held_ms - 700), 1: (held_ms, 0)}
+    assert database.progress.get_slot_times(replace(job, id="another job")) == {}
+    database.jobs.delete(DIGEST)
+    assert database.progress.get_slot_times(job) == {}
 
 
 def test_an_offline_machine_keeps_its_name_but_not_its_place(database: Database) -> None:

@@ -82,7 +82,7 @@ def test_the_cheapest_class_that_can_be_served_is_chosen(
 @pytest.mark.parametrize(("listings", "other"), [([WORKER], "portable"), ([WORKER, OTHER_WORKER], "native")])
 def test_the_other_class_would_cost_more(listings: list[Listing], other: str) -> None:
     chosen, named = (quote_online(VERIFIER, *listings, compute_class=name) for name in (None, other))
-    assert chosen.cost < named.cost
+    assert chosen.cost.total < named.cost.total
 
 
 def test_a_worker_of_another_class_is_not_chosen() -> None:
@@ -136,7 +136,7 @@ def test_the_quote_and_the_programs_agree_on_the_cost_of_the_portable_class(slow
 def test_an_audit_costs_one_step_and_the_quote_prices_auditing_all_of_them() -> None:
     sample, every = (quote_online(GPU_WORKER, GPU_VERIFIER, steps=200, audit=audit) for audit in ("sample", "all"))
     assert sample.workload.audit_seconds(8) == sample.workload.compute_seconds(8)
-    assert every.cost > sample.cost
+    assert every.cost.total > sample.cost.total
     assert "About 15 % of the steps are audited" in summary_text(sample)
     assert "backdoor" not in summary_text(every)
 

@@ -117,7 +117,7 @@ def test_a_budget_lowers_the_highest_price_and_names_one_that_is_enough() -> Non
         quote(budget="0.001")
     (budget,) = re.findall(r"--budget ([\d.]+),", str(caught.value))
     tight = quote(budget=budget)
-    assert tight.cost == free.cost <= tight.budget <= float(budget) * 1e18 < free.budget
+    assert tight.cost.total == free.cost.total <= tight.budget <= float(budget) * 1e18 < free.budget
     assert quote(budget="1000").budget == free.budget
 
 

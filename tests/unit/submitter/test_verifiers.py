@@ -98,10 +98,22 @@ def test_each_verifier_accepts_the_terms_where_gas_and_storage_cost_money() -> N
     assert terms.storage_fee >= fees.storage_fee(spec, 2, terms.deadline, rules.storage_price) > 0
 
 
+def test_the_quote_splits_its_price_and_takes_the_gas_out_of_the_verifiers_pay() -> None:
+    free, priced = (
+        quote(online_rules(WORKER, verifier(91), gas_price=price, storage_price=UNIT)) for price in (0, UNIT)
+    )
+    cost, terms = priced.cost, priced.terms
+    assert free.cost.gas == 0 < cost.gas
+    assert cost.workers == terms.opening_price * terms.steps
+    assert 0 <= cost.verifiers - free.cost.verifiers < terms.steps  # The price of each step is rounded up.
+    assert cost.fees == terms.storage_fee + (cost.workers + cost.verifiers + cost.gas) // 50
+    assert str(cost) in " ".join(str(priced).split())
+
+
 def test_a_tight_budget_also_lowers_the_stake_to_what_the_slot_can_earn() -> None:
     rules = replace(
         online_rules(listing(1, 30), listing(2, 90), listing(3, 90), verifier(91)), min_stake=1, min_deposit=1
     )
     free = quote(rules)
-    terms = quote(rules, budget=f"{1.01 * free.cost / UNIT:.12f}").terms
+    terms = quote(rules, budget=f"{1.01 * free.cost.total / UNIT:.12f}").terms
     assert terms.stake == terms.highest_price * terms.steps < free.terms.stake

@@ -143,3 +143,20 @@ def test_a_tensor_from_before_a_restart_is_never_signed_with_other_weights(start
     claim = StepClaim(weights, batch, compute_update(holder.stage, weights, batch, config=config))
     (update,) = job.messages(UpdateMessage)
     assert update.claim == digest_claim(holder.stage, claim, config, class_id=job.spec.compute_class.id)
+
+
+def test_the_stated_compute_time_leaves_out_the_wait_for_another_stage(start_job: StartJob) -> None:
+    job, withheld = start_job(stages=2), []
+    job.train(change=withheld.append, settle=False)
+    backward = [message for message in withheld if isinstance(message, TensorMessage) and message.worker != FIRST]
+
+    def answer_late() -> list[UpdateMessage]:
+        if backward:
+            job.clock.advance(7)
+            message = backward.pop()
+            job.post(job.workers[message.worker], message)
+        return job.messages(UpdateMessage)
+
+    train_until(Holder(job), answer_late)
+
+    assert job.messages(UpdateMessage)[0].compute_ms == 0

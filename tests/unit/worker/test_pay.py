@@ -8,10 +8,14 @@ from dataclasses import replace
 
 import pytest
 
-from sentinel_market.protocol.market import GAP
+from sentinel_market.node.policy import JobPolicy
+from sentinel_market.protocol.market import GAP, LeaseId
 from sentinel_market.protocol.rounds import max_stall_seconds, max_unrecorded_seconds, max_unrecorded_steps
+from sentinel_market.utils.amounts import show_amount
+from tests.support.in_memory import JOB, MIN_HOLD_SECONDS
 from tests.support.scripted_job import FIRST, PRICE, ROUNDS, StartJob
 from tests.unit.worker.holder import Holder, append_record
+from worker.loop import train_lease
 from worker.pay_tracker import JobNotWorthwhileError, StepId, is_underpaid
 
 
@@ -154,7 +158,7 @@ def test_progress_is_logged_after_the_first_step_and_then_once_a_minute(
         add_steps(holder, range(cursor, cursor + 1))
         leaves(holder, 30)
 
-    assert [message.split(",")[0] for message in caplog.messages] == ["Job 1: step 1/100", "Job 1: step 3/100"]
+    assert [message.split(",")[0] for message in caplog.messages[::2]] == ["Job 1: step 1/100", "Job 1: step 3/100"]
 
 
 def test_a_replica_that_is_ahead_counts_the_steps_of_the_whole_job(
@@ -167,3 +171,57 @@ def test_a_replica_that_is_ahead_counts_the_steps_of_the_whole_job(
     leaves(holder)
 
     assert "step 51/100" in caplog.text
+
+
+def test_the_hourly_pay_counts_every_wait_and_no_unpaid_step(
+    start_job: StartJob, caplog: pytest.LogCaptureFixture
+) -> None:
+    holder = Holder(job := start_job(), promised_seconds=10)
+    caplog.set_level(logging.INFO, "worker.pay_tracker")
+    add_steps(holder, range(6))
+    append_record(job, 5, paid=2)
+    leaves(holder, 360, is_training=False)
+    leaves(holder)
+
+    assert f"{show_amount(2 * PRICE)} earned and {show_amount(PRICE)} pending" in caplog.text
+    assert f"{show_amount(30 * PRICE)} an hour (expected: {show_amount(360 * PRICE)})" in caplog.text
+    assert "3 steps went unpaid, because the verifiers' record" in caplog.text
+    assert caplog.text.count("unpaid") == 1
+
+
+@pytest.mark.parametrize("reason", ["this worker was dropped", "another stage", "this worker has left", "the job"])
+def test_unpaid_steps_are_logged_with_their_reason(
+    start_job: StartJob, caplog: pytest.LogCaptureFixture, reason: str
+) -> None:
+    holder = Holder(job := start_job(stages=2))
+    caplog.set_level(logging.INFO, "worker.pay_tracker")
+    add_steps(holder, range(2))
+    leaves(holder, MIN_HOLD_SECONDS)
+
+    if reason == "this worker has left":
+        holder.lease_manager.try_to_leave()
+    dropped = {"this worker was dropped": (FIRST,), "another stage": (LeaseId(1, 1),)}.get(reason, ())
+    record = replace(job.records[-1], parent=job.chain.get_job().newest_record, roster=(GAP, GAP))
+    job.chain.append(replace(record, dropped=dropped, last=reason == "the job"))
+    leaves(holder)
+
+    assert f"2 steps went unpaid, because {reason}" in caplog.text
+
+
+def test_a_job_that_ends_without_a_record_leaves_nothing_pending(
+    start_job: StartJob, caplog: pytest.LogCaptureFixture
+) -> None:
+    holder = Holder(job := start_job(steps=10))
+    caplog.set_level(logging.INFO, "worker.pay_tracker")
+    job.storage.blobs[job.spec.data.digest] = job.corpus.to_bytes()
+
+    def end_job() -> float:
+        job.chain.close_job(JOB)
+        job.clock.advance(86_400)
+        return 0.0
+
+    holder.session.on_wait = end_job
+    train_lease(holder.session, holder.lease_manager, holder.stage, policy=JobPolicy())
+
+    assert "2 steps went unpaid, because the job" in caplog.messages[-2]
+    assert f"{show_amount(0)} pending" in caplog.messages[-1]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -184,3 +185,14 @@ def test_a_worker_stays_while_a_vote_waits_for_an_audit_of_each_replica(start_jo
     holder.update(4 * 3000)
 
     assert holder.lease_manager.reason is None
+
+
+def test_an_update_that_is_not_sent_because_its_round_is_over_is_logged(
+    start_job: StartJob, caplog: pytest.LogCaptureFixture
+) -> None:
+    holder = Holder(job := start_job(replicas=2, rounds=TIMED))
+    caplog.set_level(logging.INFO, "worker.pay_tracker")
+    run_before(holder.stage, "accumulated_gradient", lambda: (finish_round(job), holder.session.sync()))
+    holder.train(pytest.fail, make_member(holder))
+
+    assert "an unsent update went unpaid, because its replica missed" in caplog.text

@@ -100,6 +100,8 @@ class JobDetailView:
         seconds_left: The remaining time, at the pace of `tokens_per_second`. The submitter's terminal shows it too.
         settings: Pairs of a title and a value, like `terms`.
         grid: The slots, with a row for each replica and a column for each stage.
+        slot_times: By slot, the milliseconds that its newest worker says it has computed, and the rest of the time
+            for which it has held the slot. A worker without an update is left out.
         metric: The metric of both curves: the loss in nats, or in GRPO the mean reward.
         training_curve: Pairs of a step and a value, like `held_out_curve`. A swarm has the mean of the updates
             that each round has merged.
@@ -126,6 +128,7 @@ class JobDetailView:
     settings: list[tuple[str, str]]
     terms: list[tuple[str, str]]
     grid: list[list[SlotView]]
+    slot_times: dict[int, tuple[int, int]]
     metric: Literal["loss", "reward"]
     training_curve: list[tuple[int, float]]
     held_out_curve: list[tuple[int, float]]
@@ -155,6 +158,7 @@ class FeedProgress:
     record: RoundRecord | None
     wait: Wait
     cursors: Mapping[str, int]
+    slot_times: dict[int, tuple[int, int]]
     metric: Literal["loss", "reward"]
     training_curve: Sequence[tuple[int, float]]
     held_out_curve: Sequence[tuple[int, float]]
@@ -222,6 +226,7 @@ def build_job_view(job: Job, spec: JobSpec | None, progress: FeedProgress, *, fe
         settings=[] if spec is None else _list_training_settings(spec),
         terms=_list_terms(job),
         grid=_build_grid(job, progress),
+        slot_times=progress.slot_times,
         metric=progress.metric,
         training_curve=[(steps, round(value) / PPM) for steps, value in progress.training_curve],
         held_out_curve=list(progress.held_out_curve),

@@ -1,0 +1,174 @@
+"""Compare the split of a job's cost with the balances that a real local chain has credited.
+
+Nothing is trained: the records are scripted, at odd prices that rise between the claims. As a control, the total is
+also calculated from the terms and the recorded steps alone.
+"""
+
+from __future__ import annotations
+
+import argparse
+import tempfile
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from lab.harness.tables import print_table
+from sentinel_market.network.transport.client import CoordinatorClient
+from sentinel_market.protocol.market import LeaseId, Work
+from sentinel_market.submitter.cost import Cost, read_cost
+from sentinel_market.submitter.history import JobHistory
+from sentinel_market.submitter.quoting.pricing import total_cost
+from tests.support.coordinator import RunningCoordinator
+from tests.support.jobs_on_chain import make_acceptance, post_job, send_record
+from tests.support.localnet import UNIT, LocalNet, run_localnet
+from tests.unit.coordinator.support import DIGEST, make_spec
+
+_PRICES: Final = {
+    "opening_price": 1_000_003,
+    "highest_price": 2_000_003,
+    "verifier_price": 300_007,
+    "start_fee": 700_001,
+    "storage_fee": 50_021,
+}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Scenario:
+    """A job with two paid rounds. The drop, the removal and the close come between them.
+
+    Attributes:
+        gas_price: The price of a million gas. By default, a unit of gas costs one base unit.
+    """
+
+    stages: int = 1
+    replicas: int = 1
+    num_verifiers: int = 1
+    drops_worker: bool = False
+    removes_verifier: bool = False
+    closes: bool = False
+    gas_price: int = 1_000_000
+
+
+SCENARIOS: Final = {
+    "one worker": Scenario(),
+    "a pipeline with three verifiers": Scenario(stages=2, num_verifiers=3),
+    "a removed verifier": Scenario(num_verifiers=3, removes_verifier=True),
+    "a dropped worker": Scenario(drops_worker=True),
+    "a closed job": Scenario(closes=True),
+    "a swarm": Scenario(replicas=4),
+    "all of these": Scenario(
+        stages=2, replicas=2, num_verifiers=3, drops_worker=True, removes_verifier=True, closes=True
+    ),
+    "gas above the verifiers' pay": Scenario(gas_price=UNIT),
+}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Outcome:
+    """The split of a job's cost, and what the chain shows.
+
+    Attributes:
+        errors: By party, the split's amount less the change of its balance on the chain.
+        control_error: The same for the submitter, with a total from the terms alone.
+        gas_used: The gas that the records really took.
+    """
+
+    cost: Cost
+    errors: dict[str, int]
+    control_error: int
+    gas_used: int
+
+
+class _Job:
+    """A scenario on contracts of its own, so that every balance comes from this job."""
+
+    def __init__(self, localnet: LocalNet, scenario: Scenario) -> None:
+        self.net = net = localnet.deploy(gas_price=scenario.gas_price)
+        self.submitter, self.worker = net.party(), net.party(100 * UNIT)
+        self.verifiers = [net.party() for _ in range(scenario.num_verifiers)]
+        self.funds = net.reader.token.balance_of(self.submitter.account)
+        self.spec = make_spec(stages=scenario.stages, replicas=scenario.replicas)
+        terms = _PRICES | {"stages": scenario.stages, "replicas": scenario.replicas, "steps": 20, "auction_period": 600}
+        self.id = post_job(net, self.submitter, self.verifiers, accept=False, job_file=self.spec.digest(), **terms)
+        self.gas_used = 0
+
+    def claim(self, slot: int) -> LeaseId:
+        self.net.advance_time(30)
+        return self.worker.chain.market.claim_slot(self.id, slot, self.worker.account)
+
+    def record(
+        self, paid: Sequence[LeaseId], *, cursor: int, dropped: Sequence[LeaseId] = (), last: bool = False
+    ) -> None:
+        """Pay two steps to each of these leases. The third verifier never signs, so it can be removed."""
+        market = self.net.reader.market
+        job = market.get_job(self.id)
+        record = replace(
+            make_acceptance(job),
+            parent=job.newest_record,
+            work=tuple(Work(**vars(lease), steps=2, newest_update=DIGEST) for lease in paid),
+            cursors=(cursor,) * job.terms.replicas,
+            dropped=tuple(dropped),
+            last=last,
+        )
+        send_record(job, record, self.verifiers[:2])
+        self.gas_used += self.net.chain.provider.w3.eth.get_block(market.get_job(self.id).newest_record_block)[
+            "gasUsed"
+        ]
+
+    def balance(self, account: str) -> int:
+        return self.net.reader.vault.get_account(account).balance
+
+
+def run_scenario(localnet: LocalNet, scenario: Scenario, folder: Path) -> Outcome:
+    """Play a job up to its refund. The coordinator keeps its files in `folder`."""
+    job = _Job(localnet, scenario)
+    chain, submitter = job.net.reader, job.submitter
+    job.record((), cursor=0)
+    leases = [job.claim(slot) for slot in range(scenario.stages * scenario.replicas)]
+    job.record(leases, cursor=2, dropped=leases[:1] if scenario.drops_worker else ())
+    if scenario.drops_worker:
+        leases[0] = job.claim(0)
+    if scenario.removes_verifier:
+        job.net.remove(job.verifiers[2])
+    if scenario.closes:
+        submitter.cold_chain.market.close_job(job.id)
+    job.record(leases, cursor=4, last=True)
+    submitter.cold_chain.market.refund_job(job.id)
+
+    with (
+        RunningCoordinator(job.net.network, folder) as server,
+        CoordinatorClient(server.url, chain.domain, submitter.cold_key) as coordinator,
+    ):
+        history = JobHistory(chain, coordinator, job.id, job.spec)
+        history.refresh()
+    cost = read_cost(history)
+    paid = job.funds - chain.token.balance_of(submitter.account) - job.balance(submitter.account)
+    errors = {
+        "submitter": cost.total - paid,
+        "workers": cost.workers - job.balance(job.worker.account),
+        "verifiers": cost.verifiers + cost.gas - sum(job.balance(verifier.account) for verifier in job.verifiers),
+        "coordinator": cost.fees - job.balance(chain.deployment.coordinator),
+    }
+    terms = replace(history.job.terms, steps=history.job.recorded_steps)
+    control = total_cost(terms, terms.opening_price, chain.deployment.coordinator_fee_bps)
+    return Outcome(cost=cost, errors=errors, control_error=control - paid, gas_used=job.gas_used)
+
+
+def main() -> None:
+    """Print the table in Markdown. Amounts are in base units."""
+    argparse.ArgumentParser(description=__doc__).parse_args()
+    rows = []
+    with tempfile.TemporaryDirectory() as folder, run_localnet(Path(folder)) as localnet:
+        for name, scenario in SCENARIOS.items():
+            outcome = run_scenario(localnet, scenario, Path(folder) / name)
+            error = max(map(abs, outcome.errors.values()))
+            numbers = (*vars(outcome.cost).values(), error, outcome.control_error, outcome.gas_used)
+            rows.append((name, *(f"{number:,}" for number in numbers)))
+    print_table(
+        ("job", "total", "workers", "verifiers", "gas", "fees", "largest error", "control's error", "gas used"), rows
+    )
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,79 @@
+"""Split a job's cost into workers, verifiers, gas and fees, for the quote and for the result."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from sentinel_market.protocol.costs.fees import UNPAID_RECORDS, count_paid_records, record_cost
+from sentinel_market.protocol.market import Terms
+from sentinel_market.submitter.history import JobHistory
+from sentinel_market.submitter.quoting.pricing import total_cost, total_verifier_pay
+from sentinel_market.submitter.quoting.request import JobPlan, NetworkRules
+from sentinel_market.utils.amounts import show_amount
+
+
+@dataclass(frozen=True, kw_only=True)
+class Cost:
+    """A job's cost and its four parts, in base units. Print it to read them.
+
+    Attributes:
+        total: What the budget pays, which is exactly the sum of the parts. The gas of the submitter's own transactions
+            is paid in the chain's coin, and is not included.
+        workers: The workers' pay.
+        verifiers: The verifiers' pay with their start fees, less `gas`.
+        gas: The part of the verifiers' pay that covers the gas of the round records. It is not measured, but
+            calculated from the size of the records, at the gas price in the network's manifest.
+        fees: The coordinator's fee and the storage fee.
+    """
+
+    total: int
+    workers: int
+    verifiers: int
+    gas: int
+    fees: int
+
+    def __str__(self) -> str:
+        parts = ", ".join(
+            f"{name} {show_amount(amount, unit=False)}" for name, amount in vars(self).items() if name != "total"
+        )
+        return f"{show_amount(self.total)} ({parts})"
+
+    def to_json(self) -> dict[str, str]:
+        """Return the amounts as decimal strings, because they do not fit in a JavaScript number."""
+        return {name: str(amount) for name, amount in vars(self).items()}
+
+
+def estimate_cost(plan: JobPlan, terms: Terms, rules: NetworkRules) -> Cost:
+    """Return a job's cost if the planned workers do all steps at the opening price."""
+    num_staffed = len(plan.workers) // terms.stages
+    num_records = UNPAID_RECORDS + count_paid_records(plan.spec, num_staffed)
+    return _split(
+        total_cost(terms, terms.opening_price, rules.fee_bps),
+        workers=terms.opening_price * terms.stages * terms.steps,
+        verifiers=total_verifier_pay(terms),
+        gas=num_records * record_cost(plan.spec, len(terms.verifiers), rules.gas_price, num_staffed=num_staffed),
+    )
+
+
+def read_cost(history: JobHistory) -> Cost:
+    """Return what the chain has paid so far, from a refreshed history."""
+    job = history.job
+    workers = gas = 0
+    for record in history.records:
+        workers += sum(work.steps * history.leases[work.worker].price for work in record.work)
+        gas += record_cost(
+            history.spec,
+            len(job.terms.verifiers),
+            history.chain.network.gas_price,
+            num_staffed=len(record.work) // job.terms.stages,
+        )
+    # The verifiers' pay does not follow from the terms, because a removed verifier is no longer paid.
+    return _split(
+        job.spent(history.chain.deployment.coordinator_fee_bps), workers=workers, verifiers=job.paid - workers, gas=gas
+    )
+
+
+def _split(total: int, *, workers: int, verifiers: int, gas: int) -> Cost:
+    """Take the gas out of the verifiers' pay. Any gas beyond that pay is their own loss, and no cost of the job."""
+    gas = min(gas, verifiers)
+    return Cost(total=total, workers=workers, verifiers=verifiers - gas, gas=gas, fees=total - workers - verifiers)

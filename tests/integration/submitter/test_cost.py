@@ -1,0 +1,26 @@
+"""The split of a job's cost, against the balances on a real chain."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from lab.bench.cost_split import SCENARIOS, run_scenario
+from tests.support.localnet import LocalNet
+
+pytestmark = pytest.mark.chain
+
+
+def test_each_part_equals_its_balance_after_a_drop_a_removal_and_a_close(localnet: LocalNet, tmp_path: Path) -> None:
+    outcome = run_scenario(localnet, SCENARIOS["all of these"], tmp_path)
+    cost = outcome.cost
+    assert set(outcome.errors.values()) == {0}
+    assert cost.workers + cost.verifiers + cost.gas + cost.fees == cost.total
+    assert outcome.gas_used <= cost.gas <= 2 * outcome.gas_used
+
+
+def test_gas_beyond_the_verifiers_pay_is_no_cost_of_the_job(localnet: LocalNet, tmp_path: Path) -> None:
+    outcome = run_scenario(localnet, SCENARIOS["gas above the verifiers' pay"], tmp_path)
+    assert set(outcome.errors.values()) == {0}
+    assert outcome.cost.verifiers == 0
