@@ -13,6 +13,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
+import httpx
+
 from lab.harness.tables import print_table
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.market import LeaseId, Work
@@ -92,6 +94,7 @@ class _Job:
         terms = _PRICES | {"stages": scenario.stages, "replicas": scenario.replicas, "steps": 20, "auction_period": 600}
         self.id = post_job(net, self.submitter, self.verifiers, accept=False, job_file=self.spec.digest(), **terms)
         self.gas_used = 0
+        self._url = localnet.url
 
     def claim(self, slot: int) -> LeaseId:
         self.net.advance_time(30)
@@ -112,9 +115,11 @@ class _Job:
             last=last,
         )
         send_record(job, record, self.verifiers[:2])
-        self.gas_used += self.net.chain.provider.w3.eth.get_block(market.get_job(self.id).newest_record_block)[
-            "gasUsed"
-        ]
+        # The product's client keeps only the fields of a block that it needs.
+        params = [hex(market.get_job(self.id).newest_record_block), False]
+        request = {"jsonrpc": "2.0", "id": 1, "method": "eth_getBlockByNumber", "params": params}
+        block = httpx.post(self._url, json=request, trust_env=False, timeout=60).json()["result"]
+        self.gas_used += int(block["gasUsed"], 16)
 
     def balance(self, account: str) -> int:
         return self.net.reader.vault.get_account(account).balance

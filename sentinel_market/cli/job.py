@@ -126,9 +126,7 @@ def watch(context: CommandContext, *, number: int, key: str, once: bool) -> None
         with suppress(RecoverableError):  # The job is done, so an unknown cost is no reason to fail.
             context.print_note(f"It cost {client.cost(number)}.")
     key_flag = f" --key {key}" if key else ""
-    context.print_note(
-        f"Job {number} is done. Get the model: sentinel job pull {number} FOLDER{key_flag}"
-    )
+    context.print_note(f"Job {number} is done. Get the model: sentinel job pull {number} FOLDER{key_flag}")
 
 
 @subcommand(job_group, "pull", example="sentinel job pull 1 my-model")

@@ -196,7 +196,7 @@ def test_unpaid_steps_are_logged_with_their_reason(
     holder = Holder(job := start_job(stages=2))
     caplog.set_level(logging.INFO, "worker.pay_tracker")
     add_steps(holder, range(2))
-    leaves(holder, MIN_HOLD_SECONDS)
+    holder.update(MIN_HOLD_SECONDS)
 
     if reason == "this worker has left":
         holder.lease_manager.try_to_leave()
