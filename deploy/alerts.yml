@@ -16,6 +16,13 @@ groups:
         annotations:
           summary: A job has stopped making progress. The network's page shows the reason.
 
+      # An audit is overdue only after a grace period, so this fires at once. All coordinators count the same audits.
+      - alert: SentinelAuditsOverdue
+        expr: max by (verifier) (sentinel_audits{state="overdue"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A verifier has not proven the audits that it owes. See `sentinel network reports`.
+
       - alert: SentinelDiskLow
         expr: sentinel_disk_free_bytes < 5e9
         for: 5m

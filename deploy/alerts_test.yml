@@ -61,6 +61,24 @@ tests:
             exp_annotations:
               summary: A job has stopped making progress. The network's page shows the reason.
 
+  - name: a lazy verifier, seen by two coordinators until its removal, beside one whose proofs are not due yet
+    interval: 1m
+    input_series:
+      - {series: 'sentinel_audits{instance="a", verifier="0xLazy", state="overdue"}', values: 0x4 1+1x5 stale}
+      - {series: 'sentinel_audits{instance="b", verifier="0xLazy", state="overdue"}', values: 0x4 1+1x5 stale}
+      - {series: 'sentinel_audits{instance="a", verifier="0xHonest", state="owed"}', values: 2+1x12}
+      - {series: 'sentinel_audits{instance="a", verifier="0xHonest", state="proven"}', values: 0+1x12}
+      - {series: 'sentinel_audits{instance="a", verifier="0xHonest", state="overdue"}', values: 0x12}
+    alert_rule_test:
+      - {alertname: SentinelAuditsOverdue, eval_time: 4m}
+      - alertname: SentinelAuditsOverdue
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, verifier: 0xLazy}
+            exp_annotations:
+              summary: A verifier has not proven the audits that it owes. See `sentinel network reports`.
+      - {alertname: SentinelAuditsOverdue, eval_time: 11m}
+
   - name: a disk that fills
     interval: 1m
     input_series:

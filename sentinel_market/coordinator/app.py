@@ -56,8 +56,8 @@ def get_openapi_schema() -> dict[str, Any]:
 def create_app(coordinator: Coordinator, gateway: Gateway) -> FastAPI:
     """Create the application.
 
-    While it runs, background tasks delete expired data, follow the chain, and listen for other coordinators' writes
-    to a shared database.
+    While it runs, background tasks delete expired data, follow the chain, count audits, and listen for other
+    coordinators' writes to a shared database.
 
     Args:
         coordinator: The services and the storage that the routes use.
@@ -77,6 +77,7 @@ def create_app(coordinator: Coordinator, gateway: Gateway) -> FastAPI:
             asyncio.create_task(coordinator.follow_other_coordinators()),
             asyncio.create_task(coordinator.chain.watcher.run(on_chain_change)),
             asyncio.create_task(coordinator.indexer.run(coordinator.chain.block_seconds)),
+            asyncio.create_task(coordinator.audits.run()),
         ]
         yield
         for task in tasks:

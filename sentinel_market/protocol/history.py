@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal
 
 from pydantic import ConfigDict, Field
 
-from sentinel_market.protocol.market import Job, LeaseId, Uint32
+from sentinel_market.protocol.market import NO_CHECKPOINT, Address, Job, LeaseId, RoundRecord, Uint32, Work
 from sentinel_market.protocol.messages import PrintableText
 from sentinel_market.utils.blobs import JsonModel
 
@@ -51,7 +51,7 @@ class Round:
     """The summary of a round record. `number` is 0 for the acceptance.
 
     Attributes:
-        updates: For each paid replica, the digest of its last stage's newest update. That update states the loss.
+        block_hash: The hash of the record's block. Like `work`, it is empty if an older version has indexed the round.
     """
 
     number: int
@@ -62,7 +62,21 @@ class Round:
     cursors: tuple[int, ...]
     roster: tuple[LeaseId, ...] = ()
     faulty: tuple[LeaseId, ...] = ()
-    updates: tuple[str, ...] = ()
+    work: tuple[Work, ...] = ()
+    block_hash: str = ""
+
+    def to_record(self, job_id: str) -> RoundRecord:
+        """Return a record with the fields that decide which audits are owed."""
+        return RoundRecord(
+            job=job_id,
+            parent=self.parent,
+            work=self.work,
+            cursors=self.cursors,
+            checkpoint=NO_CHECKPOINT,
+            roster=(),
+            dropped=(),
+            last=False,
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -128,3 +142,18 @@ class AccountDrops(JsonModel):
 
     model_config = ConfigDict(extra="ignore")
     drops: Annotated[tuple[Drop, ...], Field(max_length=MAX_DROPS, fail_fast=True)]
+
+
+class AuditTotals(JsonModel):
+    """A verifier's audits in the jobs that run, or have ended within a week. See `verification.ledger.AuditTally`."""
+
+    owed: int
+    proven: int
+    overdue: int
+
+
+class MarketAudits(JsonModel):
+    """The part of the market's view that has the audits of each admitted verifier."""
+
+    model_config = ConfigDict(extra="ignore")
+    audits: dict[Address, AuditTotals]

@@ -148,6 +148,11 @@ class AuditLedger:
         series, cursor = self._locate(update)
         return cursor < self._paid_until.get(series, 0)
 
+    def is_proven(self, series: _Series, cursor: int) -> bool:
+        """Return whether any verifier has proven an update. It changes nothing, so another thread may call it."""
+        proven = (self._cursors.get((verifier, series, "proven"), ()) for verifier in self._verifiers)
+        return any(_count_within(cursors, range(cursor, cursor + 1)) for cursors in proven)
+
     def _locate(self, update: Signed[UpdateMessage]) -> tuple[_Series, int]:
         message = update.message
         if self._spec.is_swarm:

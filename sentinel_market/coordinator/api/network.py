@@ -95,6 +95,11 @@ async def get_metrics(*, coordinator: CoordinatorDep, gateway: GatewayDep, conte
         listings = await asyncio.wait_for(coordinator.directory.get_listings(), _METRICS_CHAIN_SECONDS)
         for role in ("worker", "verifier"):
             gateway.metrics.listings.labels(role).set(sum(listing.role == role for listing in listings))
+        admitted = await asyncio.wait_for(coordinator.chain.list_verifiers(), _METRICS_CHAIN_SECONDS)
+        gateway.metrics.audits.clear()  # This ends the alert of a verifier that was removed.
+        for verifier in admitted:
+            for state, count in coordinator.audits.sum_audits(verifier).model_dump().items():
+                gateway.metrics.audits.labels(verifier, state).set(count)
     with contextlib.suppress(OSError, ChainUnavailableError):  # A TimeoutError is an OSError.
         gateway.metrics.disk_free.set(shutil.disk_usage(coordinator.settings.directory).free)
         if gateway.faucet is not None:

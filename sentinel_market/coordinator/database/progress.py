@@ -17,7 +17,6 @@ from sentinel_market.coordinator.database.tables import COMPUTE_TIMES, JOBS, MES
 from sentinel_market.protocol.history import Round
 from sentinel_market.protocol.market import Job, Report
 from sentinel_market.protocol.messages import (
-    AuditMessage,
     Envelope,
     FindingMessage,
     HeldOutLossMessage,
@@ -62,14 +61,14 @@ class ProgressRepository(Repository):
         self, job_id: str, metric: Literal["loss", "reward"], rounds: Sequence[Round]
     ) -> list[tuple[int, float]]:
         """Return a point for each of a swarm's rounds: the steps after it, and the mean of the updates that it pays."""
-        digests = [digest for entry in rounds for digest in entry.updates][-MAX_CURVE_UPDATES:]
+        digests = [work.newest_update for entry in rounds for work in entry.work][-MAX_CURVE_UPDATES:]
         query = select(MESSAGES.c.digest, MESSAGES.c[metric]).where(
             MESSAGES.c.job == job_id, MESSAGES.c.digest.in_(digests)
         )
         stated = {digest: value for digest, value in self._engine.fetch(query) if value is not None}
         points = []
         for entry in rounds:
-            values = [stated[digest] for digest in entry.updates if digest in stated]
+            values = [stated[work.newest_update] for work in entry.work if work.newest_update in stated]
             if values:
                 points.append((entry.steps, statistics.fmean(values)))
         return points
@@ -99,13 +98,8 @@ class ProgressRepository(Repository):
             ]
             query = select(MESSAGES.c.text).where(MESSAGES.c.job == job_id, MESSAGES.c.position.in_(positions))
             texts = connection.scalars(query.order_by(MESSAGES.c.party, MESSAGES.c.position)).all()
-        return [VoteMessage.model_validate_json(text) for text in texts]
-
-    def list_passed_updates(self, job_id: str) -> set[str]:
-        """Return the digests of the newest updates of a swarm that have passed an audit after their records."""
-        audits = select(MESSAGES.c.text).filter_by(job=job_id, kind="audit")
-        texts = self._engine.fetch_column(audits.order_by(-MESSAGES.c.position).limit(MAX_CURVE_UPDATES))
-        return {AuditMessage.model_validate_json(text).update for text in texts}
+        # The votes of an older protocol version have further fields.
+        return [VoteMessage.model_validate_json(text, extra="ignore") for text in texts]
 
     def list_findings(self, job_id: str, limit: int) -> list[tuple[str, FindingMessage]]:
         """Return the first findings of a job, each with the account of its verifier."""

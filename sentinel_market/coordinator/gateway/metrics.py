@@ -1,4 +1,4 @@
-"""The coordinator's Prometheus metrics. Every label has few values, and none names an account, a job or an address."""
+"""The coordinator's Prometheus metrics. Every label has few values, and names nobody but admitted verifiers."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ class PrometheusMetrics:
         self.connections = Gauge("sentinel_connections", "Open connections.", registry=registry)
         self.listings = Gauge("sentinel_listings", "Machines that are online.", ["role"], registry=registry)
         self.stalled_jobs = Gauge("sentinel_stalled_jobs", "Jobs whose next record is overdue.", registry=registry)
+        self.audits = Gauge("sentinel_audits", "Audits in recent jobs.", ["verifier", "state"], registry=registry)
         self.disk_free = Gauge("sentinel_disk_free_bytes", "Free space in the data directory.", registry=registry)
         self.faucet_payouts_left = Gauge(
             "sentinel_faucet_payouts_left", "New members that the faucet's gas can fund today.", registry=registry

@@ -105,7 +105,6 @@ def _interpret_round(
     steps_before = 0 if previous is None else previous.steps
     # The contract checks a record's work but not its cursors, so the work bounds the steps that are counted.
     steps = max(0, min(record.total_steps - steps_before, sum(work.steps for work in record.work)))
-    num_stages = max(1, len(record.roster) // max(1, len(record.cursors)))
     past.newest_round = Round(
         number=0 if previous is None else previous.number + 1,
         time=time,
@@ -115,8 +114,8 @@ def _interpret_round(
         cursors=record.cursors,
         roster=record.roster,
         faulty=record.faulty,
-        # Keep the update of each replica's last stage, which reports the loss.
-        updates=tuple(work.newest_update for work in record.work[num_stages - 1 :: num_stages]),
+        work=record.work,
+        block_hash=log.block_hash,
     )
     yield {
         "kind": "accepted" if record.parent == record.job else "round",

@@ -12,7 +12,14 @@ from sqlalchemy import ColumnElement, Row, exists, func, select
 
 from sentinel_market.coordinator.database.database import Database
 from sentinel_market.coordinator.database.tables import INDEX_EVENTS, INDEX_JOBS, INDEX_TOTALS, JOBS
-from sentinel_market.coordinator.history.store import ALL_DAYS, ALL_JOBS, DAY, decode_event, read_head, read_rounds
+from sentinel_market.coordinator.history.store import (
+    ALL_DAYS,
+    ALL_JOBS,
+    DAY,
+    decode_event,
+    read_head,
+    read_rounds,
+)
 from sentinel_market.protocol.history import (
     MAX_DROPS,
     AccountHistory,
@@ -90,15 +97,11 @@ class History:
         """Return each job that was claimed and has not ended, with its spec."""
         is_claimed = exists().where(INDEX_EVENTS.c.job == INDEX_JOBS.c.job, INDEX_EVENTS.c.kind == "claimed")
         is_running = INDEX_JOBS.c.stale_at >= 0  # `stale_at` is NULL once the job has ended.
-        query = (
-            select(INDEX_JOBS.c.state, JOBS.c.file)
-            .outerjoin_from(INDEX_JOBS, JOBS, JOBS.c.job == INDEX_JOBS.c.job)
-            .where(is_running, INDEX_JOBS.c.state.is_not(None), is_claimed)
-        )
-        head = self.get_head()
-        if head is None:
-            return []
-        return [(_decode_job(state, head), JobSpec.from_archive(file or b"")) for state, file in self._fetch(query)]
+        return [(job, self.get_spec(job.id)) for job in self._list_jobs(is_running, is_claimed, limit=None)]
+
+    def list_accepted(self) -> list[Job]:
+        """Return the accepted jobs whose feeds are still stored."""
+        return self._list_jobs(INDEX_JOBS.c.job.in_(select(JOBS.c.job).filter_by(is_accepted=True)), limit=None)
 
     def get_spec(self, job_id: str) -> JobSpec | None:
         """Return a job's settings for display, also in an older protocol version, or None if they are not stored."""
@@ -116,10 +119,16 @@ class History:
         query = select(INDEX_EVENTS).filter_by(case=case_id).order_by(INDEX_EVENTS.c.id)
         return [decode_event(row) for row in self._fetch(query) if row.kind in _PAID_ROLES]
 
-    def list_rounds(self, job_id: str, *, limit: int = 50) -> list[Round]:
-        """Return a job's newest rounds."""
+    def list_rounds(self, job_id: str, *, limit: int | None = 50) -> list[Round]:
+        """Return a job's newest rounds, or all of them if `limit` is None."""
         with self._engine.begin() as connection:
             return read_rounds(connection, job_id, limit)
+
+    def list_convicted(self, job: Job) -> set[LeaseId]:
+        """Return the leases for which `verification.ledger.is_convicted` holds."""
+        kinds = ("slashed", "dropped") if job.terms.threshold > 1 else ("slashed",)
+        rows = self._fetch(select(INDEX_EVENTS).filter_by(job=job.id).where(INDEX_EVENTS.c.kind.in_(kinds)))
+        return {LeaseId(row.slot, row.lease) for row in rows if row.kind == "slashed" or int(row.amount)}
 
     def sample_rounds(self, job_id: str, *, limit: int) -> list[Round]:
         """Return up to `limit` evenly spaced rounds of a job, always including the newest."""
@@ -233,17 +242,13 @@ class History:
         for job_id in job_ids:
             yield from reversed(self.list_cases(job_id))
 
-    def _list_jobs(self, *conditions: ColumnElement[bool], limit: int) -> list[Job]:
+    def _list_jobs(self, *conditions: ColumnElement[bool], limit: int | None) -> list[Job]:
         query = select(INDEX_JOBS.c.state).where(INDEX_JOBS.c.state.is_not(None), *conditions)
         rows = self._fetch(query.order_by(INDEX_JOBS.c.number.desc()).limit(limit))
         head = self.get_head()
         if head is None:
             return []
-        return [_decode_job(row.state, head) for row in rows]
-
-
-def _decode_job(state: str, head: IndexHead) -> Job:
-    return replace(_JOB.validate_json(state), block=head.block, time=head.time)
+        return [replace(_JOB.validate_json(row.state), block=head.block, time=head.time) for row in rows]
 
 
 def _sum_pay(totals: Sequence[Row[Any]]) -> dict[str, int]:

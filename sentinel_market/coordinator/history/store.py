@@ -183,7 +183,7 @@ def read_head(connection: Connection, deployment: str) -> IndexHead | None:
     return IndexHead(block=row.block, block_hash=row.block_hash, time=row.time)
 
 
-def read_rounds(connection: Connection, job_id: str, limit: int) -> list[Round]:
+def read_rounds(connection: Connection, job_id: str, limit: int | None) -> list[Round]:
     """Return the newest rounds of a job, newest first. The acceptance counts as a job's first round."""
     is_round = (INDEX_EVENTS.c.job == job_id, INDEX_EVENTS.c.kind.in_(("accepted", "round")))
     query = select(INDEX_EVENTS.c.details).where(*is_round).order_by(INDEX_EVENTS.c.id.desc()).limit(limit)

@@ -13,9 +13,8 @@ from typing import Final, Literal
 
 from fastapi import HTTPException
 
-from sentinel_market.coordinator.database.database import Database
 from sentinel_market.coordinator.database.progress import MAX_CURVE_UPDATES
-from sentinel_market.coordinator.history.queries import History, JobCase
+from sentinel_market.coordinator.history.queries import JobCase
 from sentinel_market.coordinator.page.views.account import (
     AccountView,
     MachineView,
@@ -34,8 +33,7 @@ from sentinel_market.coordinator.page.views.job import (
     summarize_job,
 )
 from sentinel_market.coordinator.page.views.market import MarketView, build_listing_view, build_market_view
-from sentinel_market.coordinator.services.stalls import StallService
-from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import Job
@@ -56,12 +54,13 @@ _MAX_NAMES: Final = 500
 class ViewReader:
     """Builds the views, on any thread. Each method blocks, and may raise ChainUnavailableError or HTTPException."""
 
-    def __init__(self, chain: ChainClient, database: Database, history: History, stalls: StallService) -> None:
-        self._chain = chain
-        self._database = database
-        self._history = history
-        self._stalls = stalls
-        self._fee_bps = chain.deployment.coordinator_fee_bps
+    def __init__(self, coordinator: Coordinator) -> None:
+        self._chain = coordinator.chain.client
+        self._database = coordinator.database
+        self._history = coordinator.history
+        self._stalls = coordinator.stalls
+        self._audits = coordinator.audits
+        self._fee_bps = self._chain.deployment.coordinator_fee_bps
 
     def read_market(self, listings: Sequence[Listing], open_jobs: Sequence[Job]) -> MarketView:
         """Return the view of the market. `open_jobs` must be ordered from the oldest to the newest."""
@@ -75,6 +74,7 @@ class ViewReader:
             listings,
             owner=chain.registry.owner(),
             admitted=admitted,
+            audits={verifier: self._audits.sum_audits(verifier) for verifier in admitted},
             open_jobs=[(job, spec, self._summarize(job, spec)) for job, spec in newest_open],
             num_open_jobs=len(open_jobs),
             recent_jobs=self._summarize_all(history.list_jobs(limit=_RECENT_JOBS)),
@@ -111,9 +111,7 @@ class ViewReader:
         metric: Literal["loss", "reward"] = "loss" if spec is None else spec.training.main_metric
         cursors = {}
         if job.terms.rules.merges_updates:
-            sampled = self._history.sample_rounds(
-                job.id, limit=min(_MAX_POINTS, MAX_CURVE_UPDATES // job.terms.replicas)
-            )
+            sampled = self._history.sample_rounds(job.id, limit=min(_MAX_POINTS, MAX_CURVE_UPDATES // len(job.slots)))
             curve = self._database.progress.list_merged_curve(job.id, metric, sampled[::-1])
         else:
             curve = self._database.progress.list_training_curve(job.id, metric, _MAX_POINTS)
@@ -130,7 +128,7 @@ class ViewReader:
             accusations=accusations,
             rounds=self._history.list_rounds(job.id, limit=_MAX_ROUNDS)[::-1],
             votes=self._database.progress.list_newest_votes(job.id, recorded_steps=job.recorded_steps),
-            passed_updates=self._database.progress.list_passed_updates(job.id),
+            audits=self._audits.jobs.get(job.number),
             events=events,
             names=self._find_names(parties),
         )

@@ -37,9 +37,7 @@ class Page:
     """
 
     def __init__(self, coordinator: Coordinator) -> None:
-        self.reader = ViewReader(
-            coordinator.chain.client, coordinator.database, coordinator.history, coordinator.stalls
-        )
+        self.reader = ViewReader(coordinator)
         max_age = 1.5 * coordinator.chain.block_seconds
         self.market_cache = ViewCache(max_age)
         self.job_cache = ViewCache(max_age)

@@ -21,6 +21,7 @@ from sentinel_market.coordinator.storage.limits import Party, Role
 from sentinel_market.network.transport.api import AccessToken
 from sentinel_market.protocol.market import Job, Lease, LeaseId
 from sentinel_market.protocol.messages import (
+    AuditMessage,
     FindingMessage,
     Message,
     ReportMessage,
@@ -196,6 +197,8 @@ class Authorizer:
             role, accounts = Role.JUDGE, [message.verifier]
         elif isinstance(message, ReportMessage):
             accounts = [account for account in accounts if account == message.report.reporter]
+        elif isinstance(message, AuditMessage):
+            accounts = [account for account in accounts if account == message.verifier]
         for account in accounts:
             if await self._is_verifier(AccessToken(signed.signer, account), max_age):
                 return Party(role, account)

@@ -10,6 +10,7 @@ from sentinel_market.coordinator.database.database import Database
 from sentinel_market.coordinator.database.notifications import NewMessage
 from sentinel_market.coordinator.history.indexer import Indexer
 from sentinel_market.coordinator.history.queries import History
+from sentinel_market.coordinator.services.audits import AuditService
 from sentinel_market.coordinator.services.authorization import Authorizer
 from sentinel_market.coordinator.services.blobs import BlobService
 from sentinel_market.coordinator.services.chain_cache import ChainCache
@@ -41,6 +42,7 @@ class Coordinator:
         indexer: Copies the events of the chain into the database.
         history: Queries the indexed events.
         stalls: Finds the jobs whose next record is overdue.
+        audits: Counts each verifier's owed and proven audits.
     """
 
     def __init__(self, chain: ChainCache, settings: CoordinatorSettings) -> None:
@@ -66,6 +68,7 @@ class Coordinator:
         self.indexer = Indexer(chain.client, self.database.engine)
         self.history = History(self.database, chain.domain, chain.client.label)
         self.stalls = StallService(self.database, self.history, self.indexer.blocks)
+        self.audits = AuditService(self.database, self.history)
 
     async def follow_other_coordinators(self) -> None:
         """Apply other coordinators' writes to the in-memory feeds and statuses, until the task is cancelled."""

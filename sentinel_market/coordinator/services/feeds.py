@@ -28,6 +28,7 @@ from sentinel_market.coordinator.storage.recent import RecentCache
 from sentinel_market.network.transport.api import MAX_REPORTED_JOBS, FeedResponse
 from sentinel_market.protocol.messages import (
     CASES_TOPIC,
+    AuditMessage,
     Envelope,
     TensorMessage,
     UpdateMessage,
@@ -35,6 +36,7 @@ from sentinel_market.protocol.messages import (
     open_envelope,
 )
 from sentinel_market.utils.errors import MalformedError
+from sentinel_market.verification.proofs import open_proof
 
 _RECENT_BYTES: Final = 32 << 20
 """The size of the in-memory cache of recent messages, for all jobs together."""
@@ -86,6 +88,8 @@ class FeedService:
         job, spec = access.job, access.state.spec
         try:
             signed = open_envelope(envelope)
+            if isinstance(signed.message, AuditMessage):
+                await self._check_proof(access, signed.message)
         except MalformedError as error:
             raise HTTPException(422, str(error)) from None
         message = signed.message
@@ -105,6 +109,13 @@ class FeedService:
         expires = isinstance(message, TensorMessage) or (isinstance(message, UpdateMessage) and not keeps_updates)
         append = self._database.messages.append
         self.note_message(await asyncio.to_thread(append, signed, author, limits, topic=topic, expires=expires))
+
+    async def _check_proof(self, access: JobAccess, proof: AuditMessage) -> None:
+        """Raise MalformedError unless a proof is valid. A verifier could make up an update with its own audit key."""
+        try:
+            await self._authorizer.require_author(access.job, open_proof(proof), sender=access.party)
+        except HTTPException as error:  # After a 403 the verifier would send it again, ahead of its votes.
+            raise MalformedError(error.detail) from None
 
     async def _may_name_blob(self, job_id: str, digest: str, author: Party) -> bool:
         if await self._blobs.get_size(job_id, digest) is None:

@@ -1,5 +1,6 @@
 // A job: its loss or reward and its throughput, its verification, its workers, and its event log.
 
+import { overdueNotices, talliesCard } from "./audits.js";
 import { chart } from "./chart.js";
 import { element } from "./dom.js";
 import {
@@ -55,6 +56,7 @@ export function renderJob([job], choices) {
     curveCard(job),
     distanceCard(job, choices),
     isSwarm(job) ? job.findings.length > 0 && card("Findings", {}, findingsTable(job.findings)) : auditsCard(job),
+    talliesCard(job),
     !isSwarm(job) && workersCard(job),
     eventsCard(job, choices),
   ];
@@ -64,6 +66,7 @@ export function renderJob([job], choices) {
     content: [
       pageHead({ trail, title: jobTitle(summary), badges: badge(summary.state), subtitle }),
       notice(summary.state === "stalled" ? "bad" : "warn", job.waits_for),
+      overdueNotices(job),
       keyFigures(
         ["Verified steps", formatSteps(summary), progressBar(summary)],
         curveFigure(job),
@@ -151,7 +154,7 @@ function auditsCard({ audits, findings, summary }) {
     element("span", { class: isAudited && "audited", title: `Step ${formatCount(step)}` });
   const numAudited = audits.filter(([, isAudited]) => isAudited).length;
   const scope = `${audits.length < summary.recorded_steps ? "the last " : ""}${plural(audits.length, "paid step")}`;
-  const hint = `${numAudited} of ${scope} were replayed in every stage, and matched bit for bit.`;
+  const hint = `${numAudited} of ${scope} have a proof of a bit-for-bit replay in every stage.`;
   const strip = [
     element("div", { class: "audits", role: "img", "aria-label": hint }, audits.map(cell)),
     element(
@@ -166,7 +169,7 @@ function auditsCard({ audits, findings, summary }) {
     { hint: audits.length > 0 && hint },
     audits.length
       ? element("div", {}, strip)
-      : emptyState("Audits and EMA distances appear with the first paid round."),
+      : emptyState("Audits are shown from the first paid round until a week after the job's end."),
     findings.length > 0 && findingsTable(findings),
   );
 }

@@ -1,5 +1,6 @@
 // The market: what this is, how to join, the jobs, the leaderboard, and who is online.
 
+import { totalsCard } from "./audits.js";
 import { element } from "./dom.js";
 import { formatCount, formatDuration, formatQuantity, plural } from "./format.js";
 import {
@@ -32,6 +33,7 @@ export function renderMarket([market, commands], choices) {
       recentJobsCard(market),
       element("div", { class: "halves" }, leaderboardCard(market), classesCard(market)),
       listingsCard(market),
+      totalsCard(market),
       element("div", { class: "halves" }, risksCard(market), contractsCard(market)),
     ],
   };

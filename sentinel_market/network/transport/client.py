@@ -31,7 +31,7 @@ from sentinel_market.network.transport.api import (
 )
 from sentinel_market.network.transport.http import NETWORK_ERRORS, HttpClient, Response
 from sentinel_market.network.transport.tls import client_context
-from sentinel_market.protocol.history import AccountDrops, Drop, TimeLeft
+from sentinel_market.protocol.history import AccountDrops, AuditTotals, Drop, MarketAudits, TimeLeft
 from sentinel_market.protocol.job import MAX_JOB_FILE_BYTES, JobSpec
 from sentinel_market.protocol.limits import StorageCaps
 from sentinel_market.protocol.listing import (
@@ -347,6 +347,10 @@ class CoordinatorClient:
         return self._get_json(
             f"/api/accounts/{account}", AccountDrops, "an account", max_bytes=_MAX_ACCOUNT_VIEW_BYTES
         ).drops
+
+    def get_audit_totals(self) -> dict[str, AuditTotals]:
+        """Return the audits of each admitted verifier, from the public page. They are for display only."""
+        return self._get_json("/api/market", MarketAudits, "the market", max_bytes=_MAX_ACCOUNT_VIEW_BYTES).audits
 
     def get_seconds_left(self, job_number: int) -> int | None:
         """Return a job's time left as the public page shows it, or None if the page has no estimate."""

@@ -25,11 +25,14 @@ from sentinel_market.protocol.messages import (
     Message,
     ReportMessage,
     RulingMessage,
+    Signed,
     TensorMessage,
     UpdateMessage,
     VoteMessage,
     sign_message,
 )
+from sentinel_market.protocol.rounds import make_run_id
+from sentinel_market.protocol.signing import derive_key
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.verification.cases import derive_replay_key, prove_replay
 from tests.support.coordinator import RunningCoordinator
@@ -39,6 +42,7 @@ from tests.unit.coordinator.support import DIGEST, make_spec, make_terms
 
 _REPLAY_KEY = derive_replay_key("7" * 64)
 CLAIM = ClaimDigests(**dict.fromkeys(ClaimDigests.__annotations__, DIGEST))
+AUDIT_KEY = derive_key(b"the secret of a step", "test")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -146,6 +150,13 @@ class PostedJob:
     def update(self, worker: LeaseId, blob: str, cursor: int = 0, *, loss: int = 1_000_000) -> UpdateMessage:
         step = self.step(worker, cursor)
         return UpdateMessage(**step, previous=DIGEST, claim=CLAIM, blob=blob, loss=loss, compute_ms=1)
+
+    def sign_step(
+        self, worker: Party, roster: Sequence[LeaseId], cursor: int, *, stage: int = 0
+    ) -> Signed[UpdateMessage]:
+        """Return an update in the run of a single replica, whose audit key is `AUDIT_KEY`."""
+        fields = {"run": make_run_id(self.id, "", roster), "audit_key": AUDIT_KEY.address}
+        return sign_message(worker.key, self.update(roster[stage], DIGEST, cursor).model_copy(update=fields))
 
     def tensor(self, worker: LeaseId, blob: str, cursor: int = 0) -> TensorMessage:
         return TensorMessage(**self.step(worker, cursor), direction="forward", microbatch=0, claim=CLAIM, blob=blob)

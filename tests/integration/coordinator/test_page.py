@@ -26,7 +26,8 @@ from sentinel_market.protocol.status import Awaited, Status
 from sentinel_market.utils.amounts import format_amount, show_amount
 from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.text import short_address
-from tests.integration.coordinator.support import Parties, PostedJob, Server, wait_until
+from sentinel_market.verification.proofs import make_proof
+from tests.integration.coordinator.support import AUDIT_KEY, Parties, PostedJob, Server, wait_until
 from tests.support.coordinator import RunningCoordinator, index_all_blocks
 from tests.support.jobs_on_chain import send_record, slash
 from tests.support.localnet import Party
@@ -88,10 +89,16 @@ def play_job(parties: Parties, server: Server) -> SlashedJob:
         server.post(reporter, job.held_out(steps=2, loss=2_500_000))
     # Only the first vote is for the record that reaches the chain.
     manifest, _ = server.put_checkpoint(verifier, job)
-    for cursor, audited in ((2, 1), (1, 0)):
+    for cursor in (2, 1):
         record = job.build_record(cursor=cursor, roster=roster, checkpoint=manifest)
-        paid = ScreenHistory(stage=1, tensor="gradient", metric="norm", points=((audited, 1_000_000, None, None),))
-        server.post(verifier, job.vote(record).model_copy(update={"audited": ((0, audited),), "screen": (paid,)}))
+        paid = ScreenHistory(stage=1, tensor="gradient", metric="norm", points=((cursor - 1, 1_000_000, None, None),))
+        server.post(verifier, job.vote(record).model_copy(update={"screen": (paid,)}))
+    # The first step has a proof in only one of its stages.
+    for worker, stage, cursor in ((honest, 0, 0), (honest, 0, 1), (cheat, 1, 1)):
+        server.post(
+            verifier, make_proof(verifier.account, job.sign_step(worker, roster, cursor, stage=stage), AUDIT_KEY)
+        )
+    server.post(verifier, make_proof(verifier.account, job.sign_step(cheat, roster, 0, stage=1), None))
     job.close_round(cursor=2, roster=roster, checkpoint=manifest)
 
     evidence = server.client(verifier).put_blob(job.id, EVIDENCE)
@@ -175,6 +182,7 @@ def test_the_job_shows_its_losses_its_workers_and_what_it_waits_for(slashed: Sla
 
 
 def test_the_job_shows_the_audits_and_distances_of_recorded_rounds_and_its_events(slashed: SlashedJob) -> None:
+    wait_until(lambda: [2, True] in get_json(slashed.server, f"jobs/{slashed.number}")["audits"])
     view, spec = get_json(slashed.server, f"jobs/{slashed.number}"), slashed.job.spec
     assert view["audits"] == [[1, False], [2, True]]
     (distance,) = view["distances"]

@@ -9,11 +9,12 @@ import pytest
 
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import CutMessage, QualifyingStepMessage, open_envelope
+from sentinel_market.protocol.messages import CutMessage, QualifyingStepMessage, Signed, open_envelope
 from sentinel_market.protocol.rounds import ReplicaResult, build_record, build_roster, plan_round
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.utils.blobs import digest_blob
-from tests.integration.coordinator.support import CLAIM, Parties, Server, get_status, tensor_file, wait_until
+from sentinel_market.verification.proofs import make_proof
+from tests.integration.coordinator.support import AUDIT_KEY, CLAIM, Parties, Server, get_status, tensor_file, wait_until
 from tests.integration.coordinator.test_page import get_json
 from tests.support.jobs_on_chain import send_record
 from tests.support.localnet import Party
@@ -35,7 +36,7 @@ class Swarm:
         state = self.job.read()
         acceptance = parties.net.reader.market.newest_record(state)
         self.plan = plan_round(self.job.id, self.job.spec, acceptance, state.newest_record)
-        self.sent: dict[int, str] = {}
+        self.sent: dict[int, Signed[Any]] = {}
         self.close_round(self.put_manifest()[0])
 
     def send(self, slot: int, *, blob: str = "", loss: int = 1, **changes: Any) -> str:
@@ -47,7 +48,7 @@ class Swarm:
             blob = self.server.client(worker).put_blob(self.job.id, tensor_file("codes", "losses.steps"))
         update = self.job.update(self.leases[slot], blob, replica.cursor, loss=loss * 10**6)
         update = update.model_copy(update={"run": replica.run, "replica": replica.replica} | changes)
-        self.sent[slot] = open_envelope(self.server.post(worker, update)).digest
+        self.sent[slot] = open_envelope(self.server.post(worker, update))
         return blob
 
     def put_manifest(self, *, with_state: bool = False) -> tuple[str, str]:
@@ -63,7 +64,9 @@ class Swarm:
         """Record the newest updates of the workers in the slots `merged`."""
         results = [
             ReplicaResult(
-                plan=self.plan.find_replica(self.leases[slot]), steps=LOCAL_STEPS, newest_updates=(self.sent[slot],)
+                plan=self.plan.find_replica(self.leases[slot]),
+                steps=LOCAL_STEPS,
+                newest_updates=(self.sent[slot].digest,),
             )
             for slot in merged
         ]
@@ -93,7 +96,7 @@ def test_a_record_delivers_the_merged_update_and_one_update_of_each_paid_worker(
     cut = CutMessage(job=job.id, parent=swarm.plan.parent, steps=0, feed="f" * 32)
     assert [get_status(server.post, party, cut) for party in (swarm.verifier, newcomer)] == [200, 403]
     late = swarm.send(1)
-    paid = swarm.send(0, previous=swarm.sent[1])
+    paid = swarm.send(0, previous=swarm.sent[1].digest)
     (manifest, merged), (_, rival) = swarm.put_manifest(), swarm.put_manifest()
     assert not swarm.may_read(newcomer, merged)
 
@@ -129,8 +132,9 @@ def test_workers_updates_go_with_their_round_and_merged_ones_with_a_later_checkp
 def test_the_page_has_the_loss_of_the_merged_updates_and_each_workers_outcome(parties: Parties, server: Server) -> None:
     swarm = Swarm(parties, server)
     for slot, loss in ((0, 90), (0, 5), (1, 3)):
-        swarm.send(slot, loss=loss)
-    swarm.close_round(swarm.put_manifest()[0], 0, 1, audited=((0, 0), (1, 0)), flagged=(1,))
+        swarm.send(slot, loss=loss, audit_key=AUDIT_KEY.address)
+        server.post(swarm.verifier, make_proof(swarm.verifier.account, swarm.sent[slot], AUDIT_KEY))
+    swarm.close_round(swarm.put_manifest()[0], 0, 1, flagged=(1,))
     for loss, faulty in ((2, []), (1, [swarm.leases[1]])):
         swarm.send(0, loss=loss)
         swarm.send(1, loss=90)
@@ -138,7 +142,9 @@ def test_the_page_has_the_loss_of_the_merged_updates_and_each_workers_outcome(pa
     server.post(swarm.verifier, swarm.job.finding(swarm.leases[1]).model_copy(update={"replica": 1, "cursor": 4}))
     swarm.send(0, loss=90)
 
-    view = get_json(server, f"jobs/{swarm.job.read().number}")
+    path = f"jobs/{swarm.job.read().number}"
+    wait_until(lambda: get_json(server, path)["swarm_rounds"][0]["outcomes"]["0"] == "audited")
+    view = get_json(server, path)
     assert view["training_curve"] == [[8, 4.0], [12, 2.0], [16, 1.0]]
     assert [(entry["steps"], entry["outcomes"]) for entry in view["swarm_rounds"]] == [
         (8, {"0": "audited", "1": "flagged"}),

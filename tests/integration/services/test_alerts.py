@@ -26,7 +26,9 @@ def test_promtool_accepts_the_rules_and_each_fires() -> None:
 
 
 def test_the_coordinator_serves_each_metric_of_the_rules(localnet: LocalNet, tmp_path: Path) -> None:
-    with RunningCoordinator(replace(localnet.deploy().network, faucet=True), tmp_path) as running:
+    net = localnet.deploy()
+    net.verifier()
+    with RunningCoordinator(replace(net.network, faucet=True), tmp_path) as running:
         text = httpx.get(f"{running.url}/metrics", trust_env=False).text
     served = {sample.name: sample.value for family in text_string_to_metric_families(text) for sample in family.samples}
     assert set(re.findall(r"sentinel_\w+", RULES.read_text())) <= served.keys()

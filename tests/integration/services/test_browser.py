@@ -29,11 +29,13 @@ from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import NO_CHECKPOINT, LeaseId, RoundRecord
-from sentinel_market.protocol.messages import AuditMessage, Message, ReportMessage, VoteMessage, sign_message
+from sentinel_market.protocol.messages import M, ReportMessage, Signed, VoteMessage, sign_message
 from sentinel_market.protocol.rounds import ReplicaResult, advance_cursors, build_record, build_roster, plan_round
 from sentinel_market.protocol.status import Status
 from sentinel_market.train.compute.classes import portable_class
 from sentinel_market.train.config.spec import ComputeClass, ModelSection
+from sentinel_market.verification.proofs import make_proof
+from tests.integration.coordinator.support import AUDIT_KEY
 from tests.integration.programs.misbehavior import hanging_trainer, lying_trainer
 from tests.support.coordinator import RunningCoordinator
 from tests.support.jobs_on_chain import accept_job, make_report, send_record, slash
@@ -278,31 +280,31 @@ def test_a_swarm_shows_the_steps_and_the_outcome_of_each_slot(
             blob = client.put_blob(job_id, b"blob")
     accused, admitted = LeaseId(9, 1), set(list(holders)[:-1])
 
-    def post(party: Party, message: Message) -> str:
+    def post(party: Party, message: M) -> Signed[M]:
         signed = sign_message(party.key, message)
         market.client.post_message(job_id, signed.envelope)
-        return signed.digest
+        return signed
 
     for number in range(7):
         plan, results = plan_round(job_id, spec, record, market.job(job_id).newest_record), []
         faulty = [accused] if number == 5 else []
         admitted -= set(faulty)
         for replica in plan.replicas:
-            fields = {"job": job_id, "worker": replica.members[-1], "blob": blob}
-            digest = post(
+            fields = {"job": job_id, "worker": replica.members[-1], "blob": blob, "audit_key": AUDIT_KEY.address}
+            update = post(
                 holders[replica.members[-1]],
                 make_update(replica.cursor, 9_000_000 // number, replica.replica).model_copy(update=fields),
             )
+            if replica.replica == 5:
+                post(verifier, make_proof(verifier.account, update, AUDIT_KEY))
             if admitted.issuperset(replica.members) and (number, replica.replica) != (3, 4):
                 steps = max(1, local_steps - 20 * replica.members[0].slot - number)
-                results.append(ReplicaResult(plan=replica, steps=steps, newest_updates=(digest,) * stages))
+                results.append(ReplicaResult(plan=replica, steps=steps, newest_updates=(update.digest,) * stages))
         roster = build_roster(spec, admitted, cursors=advance_cursors(plan, results), compute_ms={}, paces={})
         record = build_record(plan, results, checkpoint=blob, roster=roster, dropped=faulty, faulty=faulty, last=False)
         audits = {"audited": (), "flagged": (1,) if number == 2 else (), "left_out": (2,) if number == 4 else ()}
         post(verifier, VoteMessage(job=job_id, record=record, signature="0" * 130, **audits))
         send_record(market.job(job_id), record, [verifier])
-        if record.work:
-            post(verifier, AuditMessage(job=job_id, update=record.work[5].newest_update))
     slash(make_report(job_id, verifier, accused), verifier, [judge])
     with market.connect(verifier) as client:
         client.put_status(job_id, Status(role="verifier", account=verifier.account, state="working"))
@@ -310,6 +312,7 @@ def test_a_swarm_shows_the_steps_and_the_outcome_of_each_slot(
     browser.run("open", f"{market.coordinator.url}/#/job/1")
     browser.run("waitForText", f"{replicas} replicas", "Catching up", "Its replica was late", "Rejected and slashed")
     browser.run("waitForText", "Flagged", "left out", "Merged and audited")
+    browser.run("waitForText", "overdue audits", "Not due yet")
     if local_steps > 1:
         browser.run("waitForText", "394 steps", "114 steps")
     browser.run("checkLayout", "swarm", 2)

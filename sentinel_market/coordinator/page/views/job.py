@@ -5,7 +5,7 @@ Amounts are text with the currency's symbol, and times are seconds of the chain'
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -22,6 +22,7 @@ from sentinel_market.coordinator.page.views.rounds import (
     match_votes,
     measure_throughput,
 )
+from sentinel_market.coordinator.services.audits import JobAudits
 from sentinel_market.protocol.history import Event, Round
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, RoundRecord
@@ -31,6 +32,7 @@ from sentinel_market.protocol.waits import Wait
 from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.train.config.spec import PPM
 from sentinel_market.utils.amounts import show_amount
+from sentinel_market.verification.ledger import AuditTally
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -107,7 +109,8 @@ class JobDetailView:
             that each round has merged.
         tokens_per_second: The throughput of the last few rounds, over all replicas.
         throughput: Pairs of a round's last step and its tokens per second.
-        audits: A single replica's newest paid steps, each as its number, and whether it was audited in every stage.
+        audits: A single replica's newest paid steps, each as its number, and whether every stage has a proof.
+        tallies: Each verifier's owed and proven audits. Like `audits`, it is empty from a week after the job's end.
         swarm_rounds: A swarm's newest rounds, oldest first.
         pull_command: The shell command that downloads the model.
         names: The names that owners have chosen, by account.
@@ -135,6 +138,7 @@ class JobDetailView:
     tokens_per_second: float | None
     throughput: list[tuple[int, float]]
     audits: list[tuple[int, bool]]
+    tallies: Sequence[AuditTally]
     swarm_rounds: list[SwarmRoundView]
     distances: list[DistanceView]
     findings: list[AccusationSummary]
@@ -149,7 +153,7 @@ class FeedProgress:
 
     Attributes:
         cursors: The cursor of each worker's newest step, by the worker's key. It is empty in a swarm.
-        passed_updates: The digests of a swarm's updates that have passed an audit after their records.
+        audits: None if the job's audits are not counted.
         training_curve: Pairs of a step and the `metric` in millionths.
         rounds: The newest rounds, oldest first.
         events: The newest events, newest first.
@@ -164,7 +168,7 @@ class FeedProgress:
     held_out_curve: Sequence[tuple[int, float]]
     accusations: Sequence[Accusation]
     rounds: Sequence[Round]
-    passed_updates: Collection[str] = ()
+    audits: JobAudits | None
     votes: Sequence[VoteMessage]
     events: Sequence[Event]
     names: dict[str, str]
@@ -199,10 +203,11 @@ def build_job_view(job: Job, spec: JobSpec | None, progress: FeedProgress, *, fe
     summary = summarize_job(job, spec, progress.wait, fee_bps=fee_bps)
     voted = match_votes(progress.rounds, progress.votes)
     throughput, tokens_per_second = ([], None) if spec is None else measure_throughput(spec, progress.rounds)
-    merges_updates = job.terms.rules.merges_updates
-    swarm_rounds = []
-    if spec is not None and merges_updates:
-        swarm_rounds = list_swarm_rounds(spec, voted, progress.accusations, progress.passed_updates)
+    audits, swarm_rounds = [], []
+    if spec is not None and spec.is_swarm:
+        swarm_rounds = list_swarm_rounds(spec, voted, progress.accusations, progress.audits)
+    elif progress.audits:
+        audits = list_audits(job.id, voted, progress.audits.ledger)
     seconds_left = None
     if summary.state == "training" and spec is not None and tokens_per_second:
         newest = progress.rounds[-1]
@@ -232,7 +237,8 @@ def build_job_view(job: Job, spec: JobSpec | None, progress: FeedProgress, *, fe
         held_out_curve=list(progress.held_out_curve),
         tokens_per_second=tokens_per_second,
         throughput=throughput,
-        audits=[] if merges_updates else list_audits(voted),
+        audits=audits,
+        tallies=progress.audits.tallies if progress.audits else (),
         swarm_rounds=swarm_rounds,
         distances=list_distances(voted, progress.accusations, job.terms.replicas),
         events=describe_events(progress.events, voted),

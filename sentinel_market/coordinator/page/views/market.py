@@ -16,7 +16,7 @@ from sentinel_market.network.chain.deployment import Deployment
 from sentinel_market.network.manifest import Network
 from sentinel_market.network.transport.release import Release
 from sentinel_market.protocol.costs.rates import hourly_price, planned_step_seconds
-from sentinel_market.protocol.history import Leader
+from sentinel_market.protocol.history import AuditTotals, Leader
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import Job
@@ -109,6 +109,7 @@ class MarketView:
         contracts: The address of each contract, by its name.
         owner: The account that admits and removes verifiers.
         verifiers: The admitted verifiers, online or not.
+        audits: The totals of each of them.
         countersignatures: How many other verifiers must sign a report.
         leaderboard: The workers that have earned most, without those that are banned.
         names: The names that owners have chosen, by account.
@@ -123,6 +124,7 @@ class MarketView:
     contracts: dict[str, str]
     owner: str
     verifiers: Sequence[str]
+    audits: dict[str, AuditTotals]
     countersignatures: int
     num_workers: int
     num_free_workers: int
@@ -157,6 +159,7 @@ def build_market_view(
     *,
     owner: str,
     admitted: Sequence[str],
+    audits: dict[str, AuditTotals],
     open_jobs: Sequence[tuple[Job, JobSpec | None, JobSummary]],
     num_open_jobs: int,
     recent_jobs: list[JobSummary],
@@ -178,6 +181,7 @@ def build_market_view(
         contracts=network.contracts,
         owner=owner,
         verifiers=admitted,
+        audits=audits,
         countersignatures=deployment.countersignatures,
         num_workers=len(workers),
         num_free_workers=sum(not worker.is_busy for worker in workers),

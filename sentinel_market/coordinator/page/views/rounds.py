@@ -1,23 +1,25 @@
 """Derive a job's throughput, audits, merges, EMA distances and event log from its newest rounds.
 
-Audits and distances come from the verifiers' votes. Only a vote whose record is on the chain counts.
+Audits come from signed proofs, and distances from the verifiers' votes. Only a vote whose record is on chain counts.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from itertools import islice, pairwise
+from itertools import pairwise
 from typing import Final, Literal
 
 from sentinel_market.coordinator.page.views.case import Accusation, ScreenPoint, ScreenView, build_screen_view
+from sentinel_market.coordinator.services.audits import JobAudits
 from sentinel_market.protocol.history import Event, Round
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import MAX_SCREEN_POINTS, VoteMessage, collect_drops
-from sentinel_market.protocol.rounds import choose_replicas
+from sentinel_market.protocol.rounds import choose_replicas, make_run_id
 from sentinel_market.verification.events import describe_event
+from sentinel_market.verification.ledger import AuditLedger
 
 _MAX_AUDIT_STEPS: Final = 200
 _MAX_SWARM_ROUNDS: Final = 24
@@ -27,6 +29,7 @@ _THROUGHPUT_ROUNDS: Final = 5
 Outcome = Literal["merged", "audited", "flagged", "left_out", "late", "voided", "rejected", "slashed"]
 """The fate of a worker's update in a swarm's round. The first four are paid.
 
+- audited: A verifier has proven that it has replayed the update.
 - flagged: The EMA check flagged its replica, and no audit has failed.
 - left_out: The merge did without it, because it raised the loss.
 - late: Some stage of its replica had not delivered when the round ended.
@@ -88,28 +91,29 @@ def match_votes(rounds: Sequence[Round], votes: Iterable[VoteMessage]) -> list[V
     ]
 
 
-def list_audits(rounds: Sequence[VotedRound]) -> list[tuple[int, bool]]:
-    """Return a single replica's newest paid steps, each as its number from 1, and whether a verifier has audited it."""
-    audited = {cursor for voted in rounds for vote in voted.votes for _, cursor in vote.audited}
-    newest_first = (
-        (cursor + 1, cursor in audited)
-        for voted in reversed(rounds)
-        if voted.votes
-        for cursor in reversed(range(voted.before.steps, voted.after.steps))
-    )
-    return list(islice(newest_first, _MAX_AUDIT_STEPS))[::-1]
+def list_audits(job_id: str, rounds: Sequence[VotedRound], ledger: AuditLedger) -> list[tuple[int, bool]]:
+    """Return a single replica's newest paid steps, each as its number from 1, and whether every stage has a proof."""
+    audits = []
+    for voted in rounds:
+        workers = [work.worker for work in voted.after.work]
+        run = make_run_id(job_id, "", workers)
+        first = max(voted.before.steps, rounds[-1].after.steps - _MAX_AUDIT_STEPS)
+        for cursor in range(first, voted.after.steps):
+            is_proven = all(ledger.is_proven((worker, run), cursor) for worker in workers)
+            audits.append((cursor + 1, is_proven))
+    return audits
 
 
 def list_swarm_rounds(
-    spec: JobSpec, rounds: Sequence[VotedRound], accusations: Sequence[Accusation], passed_updates: Collection[str]
+    spec: JobSpec, rounds: Sequence[VotedRound], accusations: Sequence[Accusation], audits: JobAudits | None
 ) -> list[SwarmRoundView]:
     """Return the newest rounds in which a replica had work, oldest first."""
-    views = (_build_swarm_round(spec, voted, accusations, passed_updates) for voted in rounds[-_MAX_SWARM_ROUNDS:])
+    views = (_build_swarm_round(spec, voted, accusations, audits) for voted in rounds[-_MAX_SWARM_ROUNDS:])
     return [view for view in views if view.outcomes]
 
 
 def _build_swarm_round(
-    spec: JobSpec, voted: VotedRound, accusations: Sequence[Accusation], passed_updates: Collection[str]
+    spec: JobSpec, voted: VotedRound, accusations: Sequence[Accusation], audits: JobAudits | None
 ) -> SwarmRoundView:
     before, after, num_stages = voted.before, voted.after, spec.parallelism.stages
     view = SwarmRoundView(steps=after.steps, outcomes={}, paid_steps={})
@@ -118,9 +122,7 @@ def _build_swarm_round(
     slashed = {accusation.accused for accusation in accusations if accusation.status == "slashed"}
     findings = [accusation.finding for accusation in accusations if accusation.finding]
     refused_later = {(finding.accused, finding.replica, finding.cursor) for finding in findings if finding.paid}
-    passed_later: set[LeaseId] = set()
-    for vote in voted.votes:
-        passed_later.update(work.worker for work in vote.record.work if work.newest_update in passed_updates)
+    updates = {work.worker: work.newest_update for work in after.work}
 
     for replica in choose_replicas(spec, before.roster, before.cursors):
         members = before.roster[replica * num_stages : (replica + 1) * num_stages]
@@ -136,7 +138,7 @@ def _build_swarm_round(
                 outcome = "left_out"
             elif any(replica in vote.flagged for vote in voted.votes):
                 outcome = "flagged"
-            elif member in passed_later or any((replica, cursor) in vote.audited for vote in voted.votes):
+            elif audits and audits.ledger.is_proven((member, updates.get(member, "")), 0):
                 outcome = "audited"
             view.outcomes[member.slot] = outcome
             view.paid_steps[member.slot] = paid_steps

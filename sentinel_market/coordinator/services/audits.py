@@ -1,0 +1,113 @@
+"""Count each verifier's owed and proven audits, for the page, the metrics and `sentinel network reports`.
+
+A background task reads the new records from the event index, and the new proofs from the feeds, which take only valid
+proofs. Requests just read its results, so visitors cause no counting. See decision 0142 in docs/decisions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from sentinel_market.coordinator.database.database import Database
+from sentinel_market.coordinator.history.queries import History
+from sentinel_market.coordinator.services.jobs import parse_stored_job_file
+from sentinel_market.protocol.history import AuditTotals, Round
+from sentinel_market.protocol.market import Job
+from sentinel_market.protocol.messages import PROOFS_TOPIC, AuditMessage
+from sentinel_market.verification.ledger import AuditLedger, AuditTally, count_due_records
+from sentinel_market.verification.proofs import open_proof
+
+log = logging.getLogger(__name__)
+
+RECENT_SECONDS: Final = 604_800
+"""A job is counted until a week after its end, which is long before its feed is deleted."""
+_NEWEST_ROUNDS: Final = 100
+_PAUSE_FACTOR: Final = 9
+"""After counting a job, the task pauses this many times as long. So counting takes at most a tenth of the time."""
+
+
+@dataclass
+class JobAudits:
+    """The audits of one job.
+
+    Attributes:
+        newest_round: The last round in the ledger.
+        position: The ledger has the proofs up to this position of the feed.
+        tallies: One for each verifier. There are none until the stored proofs have been read.
+    """
+
+    ledger: AuditLedger
+    newest_round: Round | None = None
+    position: int = 0
+    tallies: Sequence[AuditTally] = ()
+
+
+class AuditService:
+    """Follows the audits of the recent jobs. Only `run` writes, and any thread may read.
+
+    Attributes:
+        jobs: The audits of each job, by its number.
+    """
+
+    def __init__(self, database: Database, history: History) -> None:
+        self.jobs: dict[int, JobAudits] = {}
+        self._database = database
+        self._history = history
+
+    def sum_audits(self, verifier: str) -> AuditTotals:
+        """Return a verifier's totals over the recent jobs."""
+        jobs = list(self.jobs.values())  # The background task may add a job meanwhile.
+        tallies = [tally for audits in jobs for tally in audits.tallies if tally.verifier == verifier]
+        return AuditTotals(
+            owed=sum(tally.owed for tally in tallies),
+            proven=sum(tally.proven for tally in tallies),
+            overdue=sum(tally.overdue for tally in tallies),
+        )
+
+    async def run(self) -> None:
+        """Count the jobs in turn, until the task is cancelled."""
+        while True:
+            try:
+                for job in await asyncio.to_thread(self._history.list_accepted):
+                    start = time.monotonic()
+                    await asyncio.to_thread(self.count, job)
+                    await asyncio.sleep(_PAUSE_FACTOR * (time.monotonic() - start))
+            except Exception as error:  # noqa: BLE001
+                # No failure of the database may end this task.
+                log.debug("The audits cannot be counted now: %s", error)
+            await asyncio.sleep(1)
+
+    def count(self, job: Job) -> None:
+        """Read a job's new records, and one page of its new proofs, so that a long job does not hold up the others."""
+        spec = parse_stored_job_file(self._database.jobs.get_file(job.id), job.terms)
+        # A job of an older protocol version has no spec, and owes no proofs.
+        if spec is None or job.time >= job.ends_at + RECENT_SECONDS:
+            self.jobs.pop(job.number, None)
+            return
+        empty = JobAudits(AuditLedger(spec, job.terms.verifiers, job.terms.threshold))
+        audits = self.jobs.setdefault(job.number, empty)
+
+        known = audits.newest_round
+        rounds = self._history.list_rounds(job.id, limit=_NEWEST_ROUNDS if known else None)
+        if known in rounds:
+            rounds = rounds[: rounds.index(known)]
+        elif known:  # A reorganization has replaced that round, or it is too far back. The next turn starts again.
+            del self.jobs[job.number]
+            return
+        for entry in reversed(rounds):
+            audits.ledger.add_record(entry.to_record(job.id), entry.block_hash)
+            audits.newest_round = entry
+
+        page = self._database.messages.read_page(job.id, audits.position, PROOFS_TOPIC)
+        for text, _ in page.envelopes:
+            proof = AuditMessage.model_validate_json(text)
+            audits.ledger.add_proof(proof, open_proof(proof))
+        audits.position = page.position
+        if not page.more:
+            convicted = self._history.list_convicted(job)
+            audits.tallies = audits.ledger.tally(convicted, due_records=count_due_records(spec, job))

@@ -1,0 +1,161 @@
+"""The proofs that the coordinator takes, and its count of audits on the page and in the metrics."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+import pytest
+from sqlalchemy import update
+
+from sentinel_market.coordinator.database import messages
+from sentinel_market.coordinator.database.tables import MESSAGES
+from sentinel_market.coordinator.services.audits import RECENT_SECONDS, AuditService
+from sentinel_market.protocol import job as job_module
+from sentinel_market.protocol.market import NO_CHECKPOINT, LeaseId
+from sentinel_market.verification.ledger import AuditTally
+from sentinel_market.verification.proofs import make_proof
+from tests.integration.coordinator.support import AUDIT_KEY, Parties, Server, get_status, wait_until
+from tests.integration.coordinator.test_page import get_json
+from tests.support.coordinator import RunningCoordinator, index_all_blocks
+from tests.support.jobs_on_chain import make_report, send_record, slash
+
+pytestmark = pytest.mark.chain
+
+
+@pytest.fixture(scope="module")
+def server(parties: Parties, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+    server = Server(parties, RunningCoordinator(parties.net.network, tmp_path_factory.mktemp("audits")))
+    yield server
+    server.close()
+
+
+class AuditedJob:
+    """A job of one slot. Its first verifier proves each step, and its second none. `count` has its own service."""
+
+    def __init__(self, parties: Parties, server: Server) -> None:
+        self.server = server
+        self.honest, self.lazy = parties.verifiers
+        self.worker = parties.workers[0]
+        self.posted = parties.post_job()
+        self.number = self.posted.read().number
+        server.client(parties.submitter).put_job_file(self.posted.id, self.posted.spec.to_bytes())
+        self.roster = [self.posted.claim(self.worker, 0)]
+        self.coordinator = server.running.app.state.coordinator
+        self.service = AuditService(self.coordinator.database, self.coordinator.history)
+
+    def pay(self, *cursors: int) -> None:
+        """Record each of these steps in a round of its own."""
+        for cursor in cursors:
+            step = self.posted.sign_step(self.worker, self.roster, cursor)
+            self.server.post(self.honest, make_proof(self.honest.account, step, AUDIT_KEY))
+            self.posted.close_round(cursor=cursor + 1, roster=self.roster)
+
+    def count(self, *, seconds_later: int = 0) -> AuditTally | None:
+        """Give the job one turn, and return the tally of the lazy verifier."""
+        index_all_blocks(self.coordinator.indexer)
+        state = self.posted.read()
+        self.service.count(replace(state, time=state.time + seconds_later))
+        tallies = [tally for audits in self.service.jobs.values() for tally in audits.tallies]
+        return next((tally for tally in tallies if tally.verifier == self.lazy.account), None)
+
+
+@pytest.fixture
+def job(parties: Parties, server: Server) -> AuditedJob:
+    return AuditedJob(parties, server)
+
+
+def test_only_a_verifiers_own_proof_of_a_workers_update_is_taken(job: AuditedJob, server: Server) -> None:
+    step, lazy = job.posted.sign_step(job.worker, job.roster, 0), job.lazy
+    proof = make_proof(job.honest.account, step, AUDIT_KEY)
+    made_up = job.posted.sign_step(lazy, job.roster, 0)
+    unknown_lease = job.posted.sign_step(job.worker, [LeaseId(7, 1)], 0)
+
+    assert get_status(server.post, job.honest, proof) == 200
+    assert get_status(server.post, lazy, proof) == 403
+    assert get_status(server.post, lazy, proof.model_copy(update={"verifier": lazy.account})) == 422
+    assert get_status(server.post, lazy, make_proof(lazy.account, made_up, AUDIT_KEY)) == 422
+    assert get_status(server.post, lazy, make_proof(lazy.account, unknown_lease, AUDIT_KEY)) == 422
+
+
+def test_a_lazy_verifier_is_shown_until_its_removal(parties: Parties, server: Server) -> None:
+    job = AuditedJob(replace(parties, verifiers=(parties.net.verifier(), parties.net.verifier())), server)
+    honest, lazy = job.honest.account, job.lazy.account
+    job.pay(0, 1, 2)
+    wait_until(lambda: f'sentinel_audits{{state="overdue",verifier="{lazy}"}} 2.0' in server.metrics())
+
+    tallies = get_json(server, f"jobs/{job.number}")["tallies"]
+    assert {tally["verifier"]: tally["overdue"] for tally in tallies} == {honest: 0, lazy: 2}
+    totals = server.client(parties.outsider).get_audit_totals()
+    assert dict(totals[honest]) == {"owed": 3, "proven": 3, "overdue": 0}
+    assert dict(totals[lazy]) == {"owed": 3, "proven": 0, "overdue": 2}
+
+    parties.net.remove(job.lazy)
+    wait_until(lambda: lazy not in server.metrics())
+    assert honest in server.metrics()
+
+
+def test_each_record_counts_once_until_a_week_after_the_end(job: AuditedJob) -> None:
+    job.pay(0)
+    assert job.count().overdue == 0
+    job.pay(1)
+    assert job.count().owed == 2
+    assert job.count(seconds_later=RECENT_SECONDS).overdue == 2
+    assert job.count(seconds_later=2 * RECENT_SECONDS) is None
+
+
+def test_a_job_has_no_tally_while_its_stored_proofs_are_read(job: AuditedJob, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(messages, "MAX_PAGE_MESSAGES", 1)
+    job.pay(0, 1)
+    assert job.count() is None
+    assert job.count().owed == 2
+    assert job.service.sum_audits(job.honest.account).proven == 2
+
+
+def test_a_job_of_an_older_version_owes_nothing_and_keeps_its_page(
+    job: AuditedJob, server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    vote = server.post(job.honest, job.posted.vote(job.posted.build_record(checkpoint=NO_CHECKPOINT)))
+    older = update(MESSAGES).filter_by(text=vote.text).values(text=vote.text.replace("{", '{"retired":[],', 1))
+    with job.coordinator.database.engine.begin() as connection:
+        connection.execute(older)
+    job.pay(0)
+    monkeypatch.setattr(job_module, "PROTOCOL_VERSION", job_module.PROTOCOL_VERSION + 1)
+    assert job.count() is None
+    assert get_json(server, f"jobs/{job.number}")["summary"]["recorded_steps"] == 1
+
+
+def test_a_record_with_unfit_cursors_is_owed_too(job: AuditedJob) -> None:
+    for cursor, unfit in enumerate([(), (2**32 - 1,)], start=1):
+        record = job.posted.build_record(cursor=cursor, roster=job.roster)
+        send_record(job.posted.read(), replace(record, cursors=unfit), [job.honest, job.lazy])
+    assert job.count().owed == 2
+
+
+def test_a_slash_convicts_and_a_burnt_deposit_only_with_two_signatures(parties: Parties, job: AuditedJob) -> None:
+    job.pay(0)
+    job.posted.close_round(cursor=1, dropped=job.roster)  # It was paid, so it keeps its deposit.
+    burnt = job.posted.claim(parties.workers[1], 0)
+    job.posted.close_round(cursor=1, dropped=[burnt])
+    slashed = job.posted.claim(parties.workers[2], 0)
+    slash(make_report(job.posted.id, job.honest, slashed), job.honest, [parties.judge])
+    index_all_blocks(job.coordinator.indexer)
+
+    state, history = job.posted.read(), job.coordinator.history
+    assert history.list_convicted(state) == {burnt, slashed}
+    assert history.list_convicted(replace(state, terms=replace(state.terms, threshold=1))) == {slashed}
+
+
+def test_a_reorganization_takes_back_owed_audits(parties: Parties, job: AuditedJob) -> None:
+    chain, reader = parties.net.chain, parties.net.reader
+    job.pay(0)
+    fork, snapshot = reader.block_number(), chain.rpc("evm_snapshot")
+    job.pay(1)
+    assert job.count().owed == 2
+
+    depth = reader.block_number() - fork
+    chain.rpc("evm_revert", snapshot)
+    for _ in range(depth + 3):
+        chain.rpc("evm_mine")
+    assert job.count() is None
+    assert job.count().owed == 1
