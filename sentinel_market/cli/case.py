@@ -40,7 +40,7 @@ def list_cases(context: CommandContext, name: str, number: int | None) -> None:
         else:
             jobs = [get_job(context.reader, number)]
         cases = [(job, entry) for job in jobs for entry in read_cases(context.reader, coordinator, job)]
-    print_cases(context, cases, when_empty="There are no cases.")
+    context.print_result(*format_cases(cases, when_empty="There are no cases."))
 
 
 @subcommand(case, "pull", example="sentinel case pull operator 1 $CASE evidence/")
@@ -104,8 +104,8 @@ def read_cases(chain: ChainClient, coordinator: CoordinatorClient, job: Job) -> 
     return collect_cases(messages, chain.court.list_slashes(job), chain.domain)
 
 
-def print_cases(context: CommandContext, cases: Sequence[tuple[Job, Case]], *, when_empty: str) -> None:
-    """Print each case with its report, its rulings and its slash."""
+def format_cases(cases: Sequence[tuple[Job, Case]], *, when_empty: str) -> tuple[list[dict[str, Any]], str]:
+    """Return the cases with their reports, rulings and slashes, for `--json` and as text."""
     from sentinel_market.verification.events import describe_case, describe_event
 
     paragraphs = []
@@ -115,7 +115,7 @@ def print_cases(context: CommandContext, cases: Sequence[tuple[Job, Case]], *, w
         # The page and a running submitter may lack a ruling, so only this reader of the whole feed says that.
         sentences += [describe_event("unproven", account) for account in entry.unproven_signers]
         paragraphs.append("\n  ".join([heading, *map(escape_controls, sentences)]))
-    context.print_result([_case_to_json(job, entry) for job, entry in cases], "\n\n".join(paragraphs) or when_empty)
+    return ([_case_to_json(job, entry) for job, entry in cases], "\n\n".join(paragraphs) or when_empty)
 
 
 def _case_to_json(job: Job, entry: Case) -> dict[str, Any]:

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sentinel_market.cli.case import print_cases, read_cases
+from sentinel_market.cli.case import format_cases, read_cases
 from sentinel_market.cli.common import CommandContext, command, yes_option
-from sentinel_market.cli.output import format_fields
+from sentinel_market.cli.output import format_fields, format_table
 from sentinel_market.cli.prompts import confirm
 from sentinel_market.utils.errors import ConfigError
 
@@ -78,7 +78,10 @@ def accept_ownership(context: CommandContext) -> None:
 @command("reports", example="sentinel network reports\nsentinel network reports --json")
 @click.option("--key", metavar="NAME", help="Authenticate as this admitted verifier instead of the owner.")
 def reports(context: CommandContext, key: str | None) -> None:
-    """List the reports that did not lead to a slash, or that a verifier has signed without proving its replay.
+    """Show each verifier's owed and proven audits, and the reports that need your review.
+
+    The audits are those of the jobs that are running or have ended within a week. A report is listed if it did not
+    lead to a slash, or if a verifier has signed it without proving its replay.
 
     A refused report means that its reporter or its judge is faulty or dishonest. Replay the evidence with `sentinel
     case`, and remove the verifier that is wrong with `sentinel network remove`. A multisig owner can authenticate with
@@ -100,7 +103,14 @@ def reports(context: CommandContext, key: str | None) -> None:
     with connect_coordinator(chain, signing_key, account=account) as coordinator:
         jobs = sorted(map(chain.market.get_job, coordinator.get_reported_jobs()), key=lambda job: job.number)
         cases = [(job, case) for job in jobs for case in read_cases(chain, coordinator, job) if case.needs_review]
-    print_cases(context, cases, when_empty="No report is open, undecided, refused or signed blind.")
+        audits = {verifier: totals.model_dump() for verifier, totals in coordinator.get_audit_totals().items()}
+    rows = [(verifier, *totals.values()) for verifier, totals in audits.items()]
+    table = format_table(("Verifier", "Owed audits", "Proven", "Overdue"), rows)
+    listed, text = format_cases(cases, when_empty="No report is open, undecided, refused or signed blind.")
+    context.print_result(
+        {"audits": audits, "cases": listed},
+        f"{table}\n\n{text}\n\nTo remove a verifier, run `sentinel network remove ADDRESS`.",
+    )
 
 
 COMMANDS = (admit, remove, reports, transfer_ownership, accept_ownership)

@@ -19,6 +19,7 @@ from sentinel_market.coordinator.services.jobs import parse_stored_job_file
 from sentinel_market.protocol.history import AuditTotals, Round
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import PROOFS_TOPIC, AuditMessage
+from sentinel_market.utils.version import PROTOCOL_VERSION
 from sentinel_market.verification.ledger import AuditLedger, AuditTally, count_due_records
 from sentinel_market.verification.proofs import open_proof
 
@@ -84,10 +85,11 @@ class AuditService:
 
     def count(self, job: Job) -> None:
         """Read a job's new records, and one page of its new proofs, so that a long job does not hold up the others."""
-        spec = parse_stored_job_file(self._database.jobs.get_file(job.id), job.terms)
-        # A job of an older protocol version has no spec, and owes no proofs.
-        if spec is None or job.time >= job.ends_at + RECENT_SECONDS:
+        if job.time >= job.ends_at + RECENT_SECONDS:
             self.jobs.pop(job.number, None)
+            return
+        spec = parse_stored_job_file(self._database.jobs.get_file(job.id), job.terms)
+        if spec is None or spec.version != PROTOCOL_VERSION:  # No verifier serves such a job.
             return
         empty = JobAudits(AuditLedger(spec, job.terms.verifiers, job.terms.threshold))
         audits = self.jobs.setdefault(job.number, empty)

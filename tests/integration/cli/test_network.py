@@ -41,11 +41,16 @@ def test_a_network_on_loopback_is_administered_and_can_be_shared_later(sentinel:
     status = sentinel.json("network", "status")
     assert status["join_line"] == line
     assert len(status["verifiers"]) == 2
-    assert sentinel.json("network", "reports") == []
+    no_audits = {verifier: {"owed": 0, "proven": 0, "overdue": 0} for verifier in status["verifiers"]}
+    assert sentinel.json("network", "reports") == {"audits": no_audits, "cases": []}
+    text = sentinel("network", "reports").output
+    assert [status["verifiers"][0], "0", "0", "0"] in [line.split() for line in text.splitlines()]
+    assert "sentinel network remove" in text
     sentinel("key", "new", "damaged", "--light")
     damaged = sentinel.home / "keys" / "damaged.hot.json"
     damaged.write_text("{")
-    assert sentinel.json("case", "list", "operator") == sentinel.json("network", "reports", "--key", "operator") == []
+    assert sentinel.json("case", "list", "operator") == []
+    assert sentinel.json("network", "reports", "--key", "operator")["cases"] == []
     assert "there is no key 'nobody'" in sentinel("case", "list", "nobody", code=2).output
     damaged.unlink()
     sentinel("network", "admit", STRANGER)

@@ -11,7 +11,6 @@ from sqlalchemy import update
 from sentinel_market.coordinator.database import messages
 from sentinel_market.coordinator.database.tables import MESSAGES
 from sentinel_market.coordinator.services.audits import RECENT_SECONDS, AuditService
-from sentinel_market.protocol import job as job_module
 from sentinel_market.protocol.market import NO_CHECKPOINT, LeaseId
 from sentinel_market.verification.ledger import AuditTally
 from sentinel_market.verification.proofs import make_proof
@@ -120,7 +119,7 @@ def test_a_job_of_an_older_version_owes_nothing_and_keeps_its_page(
     with job.coordinator.database.engine.begin() as connection:
         connection.execute(older)
     job.pay(0)
-    monkeypatch.setattr(job_module, "PROTOCOL_VERSION", job_module.PROTOCOL_VERSION + 1)
+    monkeypatch.setattr("sentinel_market.coordinator.services.audits.PROTOCOL_VERSION", job.posted.spec.version + 1)
     assert job.count() is None
     assert get_json(server, f"jobs/{job.number}")["summary"]["recorded_steps"] == 1
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus
-from sentinel_market.cli.case import print_cases
+from sentinel_market.cli.case import format_cases
 from sentinel_market.protocol.market import pad_address
 from sentinel_market.protocol.messages import EvidenceIndex, RulingMessage, TensorMessage, UpdateMessage
 from sentinel_market.train.config.spec import ModelSection
@@ -57,7 +57,7 @@ def read_false_step(job: ScriptedJob) -> StepClaim:
 def show_to_owner(job: ScriptedJob) -> str:
     printed = []
     context: Any = SimpleNamespace(print_result=lambda _, text: printed.append(text))
-    print_cases(context, [(job.chain.get_job(), read_case(job))], when_empty="")
+    context.print_result(*format_cases([(job.chain.get_job(), read_case(job))], when_empty=""))
     return printed[0]
 
 
