@@ -292,8 +292,9 @@ class StepChecker:
         if failed is None:
             return None
         # A wrong audit key is no violation, so it must not take the blame for a step that also has a false claim.
+        # If only keys are wrong, all verifiers blame the first, whichever stage each has drawn.
         suspects = (claim for claim in (*step.tensors, *step.updates) if not self._audit(claim).has_wrong_key)
-        faulty = self._find_first_false(suspects) or failed
+        faulty = self._find_first_false(suspects) or self._find_first_false(step.updates) or failed
         # The faulty stage may have had no trigger of its own, if the audit of another stage has led to it.
         trigger, details = triggers.get(faulty.stage, (Trigger.FOLLOW_UP, f"stage {failed.stage} has failed its audit"))
         history = build_history(screen_log, faulty.stage, _find_flag(flags, faulty.stage)) if screen_log else None

@@ -73,7 +73,8 @@ def _make_run(
         compute_class=native_class(Devices(), threads),
         parallelism=ParallelismSection(stages=stages),
     )
-    return Run(f"{label}, {training.precision}, threads={threads}", spec.checked(), corpus)
+    spec.train_spec.checked()  # A network would refuse 32 bits, but these jobs are never posted.
+    return Run(f"{label}, {training.precision}, threads={threads}", spec, corpus)
 
 
 def _as_pairs(sequences: Sequences) -> Sequences:

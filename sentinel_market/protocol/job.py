@@ -127,6 +127,8 @@ class JobSpec(TrainSpec):
             version = _VERSION.validate_json(data).version
             spec = _JOB_FILE.validate_json(data)
             problems = spec.find_contradictions()
+            if spec.training.bits == 32:
+                problems.append("bits is 32; verifiers can prove their audits only with 8, 4 or 2")
             if not problems and spec.to_bytes() != data:
                 problems = ["the job file is not in the form that this program writes"]
         except ValidationError as error:

@@ -167,6 +167,8 @@ class Options(TrainOptions):
         super().__post_init__()
         if self.compile:
             raise ConfigError("--compile changes the bits of a step, which verifiers replay; remove it, or add --local")
+        if self.bits == 32:
+            raise ConfigError("--bits is 32, with which verifiers cannot prove their audits; use --bits 8, or --local")
         if self.round_steps is not None and self.replicas > 1:
             raise ConfigError(
                 f"--round-steps is {self.round_steps}, but a round of {self.replicas} replicas has one update of each; "

@@ -95,7 +95,8 @@ def make_tiny_job(
         if get_family(model).is_recurrent:  # Its rows are not packed.
             corpus.train.tokens.copy_(torch.where(corpus.train.tokens < 0, ~corpus.train.tokens, corpus.train.tokens))
     spec = with_corpus(make_job_spec(replace(model, seq_len=corpus.seq_len), **settings), corpus)
-    spec = (replace(spec, compute_class=portable_class()) if portable else spec).checked()
+    spec = replace(spec, compute_class=portable_class()) if portable else spec
+    spec.train_spec.checked()  # Only a local run may have 32 bits.
     require_trainable_spec(spec)
     return TinyJob(spec=spec, corpus=corpus, layers=layers, has_reference_adapter=has_reference_adapter)
 

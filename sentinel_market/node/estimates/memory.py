@@ -38,7 +38,7 @@ def list_memory_plans(spec: TrainSpec, *, on_gpu: bool, is_verifier: bool) -> tu
     if is_verifier:
         state = _swarm_verifier_state(spec) if spec.is_swarm else pipeline_state(spec)
         return list_pipeline_plans(spec, state, on_gpu=on_gpu)
-    if spec.is_swarm and spec.training.bits < 32:
+    if spec.is_swarm:
         return list_stage_plans(spec, on_gpu=on_gpu, num_vectors=_SWARM_WORKER_VECTORS)
     return list_stage_plans(spec, on_gpu=on_gpu)
 

@@ -257,7 +257,9 @@ class TrainOptions(spec.Hyperparameters):
         inherit="fixed",
     )
     bits: spec.GradientBits | None = option(
-        None, "Bit width of the quantized gradient. Default: 8, or less on a slow uplink.", group=COMPUTE
+        None,
+        "Bit width of the quantized gradient; 32 only in a local run. Default: 8, or less on a slow uplink.",
+        group=COMPUTE,
     )
     activation_bits: ActivationBits | None = option(
         None,

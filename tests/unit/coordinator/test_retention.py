@@ -36,7 +36,7 @@ def test_updates_and_checkpoints_are_told_apart() -> None:
     checkpoint = Checkpoint(weights=ones, first_moment=ones, second_moment=ones, step=0).to_bytes()
     assert is_part_of_checkpoint(checkpoint)
     assert not is_update(checkpoint)
-    for bits in (2, 32):
+    for bits in (2, 8):
         update = encode_update(Update((MicrobatchOutput(losses=ones),), quantize_gradient(ones, bits)))
         assert not is_part_of_checkpoint(update)
         assert is_update(update)

@@ -36,8 +36,11 @@ from tests.support.streaming import stream_as_verifier
 
 
 def digest_step(model: Stage, spec: JobSpec) -> str:
+    """Return the digest of a step's outputs, followed by its secret."""
     weights = model.initial_weights(0) + 0.01 * ~padding_mask(model)
-    return digest_update(compute_update(model, weights, train_batch(spec, chats(), 0, 0), config=training_config(spec)))
+    batch = train_batch(spec, chats(), 0, 0)
+    update = compute_update(model, weights, batch, config=training_config(spec), with_secret=True)
+    return digest_update(update) + update.secret.hex()
 
 
 @pytest.mark.parametrize(("precision", "portable"), [("fp32", False), ("bf16", False), ("fp32", True)])

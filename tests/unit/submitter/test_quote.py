@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -70,10 +71,25 @@ def test_a_slow_uplink_enlarges_the_step_and_then_takes_fewer_bits(base: Path) -
     assert 50 <= slowest.spec.training.steps < 55
     assert slowest.workload.computing_share(slowest.spec) < 0.5 < fast.workload.computing_share(fast.spec)
     assert "wait longest" not in summary_text(fast)
-    given = quote(base, rules=network(uplink=10**6), batch_size=3, bits=32)
+    given = quote(base, rules=network(uplink=10**6), batch_size=3, bits=8)
     assert given.spec.training.batch_size == 3
-    assert given.spec.training.bits == 32
+    assert given.spec.training.bits == 8
     assert "wait longest for their links" in summary_text(given)
+
+
+def test_a_network_refuses_32_bits_in_the_options_and_in_the_job_file() -> None:
+    with pytest.raises(UserError, match="--bits 8"):
+        quote(bits=32)
+    spec = quote().spec
+    with pytest.raises(UserError, match="bits is 32"):
+        replace(spec, training=replace(spec.training, bits=32)).checked()
+
+
+def test_a_local_run_of_32_bits_continues_on_a_network_with_fewer() -> None:
+    local = plan(bits=32, steps=40)
+    with pytest.raises(UserError, match="--bits 8"):
+        continue_from(local)
+    assert continue_from(local, bits=8).spec.training.bits == 8
 
 
 def test_a_slow_audit_does_not_set_the_size_of_a_step(base: Path) -> None:

@@ -226,7 +226,6 @@ def test_a_swarm_that_cannot_deter_needs_all_audits(rules: dict[str, Any], optio
     ("rules", "options", "sentence"),
     [
         ({}, {"verifier_gb": 32}, "GB of free main memory"),
-        ({}, {"verifier_gb": 48, "replicas": 128, "bits": 32}, "GB of disk.* fewer --replicas"),
         ({}, {"replicas": 128, "bits": 8}, "to download and merge a round at 20 Mbit/s"),
         ({}, {"round_seconds": 100}, "too slow for rounds .* --round-seconds"),
         ({"grace_period": 200}, {}, "grace period .* fewer --bits"),
@@ -235,6 +234,15 @@ def test_a_swarm_that_cannot_deter_needs_all_audits(rules: dict[str, Any], optio
 def test_a_swarm_that_no_machine_can_carry_is_refused(rules: dict[str, Any], options: Any, sentence: str) -> None:
     with pytest.raises(ConfigError, match=sentence):
         plan_job(request_at_home(rules, **{"local_steps": 100} | options))
+
+
+def test_a_swarm_whose_updates_fit_on_no_verifiers_disk_is_refused() -> None:
+    rules = request_at_home().rules
+    verifier = rules.list_online("verifier")[0]
+    machine = verifier.machine.model_copy(update={"disk_bytes": 50 * 10**9})
+    online = (verifier.model_copy(update={"machine": machine}), *rules.list_online("worker"))
+    with pytest.raises(ConfigError, match=r"GB of disk.* fewer --replicas"):
+        plan_job(request_at_home({"online": online}, local_steps=100, replicas=128, bits=8))
 
 
 def test_a_worker_refuses_a_swarm_in_which_it_cannot_catch_up(home: JobPlan) -> None:

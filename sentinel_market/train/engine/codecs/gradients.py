@@ -39,7 +39,7 @@ class QuantizedGradient:
     """A gradient of N elements. On a GPU, it can only be dequantized.
 
     Attributes:
-        bits: 32, 8, 4 or 2.
+        bits: 8, 4 or 2. A local run can also have 32, which are never sent.
         codes: uint8, shape [N / 256, 32 * bits]. They are packed as they are sent: each is `code + max_code(bits)`, and
             the first is in the lowest bits. With 32 bits these are the fp32 elements themselves, shape [N / 256, 256].
         scales: fp32, shape [N / 256, 1]. With 32 bits there are none.
@@ -102,18 +102,14 @@ class QuantizedGradient:
 
     @classmethod
     def from_tensors(cls, tensors: Mapping[str, Tensor], *, size: int, bits: int) -> QuantizedGradient:
-        """Unpack an untrusted gradient. `size` is N; both it and `bits` come from the spec.
+        """Unpack an untrusted gradient of 8, 4 or 2 bits. `size` is N; both it and `bits` come from the spec.
 
         Raises:
             MalformedError: A shape, a type, a code or a scale is not allowed.
         """
         num_blocks = size // BLOCK_SIZE
-        if tensors.keys() != ({"codes"} if bits == 32 else {"codes", "scales"}):
+        if tensors.keys() != {"codes", "scales"}:
             raise MalformedError(f"the tensors are not those of a gradient of {bits} bits")
-        if bits == 32:
-            elements = require_tensor(tensors["codes"], "the gradient", (num_blocks, BLOCK_SIZE), dtype=torch.float32)
-            return cls(bits, elements, None)
-
         packed = require_tensor(tensors["codes"], "the codes", (size * bits // 8,), dtype=torch.uint8)
         scales = require_tensor(tensors["scales"], "the scales", (num_blocks, 1), dtype=torch.float32)
         if ((scales != 0) & ((scales < _MIN_SCALE) | (scales > _MAX_SCALE))).any():

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import get_args
 
 import pytest
 import safetensors.torch
 import torch
 
 from lab.harness.pipeline import train_step
-from sentinel_market.train.config.spec import GradientBits, ModelSection
+from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.train.engine.codecs.gradients import QuantizedGradient, quantize_gradient
 from sentinel_market.train.engine.tensors import NonFiniteError, save_tensors
@@ -24,7 +23,7 @@ def constant_state(value: float, step: int) -> Checkpoint:
     return Checkpoint(weights=vector, first_moment=2 * vector, second_moment=3 * vector, step=step)
 
 
-@pytest.mark.parametrize("bits", get_args(GradientBits))
+@pytest.mark.parametrize("bits", [8, 4, 2])
 def test_a_verifier_reaches_the_workers_bits_from_bytes_alone(lora: ModelSection, bits: int) -> None:
     job = HonestReplica(lora, bits=bits)
     (model,), (start,) = job.stages, job.checkpoints

@@ -64,7 +64,8 @@ def grpo_spec(section: ModelSection, **settings: Any) -> JobSpec:
 
 class Job:
     def __init__(self, section: ModelSection, *, portable: bool = False, **settings: Any) -> None:
-        self.spec = grpo_spec(section, **settings).checked()
+        self.spec = grpo_spec(section, **settings)
+        self.spec.train_spec.checked()  # Only a local run may have 32 bits.
         self.config = training_config(self.spec)
         self.model = StageModel(section, portable=portable)
         self.weights = self.model.initial_weights(0)
