@@ -37,7 +37,7 @@ class AuditResult:
     Attributes:
         passed: Whether every bit of the worker's outputs equals the replay.
         reason: A phrase for logs and for the web page. The distance in it decides nothing.
-        result: The digest of the replayed outputs, or None if the replay gives NaN or Inf.
+        result: The secret digest of the replayed outputs, or None if the replay gives NaN or Inf.
         secret: The replay's `Update.secret`, if the outputs are true.
         key: The audit key of an update that has passed and has a gradient. The verifier derives it from `secret`.
         has_wrong_key: Whether the outputs are true, and the audit has failed only for the address of its key. That is

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import accumulate
 from typing import Final, Literal
 
@@ -28,6 +29,7 @@ from sentinel_market.protocol.messages import (
     open_envelope,
 )
 from sentinel_market.train.config.metrics import HeldOutPoint
+from sentinel_market.utils.errors import MalformedError
 
 MAX_CURVE_UPDATES: Final = 4096
 _MAX_ROWS_PER_POINT: Final = 64
@@ -114,8 +116,11 @@ class ProgressRepository(Repository):
             .order_by(MESSAGES.c.position + 0)
             .limit(limit)
         )
-        rows = self._engine.fetch(query)
-        return [open_envelope(Envelope(text=text, signature=signature)) for text, signature in rows]
+        messages = []
+        for text, signature in self._engine.fetch(query):
+            with suppress(MalformedError):  # An earlier protocol version has stored it.
+                messages.append(open_envelope(Envelope(text=text, signature=signature)))
+        return messages
 
     def list_reports(self) -> list[Report]:
         """Return the reports in all feeds."""

@@ -259,6 +259,17 @@ def test_a_refused_report_is_shown_with_its_reporter_and_moves_no_money(parties:
         assert (case_id, "refused") in [(row["id"], row["status"]) for row in get_json(server, path)[name]]
 
 
+def test_a_blind_judge_is_shown_in_its_case(parties: Parties, server: Server) -> None:
+    job, reporter = parties.post_job(), parties.verifiers[0]
+    report = job.report(job.claim(parties.workers[0], 0), evidence=server.client(reporter).put_blob(job.id, EVIDENCE))
+    server.post(reporter, report)
+    server.post(parties.judge, job.ruling(report.report, "upheld").model_copy(update={"proof": None}))
+
+    view = get_json(server, f"cases/{server.domain.report_digest(report.report)}")
+    assert view["status"] == "open"
+    assert f"{parties.judge.account} signed blind" in view["ruling"][-1]
+
+
 def test_the_job_names_who_is_awaited(parties: Parties, server: Server) -> None:
     job, (worker, skipping, _) = parties.post_job(accept=False), parties.workers
     server.client(parties.submitter).put_job_file(job.id, job.spec.to_bytes())

@@ -19,6 +19,7 @@ from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import (
     AuditMessage,
     FindingMessage,
+    RulingMessage,
     VoteMessage,
     sign_message,
 )
@@ -79,6 +80,15 @@ def test_a_cheat_is_reported_slashed_and_replaced_and_anybody_can_replay_the_cas
         (case.id, "slashed")
     ]
     assert cheat.account in sentinel("case", "list", "vera").output
+    assert case.id not in sentinel("network", "reports", "--key", "vera").output
+    lazy = market.net.verifier()
+    signature = lazy.key.sign(bytes.fromhex(case.id)).hex()
+    blind = RulingMessage(
+        job=job_id, case=case.id, verifier=lazy.account, outcome="upheld", reason="", signature=signature
+    )
+    with market.connect(lazy) as client:
+        client.post_message(job_id, sign_message(lazy.key, blind).envelope)
+    assert f"{lazy.account} signed blind" in sentinel("network", "reports", "--key", "vera").output
     sentinel("case", "pull", "vera", 1, "ab" * 32, folder, code=2)
     sentinel("case", "pull", "vera", 1, case.id, folder)
     sentinel("case", "replay", folder)
