@@ -28,8 +28,10 @@ log = logging.getLogger(__name__)
 RECENT_SECONDS: Final = 604_800
 """A job is counted until a week after its end, which is long before its feed is deleted."""
 _NEWEST_ROUNDS: Final = 100
+"""After its first turn, only this many of a job's rounds are searched for new ones."""
 _PAUSE_FACTOR: Final = 9
-"""After counting a job, the task pauses this many times as long. So counting takes at most a tenth of the time."""
+"""After counting a job, the task pauses this many times as long. So counting takes about a tenth of the time."""
+_MAX_PAUSE_SECONDS: Final = 10
 
 
 @dataclass
@@ -77,10 +79,11 @@ class AuditService:
                 for job in await asyncio.to_thread(self._history.list_accepted):
                     start = time.monotonic()
                     await asyncio.to_thread(self.count, job)
-                    await asyncio.sleep(_PAUSE_FACTOR * (time.monotonic() - start))
+                    await asyncio.sleep(min(_PAUSE_FACTOR * (time.monotonic() - start), _MAX_PAUSE_SECONDS))
             except Exception as error:  # noqa: BLE001
                 # No failure of the database may end this task.
-                log.debug("The audits cannot be counted now: %s", error)
+                log.warning("The audits cannot be counted now: %s", getattr(error, "orig", error))
+                await asyncio.sleep(_MAX_PAUSE_SECONDS)
             await asyncio.sleep(1)
 
     def count(self, job: Job) -> None:

@@ -168,6 +168,7 @@ def test_all_views_follow_a_live_network(
     try:
         market.start_worker(job=1, slot=1, policy=replace(policy, name="kestrel"), trainer=hanging_trainer(32, wake))
         browser.run("waitForText", "Step 32", "of 30 paid steps", "tokens/s", "Rejected step", "was slashed by 1.00")
+        browser.run("waitForText", "Not due yet", "computing", "waiting")
         browser.run("assertUndisturbed")
         browser.run("checkLayout", "job", 3)
         browser.run("selectChart", "Stage 0, activation")
@@ -177,7 +178,7 @@ def test_all_views_follow_a_live_network(
 
         list_gpu(market, "NVIDIA GeForce RTX 4090", UNIT * 35 // 100, "render-farm")
         browser.run("open", join_line)
-        browser.run("waitForText", "render-farm", "Busy", "Qwen2.5-7B-Instruct", "kestrel", "1 online")
+        browser.run("waitForText", "render-farm", "Busy", "Qwen2.5-7B-Instruct", "kestrel", "1 online", "Proven")
         browser.run("waitForText", str(GPU_CLASS), str(portable_class()), market.net.network.contracts["Market"])
         browser.run("checkLayout", "market")
         list_gpu(market, MARKUP, UNIT // 2, "W" * 32)
@@ -291,6 +292,7 @@ def test_a_swarm_shows_the_steps_and_the_outcome_of_each_slot(
         admitted -= set(faulty)
         for replica in plan.replicas:
             fields = {"job": job_id, "worker": replica.members[-1], "blob": blob, "audit_key": AUDIT_KEY.address}
+            fields["compute_ms"] = 1000
             update = post(
                 holders[replica.members[-1]],
                 make_update(replica.cursor, 9_000_000 // number, replica.replica).model_copy(update=fields),
@@ -312,7 +314,7 @@ def test_a_swarm_shows_the_steps_and_the_outcome_of_each_slot(
     browser.run("open", f"{market.coordinator.url}/#/job/1")
     browser.run("waitForText", f"{replicas} replicas", "Catching up", "Its replica was late", "Rejected and slashed")
     browser.run("waitForText", "Flagged", "left out", "Merged and audited")
-    browser.run("waitForText", "overdue audits", "Not due yet")
+    browser.run("waitForText", "overdue audits", "Not due yet", "computing", "waiting")
     if local_steps > 1:
         browser.run("waitForText", "394 steps", "114 steps")
     browser.run("checkLayout", "swarm", 2)

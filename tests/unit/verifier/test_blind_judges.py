@@ -6,7 +6,6 @@ import logging
 import re
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -55,10 +54,8 @@ def read_false_step(job: ScriptedJob) -> StepClaim:
 
 
 def show_to_owner(job: ScriptedJob) -> str:
-    printed = []
-    context: Any = SimpleNamespace(print_result=lambda _, text: printed.append(text))
-    context.print_result(*format_cases([(job.chain.get_job(), read_case(job))], when_empty=""))
-    return printed[0]
+    _, text = format_cases([(job.chain.get_job(), read_case(job))], when_empty="")
+    return text
 
 
 def assert_only_a_replay_slashes(job: ScriptedJob) -> None:
