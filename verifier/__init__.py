@@ -10,6 +10,7 @@ Start at `solo.SoloRound.advance`, or at `swarm.SwarmRound.advance`. Each tells 
 | a new worker passes its qualifying step | `qualifying` |
 | a step's messages are collected | `collector.StepCollector`, and in a swarm first `inbox.Inbox` |
 | the step is screened, regraded and audited | `checker.StepChecker.check_step` |
+| an audit's proof is published, and sent again after a loss | `proofs.ProofStore` |
 | the step is accepted or refused | `replica.ReplicaTracker.check_next_step` |
 | a swarm's round ends without its late updates | `cuts` |
 | a swarm's update is drawn after its record, and replayed | `draws.OpenDraws`, and `replays` |

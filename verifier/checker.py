@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -42,6 +42,7 @@ from sentinel_market.verification.screen_log import ScreenLog, build_history, lo
 from sentinel_market.verification.screen_metrics import Baseline
 from verifier.collector import SignedStep, SignedStepClaim
 from verifier.device import DeviceLock
+from verifier.proofs import ProofStore
 from verifier.qualifying import QualifyingSteps
 
 log = logging.getLogger(__name__)
@@ -90,12 +91,24 @@ class StepChecker:
     """The state of one verifier's checks in one job: the screen's baselines, and its secret for the draws.
 
     Attributes:
+        proofs: Each replay of an update publishes its proof there.
+        num_proofs: The number of each worker's updates that are proven in this round, before its record.
         flagged: The replicas with a step that the screen has flagged in this round.
         unaudited_flags: The flagged updates of this round whose audits come after the record, by their digests.
         device: Every computation on the stages holds this lock.
     """
 
-    def __init__(self, spec: JobSpec, stages: Sequence[Stage], qualifying_steps: QualifyingSteps, folder: Path) -> None:
+    def __init__(
+        self,
+        spec: JobSpec,
+        stages: Sequence[Stage],
+        qualifying_steps: QualifyingSteps,
+        *,
+        folder: Path,
+        proofs: ProofStore,
+    ) -> None:
+        self.proofs = proofs
+        self.num_proofs: Counter[LeaseId] = Counter()
         self.flagged: set[int] = set()
         self.unaudited_flags: dict[str, Screening] = {}
         self.device = DeviceLock()
@@ -121,6 +134,7 @@ class StepChecker:
         """Forget the results of the previous round, and begin a round in which this many replicas work."""
         if self._config.replicas > 1:  # One card audits all replicas, so false alarms are limited per round.
             self._target_rate = FALSE_ALARMS_PER_ROUND / max(1, num_replicas)
+        self.num_proofs.clear()
         self.flagged.clear()
         self.unaudited_flags.clear()
         self._screened.clear()
@@ -211,6 +225,8 @@ class StepChecker:
     def replay(self, claim: SignedStepClaim, *, after_local_step: StepCallback = lambda _: None) -> AuditResult:
         """Audit a claim and the address of its audit key, and once more if that fails. Any thread may call this.
 
+        For an update, this publishes the proof. It has no signature if the update fails or has no audit key.
+
         Raises:
             ProcessFailedError: The step is not deterministic here, so no worker could have matched it.
         """
@@ -222,6 +238,8 @@ class StepChecker:
             result = _check_audit_key(claim.signed.message, first)
             if not result.passed and audit() != first:
                 raise ProcessFailedError("two replays of the same step differ")
+        if isinstance(claim.signed.message, UpdateMessage):
+            self.proofs.publish(claim.signed, result.key)
         return result
 
     def has_passed(self, claim: SignedStepClaim) -> bool:
@@ -229,10 +247,10 @@ class StepChecker:
         result = self._results.get(claim.signed.digest)
         return result is not None and result.passed
 
-    def audit_step(self, step: SignedStep) -> StageFault | None:
-        """Audit all stages of a step that `check_step` has accepted, and return the fault if one fails."""
+    def audit_step(self, step: SignedStep, stages: Iterable[int]) -> StageFault | None:
+        """Audit these stages of a step that `check_step` has accepted, and return the fault if one fails."""
         screen_log = self.get_screen_log(step.replica, range(step.cursor + 1))
-        return self._audit_stages(step, dict.fromkeys(range(len(self._stages)), (Trigger.RANDOM_AUDIT, "")), screen_log)
+        return self._audit_stages(step, dict.fromkeys(stages, (Trigger.RANDOM_AUDIT, "")), screen_log)
 
     def audit_tensors(self, tensors: Sequence[SignedStepClaim]) -> StageFault | None:
         """Audit the tensors of an incomplete step. Return the fault of the first false one, or None."""
@@ -311,6 +329,8 @@ class StepChecker:
             result = self.replay(claim)
             if result.passed:
                 (self._folder / digest).unlink()
+            if result.key:
+                self.num_proofs[claim.signed.message.worker] += 1
             self._results[digest] = result
         return self._results[digest]
 

@@ -2,11 +2,11 @@
 
 1. A record pays a round's updates, and the hash of its block draws some of them (`open_new`).
 2. While the workers compute the next rounds, the verifier replays one draw after the other (`advance`).
-3. It publishes that the update has passed, or a finding with evidence and a report. Its peers replay that evidence.
+3. The replay publishes a proof, or leads to a finding with evidence and a report. The peers replay that evidence.
 4. Once enough verifiers have published a finding, the next record drops the worker (`find_drops`).
 
 A vote waits only while a draw is as old as the job's *lag* (`is_behind`). A draw stays on the disk, with its weights
-and blobs, until the coordinator has its outcome. A job with one replica has no open draws.
+and blobs, until its proof is stored or the coordinator has its finding. A job with one replica has no open draws.
 
 The update that has raised the merged model's loss most also counts as a draw. A *flag* is a paid update that the screen
 found unusual. It is replayed only while no draw is open, never delays a vote, and is forgotten at the next record.
@@ -28,7 +28,7 @@ from sentinel_market.node.session import find_draws_file
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.causes import Cause, Trigger
 from sentinel_market.protocol.market import LeaseId, RoundRecord
-from sentinel_market.protocol.messages import AuditMessage, FindingMessage, PaidStep, Reason, VoteMessage
+from sentinel_market.protocol.messages import FindingMessage, PaidStep, Reason, VoteMessage
 from sentinel_market.train.data.shards import ShardError
 from sentinel_market.utils.blobs import JsonModel
 from sentinel_market.utils.errors import MalformedError
@@ -201,9 +201,6 @@ class OpenDraws:
 
     def _start(self, draw: Draw, snapshot: JobSnapshot) -> None:
         context = self._context
-        if not draw.accuser and draw.worker in self._reporter.reported:  # A lease can be slashed only once.
-            self._finished.append(draw)
-            return
         tensors: Sequence[SignedStepClaim] = ()
         try:
             if isinstance(draw.inputs, PaidStep):
@@ -216,6 +213,10 @@ class OpenDraws:
             self._finished.append(draw)
             if draw.accuser:
                 self._peers.refute(draw.accuser, "has sent a finding without valid evidence")
+            return
+        if not draw.accuser and draw.worker in self._reporter.reported:  # A lease can be slashed only once.
+            context.checker.proofs.publish(claim.signed, key=None)
+            self._finished.append(draw)
             return
         cancelled = threading.Event()
         outcome = context.replay_thread.submit(find_false_claim, context, claim, tensors, cancelled=cancelled)
@@ -231,15 +232,12 @@ class OpenDraws:
     # 3. Publish the outcome.
 
     def _publish(self, draw: Draw, failed: FailedAudit | None) -> None:
-        session = self._session
         if failed is not None:
             self._report(draw, failed)
         elif draw.accuser:
             self._peers.refute(draw.accuser, "has refused an update that passes its audit here")
-        else:
-            session.publish(AuditMessage(job=session.job_id, update=draw.update), label=FINDINGS_LABEL)
-            if draw.update in self._screenings:
-                self._context.checker.learn(self._screenings[draw.update])
+        elif draw.update in self._screenings:
+            self._context.checker.learn(self._screenings[draw.update])
         self._finished.append(draw)
 
     def _report(self, draw: Draw, failed: FailedAudit) -> None:

@@ -50,6 +50,7 @@ from verifier.capacity import Candidate, choose_jobs, has_complete_replica, has_
 from verifier.checker import StepChecker
 from verifier.inbox import fetch_spooled
 from verifier.loop import JobVerifier
+from verifier.proofs import ProofStore
 from verifier.qualifying import QualifyingSteps
 from verifier.replica import JobContext
 from verifier.votes import IdleJobVoter
@@ -319,7 +320,9 @@ class JobTable:
                     presence=presence,
                     corpus=corpus,
                     process=process,
-                    checker=StepChecker(spec, process.stages, qualifying_steps, folder / "audits"),
+                    checker=StepChecker(
+                        spec, process.stages, qualifying_steps, folder=folder / "audits", proofs=ProofStore(session)
+                    ),
                     qualifying_steps=qualifying_steps,
                     audit_seconds=inspection.audit_seconds,
                     replay_thread=thread,

@@ -49,6 +49,7 @@ class JobVerifier:
         self._state = JobState(context)
         self._session = context.session
         self._presence = context.presence
+        self._proofs = context.checker.proofs
         self._sender = RecordSender(participant, context.session.feed)
         self._contact_seconds = participant.chain.network.contact_seconds
         self._clock = participant.clock
@@ -108,6 +109,7 @@ class JobVerifier:
     def _advance(self, snapshot: JobSnapshot) -> bool:
         evaluator = self._state.evaluator
         current = self._sync_round(snapshot)
+        self._proofs.send_backlog()
         if current.can_compute:
             self._state.draws.advance(snapshot)
         current.read_shards()
@@ -155,6 +157,8 @@ class JobVerifier:
         if is_new_feed or self._is_first_round_of_feed:
             state.checkpoints.upload_if_lost(snapshot)
         state.checkpoints.upload_if_due(snapshot)
+        if is_new_feed:
+            self._proofs.fill_backlog()
 
         # Delete what only earlier rounds needed, except for the inputs of the open draws.
         state.draws.open_new(snapshot)
@@ -194,7 +198,9 @@ class JobVerifier:
 
     @property
     def _owes_audits(self) -> bool:
-        """Whether a swarm has open draws, and the job's process is still worth starting for them."""
+        """Whether proofs wait to be sent again, or a swarm has open draws for which the process is worth starting."""
+        if self._proofs.backlog and not self._refusal:
+            return True
         return self._round is not None and self._round.can_compute and not self._state.draws.is_idle
 
     def _has_last_uploads(self) -> bool:

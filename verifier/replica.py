@@ -79,7 +79,6 @@ class ReplicaTracker(ABC):
         members: The worker of each pipeline stage.
         leases: The lease of each of those workers when the round began.
         steps: The number of accepted steps.
-        audited: The cursors of the steps of which all stages were audited.
         unaudited: The worker and the cursor of each update that was accepted without an audit.
         compute_ms: The milliseconds that each worker states for its newest accepted step.
         fault: The refused step, or None.
@@ -95,7 +94,6 @@ class ReplicaTracker(ABC):
         self.replica = plan.replica
         self.members = plan.members
         self.steps = 0
-        self.audited: list[int] = []
         self.unaudited: set[tuple[LeaseId, int]] = set()
         self.compute_ms: dict[LeaseId, int] = {}
         self.fault: StageFault | None = None
@@ -199,12 +197,9 @@ class ReplicaTracker(ABC):
             return self._refuse(fault)
 
         # Accept the step.
-        has_passed = [self._context.checker.has_passed(update) for update in updates]
-        if all(has_passed):
-            self.audited.append(self.cursor)
         for stage, member in enumerate(self.members):
             self.compute_ms[member] = step.compute_ms[stage]
-            if not has_passed[stage]:
+            if not self._context.checker.has_passed(updates[stage]):
                 self.unaudited.add((member, self.cursor))
         self.steps += updates[0].claim.batch.num_steps
         self._newest_updates = tuple(update.signed.digest for update in updates)

@@ -283,14 +283,10 @@ class Round(ABC, Generic[TrackerT]):
             faulty=end.faulty,
             last=end.last,
         )
-        audited = []
-        for tracker in paid:
-            audited += [(tracker.replica, cursor) for cursor in sorted(tracker.audited)]
         vote = VoteMessage(
             job=record.job,
             record=record,
             signature=sign_record(session.participant, record),
-            audited=tuple(audited),
             flagged=flagged,
             left_out=left_out,
             drops=tuple(end.dropped[worker] for worker in record.dropped),

@@ -2,19 +2,25 @@
 
 The workers train on without waiting. The verifier follows behind them, and applies each accepted gradient itself. So it
 has the workers' weights bit for bit without downloading them, and one record pays for several steps.
+
+The verifier owes a number of proofs for each record (see `verification.ledger`), but keeps few steps in memory. So
+whenever its random draws fall short of that number, it audits the newest step at once.
 """
 
 from __future__ import annotations
 
 import secrets
 from collections.abc import Sequence
+from typing import cast
 
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.messages import UpdateMessage
 from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.train.engine.step import train_pipeline_step
 from sentinel_market.train.engine.tensors import NonFiniteError
+from sentinel_market.verification.ledger import count_owed_audits
 from verifier.checker import StageFault
 from verifier.collector import SignedStep
 from verifier.decision import Outlook, RoundState
@@ -89,6 +95,10 @@ class SoloTracker(ReplicaTracker):
         # only the chosen step in memory. Nothing that a worker can observe depends on that choice.
         self._num_candidates = 0
         self._candidate: SignedStep | None = None
+        # A step without a gradient has no audit key, so its audit proves nothing. The spare is an unaudited step that
+        # has a key. It takes memory only while the candidate has none.
+        self._spare: SignedStep | None = None
+        self._num_provable = 0  # The accepted steps with an audit key.
 
     def run_last_audit(self) -> StepStatus:
         """Audit one random step among the accepted steps that have had no audit.
@@ -98,17 +108,38 @@ class SoloTracker(ReplicaTracker):
         """
         candidate = self._candidate
         if candidate is not None and self.result().steps > 0:
-            fault = self._context.checker.audit_step(candidate)
+            fault = self._context.checker.audit_step(candidate, range(len(self.members)))
+            if self._spare and not fault:
+                fault = self._audit_if_short(
+                    self._spare, count_owed_audits(self._context.session.spec, self._num_provable)
+                )
             if fault:
                 return self._refuse(fault)
-            self.audited.append(candidate.cursor)
         # A pass or a vote tells the workers that this audit is over. So later steps get an audit of their own.
         self._num_candidates = 0
         self._candidate = None
+        self._spare = None
         return StepStatus.ACCEPTED
 
     def _take_step(self, step: SignedStep) -> StageFault | None:
-        """Replay the optimizer with the published gradients."""
+        """Keep up with the owed proofs, and replay the optimizer with the published gradients."""
+        is_provable = False
+        for update in step.updates:
+            if cast("UpdateMessage", update.signed.message).audit_key:
+                is_provable = True
+            else:  # No audit is owed for this update, once the verifier has named it.
+                self._context.checker.proofs.publish(update.signed, key=None)
+        if is_provable:
+            owed = count_owed_audits(self._context.session.spec, self._num_provable + 1)
+            # The last audit will add a proof. In a pipeline, its step may have had the audit of some stages already,
+            # so it is sure to give a worker only its first proof.
+            if len(self.members) == 1 or owed == 1:
+                owed -= 1
+            fault = self._audit_if_short(step, owed)
+            if fault:
+                return fault
+            self._num_provable += 1
+
         states = []
         for model, state, update in zip(self._context.stages, self.states, step.updates, strict=True):
             gradient = update.claim.update.gradient
@@ -122,7 +153,15 @@ class SoloTracker(ReplicaTracker):
             self._num_candidates += 1
             if secrets.randbelow(self._num_candidates) == 0:
                 self._candidate = step
+            if is_provable and (self._candidate is step or not self._spare):
+                self._spare = step
         return None
+
+    def _audit_if_short(self, step: SignedStep, owed: int) -> StageFault | None:
+        """Audit the stages of a step whose workers have fewer than `owed` proofs in this round."""
+        checker = self._context.checker
+        stages = [stage for stage, member in enumerate(self.members) if checker.num_proofs[member] < owed]
+        return checker.audit_step(step, stages)
 
     def _run_step(self) -> None:
         batch = self._step.batch

@@ -107,7 +107,7 @@ class IdleJobVoter:
         self._feed.poll()
         votes = self._feed.messages(VoteMessage)
         if not any(vote.signer == participant.key.address and vote.message.record == record for vote in votes):
-            vote = VoteMessage(job=job.id, record=record, signature=sign_record(participant, record), audited=())
+            vote = VoteMessage(job=job.id, record=record, signature=sign_record(participant, record))
             participant.coordinator.post_message(self._job_id, sign_message(participant.key, vote).envelope)
             self._feed.poll()
         self._sender.send_if_due(snapshot)

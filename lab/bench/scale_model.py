@@ -57,6 +57,7 @@ from sentinel_market.train.engine.inputs import train_batch
 from sentinel_market.train.models.layout import flat_size
 from sentinel_market.utils.errors import FatalError
 from sentinel_market.verification.draw import list_draws
+from sentinel_market.verification.proofs import open_proof
 from tests.integration.services.servers import find_seaweedfs, run_seaweedfs
 from verifier import service as verifier_service
 from verifier.swarm import SwarmRound
@@ -353,8 +354,8 @@ def _trace_verifier(stack: ExitStack, model: ScaleModel, trace: Trace) -> None:
             elif isinstance(message, VoteMessage):
                 trace.current.num_flagged = len(message.flagged)
                 trace.current.num_left_out = len(message.left_out)
-            elif isinstance(message, AuditMessage):
-                trace.passed.add(message.update)
+            elif isinstance(message, AuditMessage) and message.signature:
+                trace.passed.add(open_proof(message).digest)
             return super().publish(message, **options)
 
     @contextmanager

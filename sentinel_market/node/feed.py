@@ -19,6 +19,7 @@ from sentinel_market.network.transport.api import UNKNOWN_BLOCK
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.market import MAX_SLOTS, Lease, LeaseId
 from sentinel_market.protocol.messages import (
+    AuditMessage,
     CutMessage,
     DivergedMessage,
     Message,
@@ -193,7 +194,7 @@ class Feed:
             self._steps.add(key, signed, rank)
         elif isinstance(message, WorkerMessage):
             self._steps.add((type(message), signed.signer, message.worker), signed, rank)
-        else:
+        elif not isinstance(message, AuditMessage):  # No worker or verifier reads proofs, and they never expire.
             self._others.add(signed.signer + signed.digest, signed, rank)
 
     def _is_recorded(self, message: Message) -> bool:

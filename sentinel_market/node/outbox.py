@@ -25,6 +25,8 @@ from sentinel_market.utils.errors import CoordinatorUnavailableError
 
 log = logging.getLogger(__name__)
 
+SEND_ONCE: Final = "once"
+"""An upload with this label is forgotten when it is sent, so its sender must repeat it after a lost feed."""
 # Before it uploads a larger blob, or a blob without a message, the outbox asks whether the coordinator has that blob.
 _LARGE_BLOB_BYTES: Final = 32 << 20
 # An upload is not retried after these HTTP statuses: Bad Request, Gone and Unprocessable Content.
@@ -172,6 +174,8 @@ class Outbox:
         finally:
             with self._lock:
                 upload.is_active = False
+                if upload.label == SEND_ONCE and upload.sent_to:
+                    self._uploads.remove(upload)
                 self._lock.notify_all()
 
     def yield_uplink(self, *, only_to_urgent: bool = False) -> None:

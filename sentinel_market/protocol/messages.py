@@ -293,7 +293,6 @@ class VoteMessage(_JobMessage):
 
     Attributes:
         signature: The verifier's signature of the record's EIP-712 digest. The contract checks it.
-        audited: The replica and the cursor of each step of the round that it has audited.
         flagged: In a swarm, the replicas that the screen has flagged. With local steps, their audits come later.
         left_out: The paid replicas whose updates the merge has left out. The first has raised the loss most.
         drops: The reason for each worker in `record.dropped`.
@@ -304,7 +303,6 @@ class VoteMessage(_JobMessage):
     kind: Literal["vote"] = "vote"
     record: RoundRecord
     signature: Signature
-    audited: tuple[tuple[Uint16, Uint32], ...]
     flagged: Annotated[tuple[Uint16, ...], Field(max_length=MAX_SLOTS, fail_fast=True, exclude_if=operator.not_)] = ()
     left_out: Annotated[tuple[Uint16, ...], Field(max_length=MAX_SLOTS, fail_fast=True, exclude_if=operator.not_)] = ()
     drops: Annotated[tuple[Reason, ...], Field(max_length=MAX_SLOTS, fail_fast=True)] = ()

@@ -13,6 +13,7 @@ from typing import Any, get_args
 from sentinel_market.protocol.causes import Cause, Trigger
 from sentinel_market.protocol.market import GAP, LeaseId, Report, RoundRecord
 from sentinel_market.protocol.messages import (
+    AuditMessage,
     DivergedMessage,
     FindingMessage,
     HeldOutLossMessage,
@@ -65,6 +66,7 @@ class LyingVerifier:
         job.chain.hot_keys[self.party.account] = pick([*job.parties, *[self.party] * 7]).key.address
         self._copy_votes(pick([lambda _: True, lambda record: bool(record.dropped)]))
         kinds = [self._pass, self._vote, self._finding, self._held_out_loss, self._report, self._ruling, self._step]
+        kinds.append(self._proof)
         for _ in range(num_messages):
             self._post(pick(kinds)())
 
@@ -127,8 +129,16 @@ class LyingVerifier:
             job=JOB,
             record=record,
             signature=self._mostly(self._sign_record(record), self._random.randbytes(65).hex()),
-            audited=self._list(lambda: (0, self._number())),
             drops=self._list(lambda: Reason(cause=Cause.LOST_CONTACT)),
+        )
+
+    def _proof(self) -> AuditMessage:
+        """Return a proof of any message, with a junk signature or none."""
+        return AuditMessage(
+            job=JOB,
+            verifier=self._random.choice(self._job.parties).account,
+            update=self._random.choice(self._job.storage.feed).envelope,
+            signature=self._mostly(self._random.randbytes(65).hex(), None),
         )
 
     def _finding(self) -> FindingMessage:

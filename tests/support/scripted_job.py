@@ -32,6 +32,7 @@ from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
 from sentinel_market.protocol.market import LeaseId, RoundRecord, Terms
 from sentinel_market.protocol.messages import (
+    AuditMessage,
     DivergedMessage,
     FindingMessage,
     Message,
@@ -71,13 +72,15 @@ from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import CoordinatorUnavailableError, RewardError, SentinelError
 from sentinel_market.verification.claims import StepClaim, digest_claim
-from sentinel_market.verification.proofs import derive_audit_key
+from sentinel_market.verification.ledger import AuditLedger, AuditTally, is_convicted
+from sentinel_market.verification.proofs import derive_audit_key, open_proof
 from sentinel_market.verification.qualifying import compute_qualifying_claim
 from tests.support.in_memory import JOB, ManualClock, MemoryChain, MemoryCoordinator, Storage
 from tests.support.models import chats, make_job_spec, with_corpus
 from verifier.checker import StepChecker
 from verifier.inbox import fetch_spooled
 from verifier.loop import JobVerifier
+from verifier.proofs import ProofStore
 from verifier.qualifying import QualifyingSteps
 from verifier.replica import JobContext
 from verifier.votes import IdleJobVoter
@@ -244,7 +247,13 @@ class Verifier:
             presence=self.presence,
             corpus=job.open_corpus(partial(fetch_spooled, self.session)),
             process=SimpleNamespace(stages=self.stages, describe_mismatch=lambda: "Compare the machines."),
-            checker=StepChecker(job.spec, self.stages, qualifying_steps, participant.directory / JOB / "audits"),
+            checker=StepChecker(
+                job.spec,
+                self.stages,
+                qualifying_steps,
+                folder=participant.directory / JOB / "audits",
+                proofs=ProofStore(self.session),
+            ),
             qualifying_steps=qualifying_steps,
             audit_seconds=audit_seconds,
             replay_thread=self.replays,
@@ -561,6 +570,22 @@ class ScriptedJob:
             and record.checkpoint in blobs
             and blobs.keys() >= set(CheckpointManifest.from_bytes(blobs[record.checkpoint]).stages)
         }
+
+    def list_proven(self, lease: LeaseId = FIRST) -> list[int]:
+        """Return the cursors of a worker's updates for which the feed has a proof, in ascending order."""
+        updates = [open_proof(proof).message for proof in self.messages(AuditMessage) if proof.signature]
+        return sorted(update.cursor for update in updates if update.worker == lease)
+
+    def tally_audits(self) -> list[AuditTally]:
+        """Return each verifier's owed and proven audits, as if all were due."""
+        terms = self.chain.terms
+        ledger = AuditLedger(self.spec, terms.verifiers, terms.threshold)
+        for record in self.records:
+            ledger.add_record(record, self.chain.block_hash)
+        for proof in self.messages(AuditMessage):
+            ledger.add_proof(proof, open_proof(proof))
+        convicted = [lease for lease in self.workers if is_convicted(self.chain.get_lease(JOB, lease), terms.threshold)]
+        return ledger.tally(convicted, due_records=len(self.records))
 
     def paid_steps(self, lease: LeaseId = FIRST) -> int:
         return sum(work.steps for record in self.records for work in record.work if work.worker == lease)

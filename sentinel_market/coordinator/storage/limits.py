@@ -14,6 +14,7 @@ from typing import Final
 from sentinel_market.coordinator.settings import CoordinatorSettings
 from sentinel_market.protocol.costs.storage import (
     MESSAGE_BYTES,
+    PROOF_BYTES,
     StoragePlan,
     Usage,
     count_worker_shares,
@@ -137,10 +138,10 @@ def compute_storage_limits(
 def max_message_bytes(kind: str, terms: Terms) -> int:
     """Return the size limit of a message's text, in bytes. A vote is the largest kind."""
     if kind == "vote":
-        return min(MAX_MESSAGE_BYTES, max_vote_bytes(terms.stages * terms.replicas, terms.steps))
+        return min(MAX_MESSAGE_BYTES, max_vote_bytes(terms.stages * terms.replicas))
     if kind == "pass":
         return MESSAGE_BYTES + 11 * terms.replicas  # A cursor has up to ten digits, and a comma.
-    return {"finding": 8192, "ruling": _RULING_BYTES}.get(kind, MESSAGE_BYTES)
+    return {"audit": PROOF_BYTES, "finding": 8192, "ruling": _RULING_BYTES}.get(kind, MESSAGE_BYTES)
 
 
 def _cap(planned: Usage, cap: Usage, num_shares: int) -> Usage:

@@ -26,6 +26,8 @@ MIN_BLOB_BYTES: Final = 4096
 """A smaller blob counts as this much, which bounds the number of files."""
 MESSAGE_BYTES: Final = 2048
 """The size limit of most kinds of message, including those of workers."""
+PROOF_BYTES: Final = 3072
+"""The size limit of the proof of an audit, which holds a worker's message."""
 KEEP_STEPS_SECONDS: Final = 86_400
 """Updates, evidence and intermediate checkpoints stay this long after a job's end, and while a slash is possible."""
 KEEP_DATA_SECONDS: Final = 7 * 86_400
@@ -97,10 +99,15 @@ def plan_storage(spec: JobSpec) -> StoragePlan:
     one_round = Usage(_VERIFIER_MESSAGE_BYTES, messages=1) * _MESSAGES_PER_ROUND + Usage(_VOTE_SLOT_BYTES * num_slots)
     # Workers may use their whole time limit. Each claim and each drop ends two rounds early.
     num_rounds = count_records(spec, step_seconds=spec.rounds.step_seconds) + 2 * (1 + PLANNED_DROPS) * num_slots
-    # A lease can cause two records, a report, and the upload of an idle job's newest and best checkpoint.
+    step_proofs = Usage(PROOF_BYTES, messages=1) * spec.parallelism.stages
+    # A lease can cause two records, a report, the upload of an idle job's newest and best checkpoint, and the proofs of
+    # a round that is not paid.
     takeover = one_round * 2 + Usage(evidence_bytes(spec) + 2 * checkpoint_bytes(spec))
+    takeover += step_proofs * max_round_steps(spec)
     # The planned takeovers also cover the first and the last records, with their checkpoints.
     verifier = restored + one_round * num_rounds + takeover * PLANNED_DROPS
+    # Any update may be flagged and audited. A verifier with a new hot key sends all its proofs once more.
+    verifier += step_proofs * 2 * num_updates
     interval = max(_steps_per_record(spec, spec.rounds.step_seconds), spec.rounds.checkpoint_steps)
     verifier += Usage(_count_kept_steps(spec) // interval * checkpoint_bytes(spec))
     if spec.is_swarm:
@@ -194,9 +201,9 @@ def evidence_bytes(spec: JobSpec) -> int:
     return 2 * _step_evidence_bytes(spec)
 
 
-def max_vote_bytes(num_slots: int, steps: int) -> int:
-    """Return an upper bound on a vote: entries for each slot and audited step, and 8 kB of the EMA check's metrics."""
-    return 16_384 + 2400 * num_slots + 16 * steps
+def max_vote_bytes(num_slots: int) -> int:
+    """Return an upper bound on a vote: entries for each slot, and 8 kB of the EMA check's metrics."""
+    return 16_384 + 2400 * num_slots
 
 
 def count_neighbours(parallelism: ParallelismSection) -> int:
@@ -224,7 +231,6 @@ def find_storage_excess(spec: JobSpec, num_verifiers: int, caps: StorageCaps) ->
     stage_checkpoint = _tensor_bytes(spec, stages=spec.parallelism.stages, bits=8 * CHECKPOINT_BYTES_PER_PARAMETER)
     # A step's evidence holds its gradient, losses, completions and activations, so it bounds every blob of a worker.
     largest_blob = max(spec.data.size, stage_checkpoint, _step_evidence_bytes(spec))
-    round_updates = spec.parallelism.replicas * max_round_steps(spec) // spec.training.local_steps
     # The workers' half has at most three shares for each slot, and the other half one share for each party.
     workers = plan.workers * 3
     others = Usage(max(plan.verifier.size, plan.submitter.size), plan.verifier.messages) * (1 + num_verifiers)
@@ -243,10 +249,10 @@ def find_storage_excess(spec: JobSpec, num_verifiers: int, caps: StorageCaps) ->
             f"{smaller}, or a smaller --batch-size",
         ),
         (
-            max_vote_bytes(num_slots, round_updates),
+            max_vote_bytes(num_slots),
             MAX_MESSAGE_BYTES,
             "bytes for a vote",
-            "fewer --round-steps or workers",
+            "fewer workers",
         ),
         (
             2 * max(workers.size, others.size),

@@ -165,7 +165,7 @@ class PostedJob:
         return {"job": self.id, "worker": worker, "run": DIGEST, "replica": 0, "cursor": cursor}
 
     def vote(self, record: RoundRecord) -> VoteMessage:
-        return VoteMessage(job=self.id, record=record, signature="0" * 130, audited=())
+        return VoteMessage(job=self.id, record=record, signature="0" * 130)
 
     def held_out(self, checkpoint: str = DIGEST, steps: int = 0, loss: int = 2_000_000) -> HeldOutLossMessage:
         return HeldOutLossMessage(job=self.id, checkpoint=checkpoint, steps=steps, loss=loss)

@@ -47,7 +47,7 @@ def test_each_kind_of_message_is_taken_only_from_its_role(parties: Parties, serv
         (job.update(lease, blob), worker),
         (job.tensor(lease, blob), worker),
         (DivergedMessage(**job.step(lease, 0)), worker),
-        (VoteMessage(job=job.id, record=record, signature="0" * 130, audited=()), verifier),
+        (VoteMessage(job=job.id, record=record, signature="0" * 130), verifier),
         (PassMessage(job=job.id, parent=job.id, cursors=(1,)), verifier),
         (job.finding(lease), verifier),
         (job.held_out(), verifier),

@@ -127,7 +127,7 @@ def test_workers_that_upload_junk_and_leave_do_not_stop_the_job(parties: Parties
     # It is the first to upload the data and a checkpoint, so it is charged for them.
     needed = [client.put_blob(job.id, DATA), *server.put_checkpoint(hog, job)]
     record = job.build_record(checkpoint=needed[1])
-    server.post(verifier, VoteMessage(job=job.id, record=record, signature="0" * 130, audited=()))
+    server.post(verifier, VoteMessage(job=job.id, record=record, signature="0" * 130))
     junk = client.put_blob(job.id, bytes(size))
     job.leave(hog, lease)
     for other_hog in other_hogs:

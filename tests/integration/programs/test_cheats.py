@@ -219,4 +219,4 @@ def test_a_verifier_that_stops_with_open_draws_finishes_them_after_the_refund(
 
     market.wait_until(lambda: market.chain.vault.get_account(cheat.account).banned)
     market.wait_until(lambda: not (verifier.participant.directory / job_id).exists())
-    assert len(market.messages(job_id, AuditMessage)) == 3
+    assert sum(bool(proof.message.signature) for proof in market.messages(job_id, AuditMessage)) == 3

@@ -124,7 +124,6 @@ class ScriptedJob:
             job=self.job_id,
             record=record,
             signature=party.key.sign(bytes.fromhex(self.market.chain.domain.record_digest(record))).hex(),
-            audited=(),
             drops=(reason,) if reason and record.dropped else (),
             failure=None if record.dropped else reason,
         )

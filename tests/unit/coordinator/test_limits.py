@@ -34,8 +34,11 @@ from sentinel_market.protocol.messages import (
     ScreenHistory,
     VoteMessage,
     encode_screen_value,
+    sign_message,
 )
+from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.verification.proofs import make_proof
 from tests.unit.coordinator.support import DIGEST, WORKER, make_spec, make_terms, make_update
 
 SETTINGS = CoordinatorSettings(directory=Path())
@@ -60,14 +63,19 @@ def test_the_largest_message_of_each_kind_fits() -> None:
     points = ((2**32 - 1, lowest, lowest, lowest),) * MAX_SCREEN_POINTS
     screen = ScreenHistory(stage=2**16 - 1, tensor="t" * 24, metric="m" * 24, points=points)
     report = Report(job=DIGEST, accused=WORKER, key=ADDRESS, reporter=ADDRESS, violation=DIGEST, evidence=DIGEST)
+    metrics = (("m" * 32, 1 - 2**53),) * 14
+    update = make_update(2**32 - 1, 2**53 - 1).model_copy(
+        update={"audit_key": ADDRESS, "metrics": metrics, "grad_norm": 2**53 - 1}
+    )
+    key = SigningKey(b"k" * 32)
     messages = [
-        make_update(2**32 - 1, 2**53 - 1),
+        update,
+        make_proof(ADDRESS, sign_message(key, update), key),
         PassMessage(job=DIGEST, parent=DIGEST, cursors=(2**32 - 1,) * 8),
         VoteMessage(
             job=DIGEST,
             record=record,
             signature="0" * 130,
-            audited=((7, 5000),) * 5000,
             drops=(Reason(cause=Cause.REWARD_MISMATCH, details=SENTENCE),) * 17,
             screen=(screen.model_copy(update={"points": points[:1]}),) * MAX_SCREEN_POINTS,
         ),
@@ -144,3 +152,9 @@ def test_only_a_kept_history_makes_the_plan_grow_with_the_steps() -> None:
 
     assert growth(keep_history=False) < 1.01
     assert growth(keep_history=True) > 5
+
+
+def test_a_verifier_has_room_to_prove_every_update_of_long_rounds() -> None:
+    spec = replace(make_spec(stages=2, steps=100_000), rounds=RoundsSection(steps=500, seconds=900, step_seconds=1))
+
+    assert plan_storage(spec).verifier.messages > 200_000

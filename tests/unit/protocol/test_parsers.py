@@ -29,7 +29,6 @@ VOTE = VoteMessage(
     job=JOB,
     record=make_record(first_leases(0), (0,)),
     signature="0" * 130,
-    audited=((0, 1),),
     drops=(Reason(cause=Cause.REWARD_MISMATCH, details="a"),),
 )
 VALUES = st.recursive(

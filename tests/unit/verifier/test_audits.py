@@ -75,7 +75,13 @@ def collect_first_step(job: ScriptedJob, **options: Any) -> SignedStep:
 
 def new_checker(job: ScriptedJob) -> StepChecker:
     context = job.verifiers[0].context
-    return StepChecker(job.spec, context.stages, context.qualifying_steps, job.parties[0].directory / JOB / "audits")
+    return StepChecker(
+        job.spec,
+        context.stages,
+        context.qualifying_steps,
+        folder=job.parties[0].directory / JOB / "audits",
+        proofs=context.checker.proofs,
+    )
 
 
 def list_draws(step_checker: StepChecker, step: SignedStep, **changes: Any) -> list[bool]:
@@ -96,7 +102,7 @@ def test_an_honest_round_costs_the_first_audit_and_one_more(start_job: StartJob,
     assert job.verifiers[0].num_runs == [2] * stages
     assert [job.paid_steps(lease) for lease in job.workers] == [4] * stages
     assert job.records[-1].checkpoint == digest_checkpoint(states)
-    assert job.last_vote.audited in [((0, 0), (0, cursor)) for cursor in (1, 2, 3)]
+    assert job.list_proven() in [[0, cursor] for cursor in (1, 2, 3)]
     distances = [history for history in job.last_vote.screen if history.metric == "l1"]
     assert {point[0] for history in distances for point in history.points} == {1, 2, 3}
     assert not job.findings
@@ -179,7 +185,7 @@ def test_a_flag_audits_all_stages_and_costs_honest_workers_nothing(
     monkeypatch.setattr(checker, "screen_step", lambda *args, **kw: replace(screen_step(*args, **kw), flags=(flag,)))
     job.train(3)
 
-    assert job.last_vote.audited == ((0, 0), (0, 1), (0, 2), (0, 3))
+    assert job.list_proven() == job.list_proven(SECOND) == [0, 1, 2, 3]
     assert job.paid_steps() == 4
     assert job.findings == []
 
@@ -197,7 +203,7 @@ def test_the_baselines_learn_from_each_accepted_step_once(start_job: StartJob, m
 def test_with_all_every_step_is_audited_once(start_job: StartJob) -> None:
     job = start_job(audit="all")
     job.train(4)
-    assert job.last_vote.audited == ((0, 0), (0, 1), (0, 2), (0, 3))
+    assert job.list_proven() == [0, 1, 2, 3]
     assert job.verifiers[0].num_runs == [4]
 
     job.train(lies=SMALL_LIE)
@@ -266,7 +272,7 @@ def test_the_last_audit_covers_all_stages_whatever_was_drawn(
 
     job.train()
     assert job.verifiers[0].num_runs == [3, 2]
-    assert job.last_vote.audited == ((0, 0), (0, 3))
+    assert job.list_proven(SECOND) == [0, 3]
 
 
 @pytest.mark.parametrize("chosen", [1, 2, 3])
@@ -277,7 +283,7 @@ def test_the_audit_before_a_record_takes_each_step_with_equal_chance(
     job.train(4)
 
     assert [call.args for call in randbelow.call_args_list] == [(1,), (2,), (3,)]
-    assert job.last_vote.audited == ((0, 0), (0, chosen))
+    assert job.list_proven() == [0, chosen]
 
 
 def test_small_lies_are_found_before_the_record_without_any_draw(start_job: StartJob) -> None:
@@ -448,7 +454,7 @@ def test_a_job_that_diverges_ends_with_its_finite_steps_and_no_drop(start_job: S
     assert job.dropped == set()
     assert job.last_vote.failure == Reason(cause=Cause.DIVERGED)
     assert job.records[-1].checkpoint == digest_checkpoint(states)
-    assert len(job.last_vote.audited) == 3  # A false step could have led there.
+    assert len(job.list_proven()) == 3  # A false step could have led there.
 
 
 def test_a_step_that_is_not_deterministic_ends_the_job_and_blames_nobody(start_job: StartJob) -> None:

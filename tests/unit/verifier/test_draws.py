@@ -33,6 +33,7 @@ from sentinel_market.utils.errors import ProcessFailedError
 from sentinel_market.verification.claims import digest_weights
 from sentinel_market.verification.draw import list_draws
 from sentinel_market.verification.judge import judge_evidence
+from sentinel_market.verification.proofs import open_proof
 from sentinel_market.verification.screen import screen_step
 from tests.support.in_memory import JOB
 from tests.support.scripted_job import FIRST, ROUNDS, LocalStage, ScriptedJob, StartJob, overflow, scale
@@ -88,7 +89,7 @@ def delete_workers_blobs(job: ScriptedJob) -> None:
 
 
 def passed(job: ScriptedJob) -> list[str]:
-    return [message.update for message in job.messages(AuditMessage)]
+    return [open_proof(proof).digest for proof in job.messages(AuditMessage) if proof.signature]
 
 
 def test_a_verifier_audits_exactly_the_draws_that_anybody_can_list(start_job: StartJob) -> None:
@@ -100,7 +101,6 @@ def test_a_verifier_audits_exactly_the_draws_that_anybody_can_list(start_job: St
     for record in job.records:
         owed += list_draws(job.spec, record, job.chain.block_hash, verifier=job.parties[0].account)
     assert passed(job) == [work.newest_update for work in owed]
-    assert job.last_vote.audited == ()
 
 
 def test_draws_follow_the_steps_and_differ_between_verifiers(start_job: StartJob) -> None:
@@ -268,8 +268,8 @@ def test_the_update_that_raised_the_loss_most_is_audited_before_the_draws(
     job.train_round(lies={SECOND: NUDGE})
 
     outcomes = [signed.message for signed in job.storage.feed if signed.message.kind in ("audit", "finding")]
-    assert [message.kind for message in outcomes] == ["finding", "audit"]
-    assert outcomes[0].trigger is Trigger.LEFT_OUT
+    assert [message.kind for message in outcomes] == ["audit", "finding", "audit"]
+    assert outcomes[1].trigger is Trigger.LEFT_OUT
 
 
 @pytest.mark.usefixtures("flag_everything")

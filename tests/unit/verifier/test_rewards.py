@@ -14,7 +14,7 @@ from torch import Tensor
 from lab.harness.prompts import DIGITS_SAMPLING, SEVEN, digits_corpus
 from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import AuditMessage, FindingMessage
+from sentinel_market.protocol.messages import FindingMessage
 from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.engine.completions import grade_completions
@@ -280,4 +280,4 @@ def test_a_swarms_sampled_steps_are_replayed_after_their_record(start: StartJob)
 
     assert job.paid_steps() == 1
     assert job.reported == [FIRST]
-    assert len(job.messages(AuditMessage)) == 1
+    assert job.list_proven(LeaseId(1, 1)) == [0]

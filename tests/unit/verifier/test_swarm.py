@@ -111,7 +111,7 @@ def test_a_round_without_a_flag_or_a_draw_has_no_audit(start_job: StartJob) -> N
 
     assert job.paid_steps() == 1
     assert job.verifiers[0].num_runs == [1, 1]
-    assert job.last_vote.audited == ()
+    assert not any(map(job.list_proven, job.workers))
 
 
 def test_a_verifier_keeps_no_update_in_memory_and_none_of_an_earlier_round_on_disk(start_job: StartJob) -> None:
@@ -150,7 +150,7 @@ def test_a_false_alarm_costs_an_audit_and_is_published(start_job: StartJob, monk
     job.train_round()
 
     assert job.records[-1].cursors == (1, 1, 1)
-    assert job.last_vote.audited == ((1, 0),)
+    assert job.list_proven(SECOND) == [0]
     assert job.last_vote.flagged == (1,)
 
 

@@ -29,7 +29,7 @@ def vote(
     job: ScriptedJob, key: SigningKey, record: RoundRecord, *, signs: RoundRecord | None = None
 ) -> Signed[VoteMessage]:
     signature = key.sign(bytes.fromhex(job.chain.domain.record_digest(signs or record))).hex()
-    return sign_message(key, VoteMessage(job=JOB, record=record, signature=signature, audited=()))
+    return sign_message(key, VoteMessage(job=JOB, record=record, signature=signature))
 
 
 def test_a_quorum_needs_valid_signatures_of_enough_different_verifiers(post_job: StartJob) -> None:

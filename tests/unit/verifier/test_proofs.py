@@ -1,0 +1,153 @@
+"""An honest verifier proves all that it owes for the records that it signs, whatever it draws and whatever fails."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+import torch
+
+from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus
+from sentinel_market.node.outbox import SEND_ONCE
+from sentinel_market.protocol.messages import AuditMessage
+from tests.support.in_memory import JOB
+from tests.support.scripted_job import FIRST, ROUNDS, SMALL_LIE, ScriptedJob, StartJob
+from tests.unit.verifier.test_audits import choose_round_audit
+
+EVERY_FOURTH: dict[str, Any] = {"num_audits": 25, "rounds": replace(ROUNDS, steps=12)}
+ALL_DRAWN: dict[str, Any] = {"replicas": 2, "local_steps": 2, "num_audits": 25}
+
+
+@pytest.fixture(autouse=True)
+def _draw_and_flag_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("verifier.checker.is_drawn", lambda *_, **__: False)
+    monkeypatch.setattr("verifier.checker._find_flag", lambda *_: None)
+
+
+def assert_all_proven(job: ScriptedJob, *, owed: int) -> None:
+    (tally,) = job.tally_audits()
+    assert tally.owed == owed
+    assert tally.proven == owed
+
+
+def test_a_verifier_that_draws_nothing_audits_just_what_it_owes(start_job: StartJob) -> None:
+    job = start_job(**EVERY_FOURTH)
+    job.train(12)
+    job.train(12)
+
+    assert_all_proven(job, owed=6)
+    assert job.verifiers[0].num_runs == [6]
+
+
+def test_a_pipelines_last_audit_may_repeat_a_stages_draw(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
+    job = start_job(stages=2, **EVERY_FOURTH)
+    job.verifiers[0].context.checker.is_drawn = lambda message: message.worker == FIRST and message.cursor == 1
+    choose_round_audit(monkeypatch, 1)
+    job.train(12)
+
+    assert_all_proven(job, owed=6)
+
+
+def test_a_lie_in_an_owed_audit_is_reported(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
+    job = start_job(**EVERY_FOURTH)
+    choose_round_audit(monkeypatch, 1)
+    job.train(11)
+    job.train(lies=SMALL_LIE)
+
+    assert job.reported == [FIRST]
+    assert job.paid_steps() == 0
+
+
+def test_each_vote_of_a_round_is_covered_by_the_proofs_before_it(start_job: StartJob) -> None:
+    job = start_job(num_verifiers=2, num_audits=25, rounds=replace(ROUNDS, steps=16, seconds=1))
+    job.verifiers[1].is_busy = True
+    job.clock.advance(2)
+    for owed in (2, 4):
+        job.train(8)
+        assert job.storage.feed[-1].message.kind == "vote"
+        assert len(job.list_proven()) == owed
+
+
+@pytest.mark.parametrize(("gradients", "owed"), [((0, 0, 0, 0), 0), ((0, 1, 0, 0), 1)])
+def test_a_step_with_a_gradient_is_proven_if_the_last_audit_takes_one_without(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch, gradients: tuple[int, ...], owed: int
+) -> None:
+    sampling = replace(DIGITS_SAMPLING, max_tokens=2)
+    job = start_job(corpus=digits_corpus(), objective="grpo", sampling=sampling, batch_size=4, microbatch_size=4)
+    choose_round_audit(monkeypatch, 4)
+    monkeypatch.setattr("verifier.checker.find_false_scores", lambda *_: None)
+    for has_gradient in (1, 1, 1, 1, *gradients):
+        scores = has_gradient * torch.eye(4, 2)
+        job.train(lies={0: ("scores", lambda true, scores=scores: scores.to(true.dtype))})
+
+    assert job.paid_steps() == 8
+    assert_all_proven(job, owed=1 + owed)
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_proofs_are_sent_again_to_a_coordinator_that_has_lost_them(start_job: StartJob, is_killed: bool) -> None:
+    job = start_job(audit="all")
+    job.train(4)
+    job.storage.lose()
+    if is_killed:
+        job.restart_verifier()
+    job.settle()
+
+    assert_all_proven(job, owed=4)
+
+
+def test_a_verifier_that_is_killed_in_an_outage_sends_an_ended_swarms_proofs(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("verifier.proofs._BATCH_SIZE", 1)
+    job = start_job(**ALL_DRAWN, steps=8)
+    job.train_round()
+    job.verifiers[0].replays.is_held = True
+    job.train_round()
+    job.storage.is_down = True
+    job.verifiers[0].replays.is_held = False
+    for _ in range(3):
+        job.verifiers[0].poll(0)
+    job.storage.is_down = False
+    job.storage.lose()
+
+    verifier = job.restart_verifier()
+    job.settle()
+
+    assert_all_proven(job, owed=4)
+    assert not verifier.is_active
+
+
+def test_a_damaged_file_loses_only_its_own_proof(start_job: StartJob) -> None:
+    job = start_job(audit="all")
+    job.train(4)
+    min((job.parties[0].directory / JOB / "proofs").iterdir()).write_text("{")
+    job.storage.lose()
+    job.settle()
+
+    assert len(job.list_proven()) == 3
+
+
+def test_the_failed_and_the_skipped_draw_of_a_cheat_are_settled_by_its_slash(start_job: StartJob) -> None:
+    job = start_job(**ALL_DRAWN, lag=3)
+    job.verifiers[0].replays.is_held = True
+    job.train_round(lies={FIRST: SMALL_LIE[0]})
+    job.train_round()
+    job.verifiers[0].replays.is_held = False
+    job.wait(2)
+    assert job.tally_audits()[0].unconfirmed == 2
+
+    job.chain._leases[FIRST] = replace(job.chain.get_lease(JOB, FIRST), slashed=True)
+
+    assert_all_proven(job, owed=2)
+
+
+def test_sent_proofs_take_no_memory(start_job: StartJob) -> None:
+    job = start_job()
+    job.train()
+    session = job.verifiers[0].session
+
+    assert job.list_proven() == [0]
+    assert session.feed.messages(AuditMessage) == []
+    assert SEND_ONCE not in session.outbox.labels()
