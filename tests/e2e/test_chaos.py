@@ -1,4 +1,4 @@
-"""The chaos campaign: real programs train three tiny jobs, while one machine after another fails.
+"""The chaos campaign: real programs train four tiny jobs, while one machine after another fails.
 
     CHAOS_SEED=7 .venv/bin/pytest -m soak -s tests/e2e/test_chaos.py -k pipeline
 
@@ -19,13 +19,19 @@ from typing import Final
 
 import pytest
 
+from sentinel_market.network.connect import connect_coordinator
+from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.signing import to_checksum_address
+from sentinel_market.submitter.history import JobHistory
+from sentinel_market.submitter.receipt import read_receipt
+from sentinel_market.submitter.verify import verify_result
 from sentinel_market.train.output.record import read_record
 from sentinel_market.utils.errors import RecoverableError
 from tests.support.chaos.machines import WORKERS, Machine
 from tests.support.chaos.network import SERVICES, ChaosNetwork, run_chaos_network, wait_for
 from tests.support.chaos.schedule import JOBS, Disturbance, draw_schedule
+from tests.support.command_line import PASSWORD
 from tests.support.localnet import UNIT
 
 pytestmark = [pytest.mark.e2e, pytest.mark.soak, pytest.mark.live, pytest.mark.timeout(1800)]
@@ -39,7 +45,7 @@ With `ROUNDS`, a record is overdue after 33 s. A request to a frozen coordinator
 """
 DATA: Final = Path(__file__).parents[2] / "examples" / "commands" / "train.jsonl"
 TRAINING: Final = f"--steps {STEPS} --batch-size 2 --microbatch-size 1 --bits 8 --eval-sequences 2 --eval-steps 40"
-ROUNDS: Final = "--round-steps 4 --round-seconds 10 --step-seconds 8 --timeout-seconds 15 --checkpoint-steps 24"
+ROUNDS: Final = "--round-seconds 10 --step-seconds 8 --timeout-seconds 15 --checkpoint-steps 24"
 
 
 def note(text: str) -> None:
@@ -58,6 +64,7 @@ class DisturbedJob:
     def __init__(self, network: ChaosNetwork, name: str) -> None:
         self.network, self.name, self.shape = network, name, JOBS[name]
         self.submitter = network.machines["submitter"]
+        self.result = self.submitter.disk / name
         self.records: set[str] = set()
         self.payments: dict[str, str] = {}
         self.stakes = self._read_stakes()
@@ -67,7 +74,12 @@ class DisturbedJob:
 
         self._tune = ["tune", "tiny", DATA, "--offline", "--yes", *TRAINING.split(), "--stages", self.shape.stages]
         self._tune += ["--activation-bits", 8] if self.shape.stages > 1 else []
-        options = [*ROUNDS.split(), "--key=submitter", f"--name={name}", "--out", self.submitter.disk / name]
+        options = [*ROUNDS.split(), "--key=submitter", f"--name={name}", "--out", self.result]
+        if self.shape.replicas > 1:
+            self._tune += ["--replicas", self.shape.replicas, "--local-steps", 2]
+            options.append("--num-audits=20")  # Half of the updates are drawn.
+        else:
+            options.append("--round-steps=4")
         for flag, names in (("--verifier", self.shape.verifiers), ("--allow-workers", self.shape.workers)):
             options += [flag, ",".join(network.accounts[name] for name in names)]
         self._limit_uploads("900kbit")  # A step's update then takes two seconds, so the job outlasts its faults.
@@ -108,8 +120,8 @@ class DisturbedJob:
         note(f"  over; {f'stall shown by {sorted(self._shown)}' if self._shown else 'no stall shown'}")
         self._wait_until_training(victim)
 
-    def finish(self) -> tuple[str, str]:
-        """Let the job end, and return the digests of its last checkpoint and of a local run's."""
+    def finish(self) -> None:
+        """Let the job end, and pull its result."""
         self._limit_uploads("1gbit")
         self._open_terminals(but=None)
         while self.job.recorded_steps < STEPS:
@@ -117,12 +129,36 @@ class DisturbedJob:
             self._observe()
             assert time.monotonic() < self._recorded_at + 2 * LONG_STALL_SECONDS, "the job stands still"
             time.sleep(1)
-        result, local = self.submitter.disk / self.name, self.submitter.disk / f"{self.name}-local"
         assert self.network.wait_for_exit("submitter", self.name) == 0, self.submitter.read_terminal(self.name)
-        if not result.exists():  # `job watch` has taken the place of `tune`.
-            self.network.run("submitter", "pull", "job", "pull", self.job.number, result, "--key=submitter")
+        if not self.result.exists():  # `job watch` has taken the place of `tune`.
+            self.network.run("submitter", "pull", "job", "pull", self.job.number, self.result, "--key=submitter")
+
+    def assert_result_equals_a_local_run(self) -> None:
+        local = self.submitter.disk / f"{self.name}-local"
         self.network.run("submitter", "local", *self._tune, "--local", "--out", local)
-        return read_record(result).checkpoint, read_record(local).checkpoint
+        assert read_record(self.result).checkpoint == read_record(local).checkpoint
+
+    def assert_audits_are_proven(self) -> None:
+        """Each verifier has proven all it owes for the records that it signed, and no warning stays."""
+        key = Keystore(self.submitter.home / "keys").open_cold("submitter", PASSWORD)
+        with closing(connect_coordinator(self.network.chain, key)) as coordinator:
+            history = JobHistory(self.network.chain, coordinator, self.job.id)
+
+            def is_proven() -> bool:
+                history.refresh()
+                signed = {(vote.verifier, vote.record) for vote in history.votes}
+                duties = history.ledger.list_duties(history.convicted)
+                return all(duty.proven == duty.owed for duty in duties if (duty.verifier, duty.record) in signed)
+
+            wait_for(is_proven, "the proofs of all signed records")  # A swarm's last draws follow its end.
+        assert {vote.record for vote in history.votes} == {round_.number for round_ in history.rounds}
+        for tally in history.ledger.tally(history.convicted, due_records=len(history.rounds)):
+            note(tally.describe())
+            assert tally.proven > 0
+            assert tally.overdue == 0
+        wait_for(self.network.shows_no_overdue_audits, "the end of the coordinator's warning")
+        assert read_receipt(self.result).proofs
+        assert verify_result(self.result, None).problems == ()
 
     def close(self) -> None:
         """After a failure, free the network for the next job."""
@@ -264,9 +300,10 @@ def test_a_disturbed_job_ends_exactly_loses_no_money_and_shows_its_stalls(networ
     with closing(DisturbedJob(network, name)) as job:
         for disturbance in disturbances:
             job.disturb(disturbance)
-        checkpoint, local_checkpoint = job.finish()
-    note(f"checkpoint {checkpoint}, and of a local run {local_checkpoint}")
-    assert checkpoint == local_checkpoint
+        job.finish()
+    if job.shape.replicas == 1:  # A swarm's weights depend on which updates came in time.
+        job.assert_result_equals_a_local_run()
+    job.assert_audits_are_proven()
     job.assert_money_is_safe()
     logs = [*folder.glob("*/*.log"), *network.machines["operator"].home.glob("logs/*")]
     assert not [log for log in logs if "Traceback" in log.read_text(errors="replace")]

@@ -110,6 +110,11 @@ class ChaosNetwork:
             shown["metrics"] = gauge is not None and float(gauge[1]) > 0
         return shown
 
+    def shows_no_overdue_audits(self) -> bool:
+        """Return whether `/metrics` counts the verifiers' audits, and none as overdue."""
+        counts = re.findall(r'sentinel_audits\{state="overdue".*\} (\S+)', self._get("/metrics") or "")
+        return set(map(float, counts)) == {0}
+
     def _get(self, path: str) -> str | None:
         with suppress(CoordinatorUnavailableError):
             response = self._http.request("GET", path, headers={}, max_bytes=1 << 24)

@@ -19,6 +19,7 @@ class ChaosJob:
     """A job's shape, and the kinds and parties of the disturbances that it gets with every seed."""
 
     stages: int
+    replicas: int = 1
     workers: tuple[str, ...]
     verifiers: tuple[str, ...]
     always: tuple[tuple[str, str], ...]
@@ -31,6 +32,14 @@ JOBS: Final = {
     # The second worker can take over.
     "three_verifiers": ChaosJob(
         stages=1, workers=WORKERS, verifiers=VERIFIERS, always=(("kill", "verifier"), ("partition", "operator"))
+    ),
+    # Its only verifier signs every record, and audits after it.
+    "swarm": ChaosJob(
+        stages=1,
+        replicas=2,
+        workers=WORKERS,
+        verifiers=VERIFIERS[2:],
+        always=(("kill", "verifier"), ("full disk", "verifier"), ("kill", "operator")),
     ),
 }
 
@@ -55,13 +64,15 @@ class Disturbance:
 
 
 def draw_schedule(seed: int) -> dict[str, list[Disturbance]]:
-    """Deal all pairs of a kind and a party to the jobs, add their fixed ones, and shuffle."""
+    """Deal all pairs of a kind and a party to the jobs of one replica, add each job's fixed ones, and shuffle."""
     chance = random.Random(seed)
     pairs = list(product(KINDS, PARTIES))
     chance.shuffle(pairs)
     schedule = {}
-    for index, (name, job) in enumerate(JOBS.items()):
-        dealt = [*pairs[index :: len(JOBS)], *job.always]
+    names = [name for name, job in JOBS.items() if job.replicas == 1]
+    shares = {name: pairs[index :: len(names)] for index, name in enumerate(names)}
+    for name, job in JOBS.items():
+        dealt = [*shares.get(name, ()), *job.always]
         chance.shuffle(dealt)
         schedule[name] = [
             Disturbance(

@@ -1,0 +1,86 @@
+"""Lazy verifiers, which take their pay and skip their audits. Each changes one part of the real verifier."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, cast
+
+from sentinel_market.network.transport.client import RequestRefusedError
+from sentinel_market.node.participant import Participant
+from sentinel_market.protocol.market import RoundRecord, Work
+from sentinel_market.protocol.messages import AuditMessage, Message, UpdateMessage, VoteMessage, sign_message
+from sentinel_market.train.engine.codecs.gradients import digest_block_sums
+from sentinel_market.train.engine.step import measure_batch
+from sentinel_market.verification.audit import AuditResult
+from sentinel_market.verification.proofs import derive_audit_key
+from verifier.checker import StepChecker
+from verifier.collector import SignedStepClaim
+from verifier.votes import sign_record
+
+_UNSEEN = AuditResult(passed=True, reason="it was not replayed", result=None)
+
+
+class ScreensOnly(StepChecker):
+    """Runs the EMA check and the optimizer, and lets every audit pass."""
+
+    def replay(self, *_: Any, **__: Any) -> AuditResult:
+        return _UNSEEN
+
+
+class ForwardOnly(StepChecker):
+    """Runs an audit's forward passes, and guesses the step's secret from the published gradient."""
+
+    def replay(self, claim: SignedStepClaim, **_: Any) -> AuditResult:
+        stage, step, message = self._stages[claim.stage], claim.claim, claim.signed.message
+        if step.batch.prompts:
+            measure_batch([stage], [step.weights], step.batch, config=self._config)
+        else:
+            stage.load_weights(step.weights)
+            batches = step.batch.local_steps.batches(self._config) if step.batch.local_steps else [step.batch]
+            for batch in batches:
+                for microbatch in batch.microbatches:
+                    stage.compute_outputs([replace(microbatch, output_gradient=None)], self._config, None)
+        if not isinstance(message, UpdateMessage) or not message.audit_key or step.update.gradient is None:
+            return _UNSEEN
+        key = derive_audit_key(digest_block_sums(step.update.gradient.dequantize()), message.job, message.worker)
+        self.proofs.publish(claim.signed, key)
+        return replace(_UNSEEN, key=key)
+
+
+class PicksCheapest(StepChecker):
+    """Replays only the cheapest updates. In a swarm, `pick_shortest` must choose its draws.
+
+    Otherwise those are GRPO's steps without a gradient, a pipeline's first stage, or one step in each round.
+    """
+
+    def replay(self, claim: SignedStepClaim, **options: Any) -> AuditResult:
+        return super().replay(claim, **options) if self._is_cheap(claim) else _UNSEEN
+
+    def _is_cheap(self, claim: SignedStepClaim) -> bool:
+        if self._spec.is_swarm:
+            return True
+        if claim.claim.batch.prompts:
+            return cast("UpdateMessage", claim.signed.message).audit_key is None
+        if len(self._stages) > 1:
+            return claim.stage == 0
+        return not self.num_proofs
+
+
+def pick_shortest(record: RoundRecord, draws: list[Work]) -> list[Work]:
+    """Return as many of a swarm's paid updates as were drawn, but those with the fewest steps."""
+    return sorted(record.work, key=lambda work: work.steps)[: len(draws)]
+
+
+def copy_messages(copier: Participant, messages: Iterable[Message]) -> None:
+    """Sign the same records as another verifier, and post its proofs: as they are, and under the copier's account."""
+    copies: list[Message] = []
+    for message in messages:
+        if isinstance(message, VoteMessage):
+            copies.append(message.model_copy(update={"signature": sign_record(copier, message.record)}))
+        elif isinstance(message, AuditMessage):
+            copies += [message, message.model_copy(update={"verifier": copier.account})]
+    for copy in copies:
+        with suppress(RequestRefusedError):
+            copier.coordinator.post_message(copy.job, sign_message(copier.key, copy).envelope)
