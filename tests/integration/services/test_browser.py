@@ -304,7 +304,7 @@ def test_a_swarm_shows_the_steps_and_the_outcome_of_each_slot(
                 results.append(ReplicaResult(plan=replica, steps=steps, newest_updates=(update.digest,) * stages))
         roster = build_roster(spec, admitted, cursors=advance_cursors(plan, results), compute_ms={}, paces={})
         record = build_record(plan, results, checkpoint=blob, roster=roster, dropped=faulty, faulty=faulty, last=False)
-        audits = {"audited": (), "flagged": (1,) if number == 2 else (), "left_out": (2,) if number == 4 else ()}
+        audits = {"flagged": (1,) if number == 2 else (), "left_out": (2,) if number == 4 else ()}
         post(verifier, VoteMessage(job=job_id, record=record, signature="0" * 130, **audits))
         send_record(market.job(job_id), record, [verifier])
     slash(make_report(job_id, verifier, accused), verifier, [judge])
