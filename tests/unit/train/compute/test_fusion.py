@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -92,11 +93,15 @@ def test_compiled_steps_have_the_known_digests_and_new_lengths_need_no_graph(mon
 @pytest.mark.soak
 @pytest.mark.timeout(1500)
 @pytest.mark.parametrize(("capability", "threads"), [("", 2), ("", 3), ("default", 1)])
-def test_compiled_kernels_give_the_known_digests_on_other_machines(capability: str, threads: int) -> None:
+def test_compiled_kernels_give_the_known_digests_on_other_machines(
+    capability: str, threads: int, tmp_path: Path
+) -> None:
     environment = {name: value for name, value in os.environ.items() if name != "TORCH_COMPILE_DISABLE"}
+    if capability:  # Inductor's cache would return the code for this machine's vector instructions.
+        environment |= {"ATEN_CPU_CAPABILITY": capability, "TORCHINDUCTOR_CACHE_DIR": str(tmp_path)}
     result = subprocess.run(
         [sys.executable, "-m", "lab.bench.portable", "--compiled", "--threads", str(threads), *VECTORS],
-        env=environment | ({"ATEN_CPU_CAPABILITY": capability} if capability else {}),
+        env=environment,
         capture_output=True,
         text=True,
         check=False,

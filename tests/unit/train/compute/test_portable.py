@@ -121,6 +121,10 @@ def test_a_step_is_close_to_fp32(name: str) -> None:
     results = case.run(case.build_stages(portable=True))
     with rounded_products(torch.float32):
         references = case.run(case.build_stages(portable=False))
+    if case.samples:  # A draw near the edge between two tokens can differ, and so can the rest of that completion.
+        is_same = (results.pop(-2) == references.pop(-2)).all(dim=1)
+        assert is_same.float().mean() >= 0.5
+        results[-1], references[-1] = results[-1][is_same], references[-1][is_same]
     # A router or an indexer that chooses otherwise for one token moves the gradient of so small a batch.
     tolerance = 0.25 if any("expert" in key or "indexer" in key for key in case.model) else 0.05
     for result, expected in zip(results, references, strict=True):
