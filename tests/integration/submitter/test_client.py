@@ -451,7 +451,7 @@ def test_a_swarm_with_local_steps_gives_the_result_of_its_local_run_and_is_conti
     second = sam.market.party()
     sam.publish(second, "worker")
     shape = {"replicas": 2, "local_steps": 2, "steps": 10}
-    quote = sam.quote(Options(**shape, keep_history=True, checkpoint_steps=100, round_seconds=300))
+    quote = sam.quote(Options(**shape, audit="all", keep_history=True, checkpoint_steps=100, round_seconds=300))
     sam.market.start_verifier(sam.verifier)
     for party in (sam.worker, second):
         sam.market.start_worker(party)
