@@ -130,6 +130,7 @@ class SoloTracker(ReplicaTracker):
             else:  # No audit is owed for this update, once the verifier has named it.
                 self._context.checker.proofs.publish(update.signed, key=None)
         if is_provable:
+            # A record may end with this step, and would then call for this many proofs.
             owed = count_owed_audits(self._context.session.spec, self._num_provable + 1)
             # The last audit will add a proof. In a pipeline, its step may have had the audit of some stages already,
             # so it is sure to give a worker only its first proof.

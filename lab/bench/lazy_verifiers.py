@@ -195,7 +195,7 @@ def measure(market: Market, model: ModelSection, kind: str) -> Iterator[list[obj
         first_missed = min((duty.record for duty in unmet if duty.verifier == member.account), default=0)
         records = [shown_at.get((place, member.account)) for place in PLACES]
         delays = ["never" if record is None else record - first_missed - lag for record in records]
-        votes = sum(vote.verifier == member.account for vote in history.votes)
+        votes = sum(verifier == member.account for _, verifier in history.votes)
         yield [kind, name, votes, tally.owed, tally.proven, *delays]
 
 

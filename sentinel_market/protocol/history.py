@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal
 
 from pydantic import ConfigDict, Field
 
-from sentinel_market.protocol.market import NO_CHECKPOINT, Address, Job, LeaseId, RoundRecord, Uint32, Work
+from sentinel_market.protocol.market import Address, Job, LeaseId, Uint32, Work
 from sentinel_market.protocol.messages import PrintableText
 from sentinel_market.utils.blobs import JsonModel
 
@@ -64,19 +64,6 @@ class Round:
     faulty: tuple[LeaseId, ...] = ()
     work: tuple[Work, ...] = ()
     block_hash: str = ""
-
-    def to_record(self, job_id: str) -> RoundRecord:
-        """Return a record with the fields that decide which audits are owed."""
-        return RoundRecord(
-            job=job_id,
-            parent=self.parent,
-            work=self.work,
-            cursors=self.cursors,
-            checkpoint=NO_CHECKPOINT,
-            roster=(),
-            dropped=(),
-            last=False,
-        )
 
 
 @dataclass(frozen=True, kw_only=True)

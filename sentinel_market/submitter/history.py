@@ -11,6 +11,7 @@ import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Final, NamedTuple
 
 from sentinel_market.network.chain.client import ChainClient
@@ -57,14 +58,10 @@ class RecordedVote:
     """A verifier's vote for a record that is on the chain.
 
     Attributes:
-        verifier: The verifier's account.
-        record: The number of the record, counted from 1.
         drops: The reason for each dropped worker.
         failure: The reason why the job cannot go on, or None.
     """
 
-    verifier: str
-    record: int
     drops: dict[LeaseId, Reason]
     failure: Reason | None
 
@@ -90,6 +87,7 @@ class JobHistory:
         rounds: The rounds that have a record, oldest first.
         block_hashes: The hash of the block of each record.
         leases: Every lease so far, with the worker's account and signing key.
+        votes: The votes for the records on the chain, by the record's number and the verifier's account.
         cases: The reports against the job's workers, with their rulings and slashes.
         metrics: The loss or reward and the other metrics that the workers state, by position. A single
             replica's newest steps may not be recorded yet. A swarm has the mean of each round's merged updates.
@@ -129,9 +127,9 @@ class JobHistory:
         self._round_metrics: list[dict[int, StepMetrics]] = []
         self._held_out: dict[tuple[str, int], HeldOutLossMessage] = {}  # by (verifier, steps)
         self._findings: dict[tuple[str, LeaseId], FindingMessage] = {}  # by (verifier, accused)
-        self._ledger: AuditLedger | None = None
+        vars(self).pop("ledger", None)  # It is made at its first use, because it needs the job file.
         self._proofs: dict[object, tuple[AuditMessage, Signed[UpdateMessage]]] = {}
-        self._votes: dict[tuple[int, str], RecordedVote] = {}  # by (record number, verifier)
+        self.votes: dict[tuple[int, str], RecordedVote] = {}
         self._waiting_votes: dict[str, deque[VoteMessage]] = defaultdict(lambda: deque(maxlen=_MAX_WAITING_VOTES))
 
     def refresh(self) -> None:
@@ -205,16 +203,10 @@ class JobHistory:
         """The deposit of each lease whose drop has burnt it, in base units."""
         return {lease.id: self.job.terms.deposit for lease in self.leases.values() if lease.burnt}
 
-    @property
-    def votes(self) -> list[RecordedVote]:
-        """The votes for records that are on the chain."""
-        return [self._votes[key] for key in sorted(self._votes)]
-
-    @property
+    @cached_property
     def ledger(self) -> AuditLedger:
         """The audits that the records call for, and the proofs so far."""
-        self._ledger = self._ledger or AuditLedger(self.spec, self.job.terms.verifiers, self.job.terms.threshold)
-        return self._ledger
+        return AuditLedger(self.job.id, self.spec, self.job.terms.verifiers, self.job.terms.threshold)
 
     @property
     def due_records(self) -> int:
@@ -302,7 +294,7 @@ class JobHistory:
     def _list_votes(self, round_: RecordedRound) -> list[RecordedVote]:
         """Return the votes for a round's record, in the order of the job's verifiers."""
         keys = [(round_.number, verifier) for verifier in self.job.terms.verifiers]
-        return [self._votes[key] for key in keys if key in self._votes]
+        return [self.votes[key] for key in keys if key in self.votes]
 
     def _open_steps(self) -> Iterator[tuple[ReplicaPlan, range]]:
         """Yield the cursors that a single replica has published in the open round, up to the first gap."""
@@ -447,7 +439,8 @@ class JobHistory:
         update = signed.message
         key = (proof.verifier, update.worker, update.run, update.cursor, proof.signature is None)
         is_expected = proof.verifier in self.job.terms.verifiers and self._is_from_member(signed.signer, update)
-        if is_expected and key not in self._proofs:
+        # A swarm's worker can sign several versions of an update. Only one is kept, and the paid one wins.
+        if is_expected and (key not in self._proofs or self.ledger.is_paid(signed)):
             self._proofs[key] = proof, signed
             self.ledger.add_proof(proof, signed)
 
@@ -491,14 +484,8 @@ class JobHistory:
         if round_ is None:
             self._waiting_votes[verifier].append(vote)
         elif round_.record == vote.record:
-            self._votes.setdefault(
-                (round_.number, verifier),
-                RecordedVote(
-                    verifier=verifier,
-                    record=round_.number,
-                    drops=collect_drops([vote]),
-                    failure=vote.failure,
-                ),
+            self.votes.setdefault(
+                (round_.number, verifier), RecordedVote(drops=collect_drops([vote]), failure=vote.failure)
             )
 
 

@@ -111,15 +111,7 @@ def _make_receipt(history: JobHistory, record: int) -> Receipt:
         convicted=history.convicted,
         due_records=history.due_records,
     )
-    # The history may have later records, so the audits are counted again without them.
-    ledger = receipt.make_ledger()
-    proofs = []
-    for proof, update in history.proofs:
-        if ledger.is_paid(update):
-            ledger.add_proof(proof, update)
-            proofs.append(proof)
-    audits = ledger.tally(receipt.convicted, due_records=receipt.due_records)
-    return receipt.model_copy(update={"audits": tuple(audits), "proofs": tuple(proofs)})
+    return receipt.with_proofs(proof for proof, _ in history.proofs)
 
 
 def _make_run_record(history: JobHistory, receipt: Receipt, source: RunSources) -> RunRecord:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Final
@@ -16,8 +17,10 @@ from sentinel_market.protocol.rounds import plan_round
 from sentinel_market.submitter.records import RecordedRound, UnauditedSteps, paid_steps
 from sentinel_market.train.config.spec import Digest, StartSection
 from sentinel_market.train.output.record import parse_result_file
+from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.text import format_count
 from sentinel_market.verification.ledger import AuditLedger, AuditTally
+from sentinel_market.verification.proofs import open_proof
 
 RECEIPT_FILE: Final = "receipt.json"
 
@@ -47,7 +50,7 @@ class Receipt(BaseModel):
         signers: The workers that those records pay, with their keys.
         unaudited: Steps that too few verifiers audited, by workers that failed an audit.
         convicted: The workers that at least two verifiers had found faulty when the result was written.
-        due_records: The number of records whose proofs were due by then.
+        due_records: The number of records whose proofs were due by then. The chain cannot confirm that time.
         audits: The owed and the proven audits of each verifier. They follow from the other fields.
         proofs: The proofs of the audits, each with its worker's signed update. See `verification.proofs`.
     """
@@ -92,17 +95,31 @@ class Receipt(BaseModel):
         num_pending = sum(tally.pending for tally in self.audits)
         if num_pending:
             warnings.append(
-                f"The verifiers still had time for {format_count(num_pending, 'audit')} when this result was written. "
-                f"For their outcome and proofs, run `sentinel job pull {self.job_number} FOLDER` again later."
+                f"This result lacks the proof of {format_count(num_pending, 'audit')}, which it lists as not due yet. "
+                f"For the outcome, run `sentinel job pull {self.job_number} FOLDER` again later."
             )
         return tuple(warnings)
 
-    def make_ledger(self) -> AuditLedger:
-        """Return a ledger with the audits that the records call for, and no proofs yet."""
-        ledger = AuditLedger(self.spec, self.verifiers, self.threshold)
+    def with_proofs(self, proofs: Iterable[AuditMessage]) -> Receipt:
+        """Return this receipt with the proofs of the updates that it pays, and with the `audits` that they show.
+
+        Raises:
+            MalformedError: A proof is invalid, or a record lacks its block hash.
+        """
+        if len(self.block_hashes) != len(self.records):
+            raise MalformedError("it needs one block hash for each record")
+        ledger = AuditLedger(self.job_id, self.spec, self.verifiers, self.threshold)
         for record, block_hash in zip(self.records, self.block_hashes, strict=True):
             ledger.add_record(record, block_hash)
-        return ledger
+        keys = {signer.worker: signer.key for signer in self.signers}
+        counted = []
+        for proof in proofs:
+            update = open_proof(proof)
+            if update.signer == keys.get(update.message.worker) and ledger.is_paid(update):
+                ledger.add_proof(proof, update)
+                counted.append(proof)
+        audits = ledger.tally(self.convicted, due_records=self.due_records)
+        return self.model_copy(update={"audits": tuple(audits), "proofs": tuple(counted)})
 
     def rounds(self) -> list[RecordedRound]:
         """Return each record with its plan. Raises MalformedError if a record does not fit the job."""

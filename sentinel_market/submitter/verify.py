@@ -20,7 +20,6 @@ from sentinel_market.utils.errors import (
     MalformedError,
 )
 from sentinel_market.verification.ledger import is_convicted
-from sentinel_market.verification.proofs import open_proof
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,7 +53,7 @@ def verify_result(folder: Path, chain: ChainClient | None) -> ResultCheck:
                 "NOT CHECKED: how they were trained, because a local run has no verifier and no chain.",
             )
         )
-    problems = differences_from_receipt(folder, run, receipt) or differences_from_proofs(receipt)
+    problems = differences_from_receipt(folder, run, receipt)
     if problems:
         return ResultCheck(problems=tuple(problems))
     sentences = [
@@ -93,32 +92,15 @@ def differences_from_receipt(folder: Path, run: RunRecord, receipt: Receipt) -> 
         for round_ in receipt.rounds():
             if (round_.record.job, round_.record.parent) != (receipt.job_id, round_.plan.parent):
                 differences.append(f"record {round_.number} does not follow the record before it")
+        if receipt.with_proofs(receipt.proofs) != receipt:
+            differences.append(f"{RECEIPT_FILE} states other audits than the proofs of its paid updates show")
     except MalformedError as error:
-        differences.append(str(error))
+        differences.append(f"{RECEIPT_FILE} is invalid: {error}")
     if run.has_best:
         recorded = [receipt.spec.checkpoint_after(record.cursors, record.checkpoint) for record in receipt.records]
         if read_record(folder / BEST_FOLDER).end not in recorded:
             differences.append(f"{BEST_FOLDER} is not the checkpoint of any record")
     return differences
-
-
-def differences_from_proofs(receipt: Receipt) -> list[str]:
-    """Return a sentence if a proof is invalid, or the receipt states other audits than it proves. It needs no chain."""
-    if len(receipt.block_hashes) != len(receipt.records):
-        return [f"{RECEIPT_FILE} needs one block hash for each record"]
-    ledger = receipt.make_ledger()
-    keys = {signer.worker: signer.key for signer in receipt.signers}
-    for number, proof in enumerate(receipt.proofs, start=1):
-        try:
-            update = open_proof(proof)
-        except MalformedError as error:
-            return [f"proof {number} in {RECEIPT_FILE} is invalid: {error}"]
-        if update.signer != keys.get(update.message.worker) or not ledger.is_paid(update):
-            return [f"proof {number} in {RECEIPT_FILE} is not about a paid update"]
-        ledger.add_proof(proof, update)
-    if tuple(ledger.tally(receipt.convicted, due_records=receipt.due_records)) != receipt.audits:
-        return [f"{RECEIPT_FILE} states other audits than its proofs show"]
-    return []
 
 
 def differences_from_chain(receipt: Receipt, chain: ChainClient) -> list[str]:

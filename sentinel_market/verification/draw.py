@@ -16,6 +16,7 @@ from __future__ import annotations
 import hmac
 from typing import Final
 
+from sentinel_market.protocol.history import Round
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import RoundRecord, Work
 from sentinel_market.utils.blobs import digest_blob
@@ -44,18 +45,18 @@ def is_drawn(secret: bytes, worker: str, step: str, *, rate: float) -> bool:
     return int.from_bytes(digest[:8], "big") < rate * 2**64
 
 
-def list_draws(spec: JobSpec, record: RoundRecord, block_hash: str, *, verifier: str) -> list[Work]:
-    """Return the paid updates of a swarm's record that a verifier must audit afterwards.
+def list_draws(spec: JobSpec, record: RoundRecord | Round, block_hash: str, *, verifier: str) -> list[Work]:
+    """Return the paid updates of a swarm's record that a verifier must audit.
 
     Each slot's update of n steps is drawn independently, with the probability n * num_audits * replicas / steps.
-    With `--audit all` nothing is drawn, because every update was audited before the record.
+    With `--audit all` these are all updates, and their audits come before the record.
 
     Args:
         block_hash: The hash of the block that holds the record, as `Market.iter_record_blocks` gives it.
         verifier: The verifier's checksummed account.
     """
     if spec.audits_every_step:
-        return []
+        return list(record.work)
     drawn = []
     for work in record.work:
         seed = f"{block_hash}/{record.parent}/{verifier}/{work.slot}"

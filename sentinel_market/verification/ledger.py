@@ -1,10 +1,10 @@
 """The audits that a job's verifiers owe, and those that they have proven.
 
-The submitter, the coordinator and `sentinel model verify` all count with an `AuditLedger`. A verifier is paid for every
-record, so it owes audits for every record, whether or not it has signed it:
+The submitter, the coordinator and `sentinel model verify` all count with an `AuditLedger`. An admitted verifier is
+paid whether or not it signs a record, so it owes audits for every record:
 
 - With a single replica, it owes `count_owed_audits` for each paid worker, and chooses the steps itself.
-- In a swarm, it owes the updates of `draw.list_draws`, or all paid updates with `--audit all`.
+- In a swarm, it owes the updates of `draw.list_draws`.
 
 Two kinds of update cannot be proven. The verifier names them in an `AuditMessage` without a signature:
 
@@ -14,12 +14,13 @@ Two kinds of update cannot be proven. The verifier names them in an `AuditMessag
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, insort
 from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+from sentinel_market.protocol.history import Round
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Address, Job, Lease, LeaseId, RoundRecord
 from sentinel_market.protocol.messages import AuditMessage, Signed, UpdateMessage
@@ -105,33 +106,36 @@ class AuditLedger:
         threshold: The number of them that must sign a record.
     """
 
-    def __init__(self, spec: JobSpec, verifiers: Sequence[str], threshold: int) -> None:
+    def __init__(self, job_id: str, spec: JobSpec, verifiers: Sequence[str], threshold: int) -> None:
+        self._job_id = job_id
         self._spec = spec
         self._verifiers = verifiers
         self._threshold = threshold
         self._num_records = 0
+        self._num_steps = 0  # A single replica's paid steps. The contract checks those, but not a record's cursors.
         self._paid_until: dict[_Series, int] = {}  # The first cursor that no record pays.
         self._owed: list[tuple[str, int, _Series, range]] = []  # The verifier, the record, and the updates to audit.
         self._cursors: dict[tuple[str, _Series, _Outcome], list[int]] = defaultdict(list)  # Each list is sorted.
 
-    def add_record(self, record: RoundRecord, block_hash: str) -> None:
+    def add_record(self, record: RoundRecord | Round, block_hash: str) -> None:
         """Add the job's next record, beginning with its acceptance. `block_hash` is as in `list_draws`."""
         spec = self._spec
         self._num_records += 1
-        run = make_run_id(record.job, "", [work.worker for work in record.work])
+        run = make_run_id(self._job_id, "", [work.worker for work in record.work])
         paid = {}
         for work in record.work:
             if spec.is_swarm:
                 series, cursors = (work.worker, work.newest_update), range(1)
             else:
-                series, cursors = (work.worker, run), range(record.total_steps - work.steps, record.total_steps)
+                series, cursors = (work.worker, run), range(self._num_steps, self._num_steps + work.steps)
             paid[work] = series, cursors
             self._paid_until[series] = cursors.stop
+        if record.work:
+            self._num_steps += record.work[0].steps
 
-        has_draws = spec.is_swarm and not spec.audits_every_step
         for verifier in self._verifiers:
-            owed = list_draws(spec, record, block_hash, verifier=verifier) if has_draws else record.work
-            self._owed += [(verifier, self._num_records, *paid[work]) for work in owed]
+            for work in list_draws(spec, record, block_hash, verifier=verifier) if spec.is_swarm else record.work:
+                self._owed.append((verifier, self._num_records, *paid[work]))
 
     def add_proof(self, proof: AuditMessage, update: Signed[UpdateMessage]) -> None:
         """Add a checked proof. `update` is the result of `open_proof`, and its lease's key has signed it."""
@@ -141,7 +145,7 @@ class AuditLedger:
         series, cursor = self._locate(update)
         cursors = self._cursors[proof.verifier, series, outcome]
         if not _count_within(cursors, range(cursor, cursor + 1)):
-            cursors.insert(bisect_left(cursors, cursor), cursor)
+            insort(cursors, cursor)
 
     def is_paid(self, update: Signed[UpdateMessage]) -> bool:
         """Return whether one of the records pays an update."""
@@ -195,25 +199,25 @@ class AuditLedger:
             owed = sum(duty.owed for duty in own)
             proven = sum(duty.proven for duty in own)
             pending = sum(count for record, count in missing[verifier].items() if record > due_records)
-            overdue = owed - proven - pending
+            missed = owed - proven - pending
 
-            # Any machine can be down for a while. That warning ends if the verifier has proven most of its audits,
-            # among them all of a later record, and enough others have proven theirs to sign the missed record.
-            if proven > overdue:
+            # Any machine can be down for a while. So a missed record is excused if the verifier has proven most of its
+            # audits, among them all of a later record, and enough others to sign the missed one lack no proof for it.
+            excused = 0
+            if proven > missed:
                 complete = [duty.record for duty in own if duty.proven and not missing[verifier][duty.record]]
                 for record in range(min(max(complete, default=0), due_records + 1)):
                     if sum(not counts[record] for counts in missing.values()) >= self._threshold:
-                        overdue -= missing[verifier][record]
+                        excused += missing[verifier][record]
 
-            unconfirmed = sum(duty.unconfirmed for duty in own)
             tallies.append(
                 AuditTally(
                     verifier=verifier,
                     owed=owed,
                     proven=proven,
                     pending=pending,
-                    overdue=overdue,
-                    unconfirmed=unconfirmed,
+                    overdue=missed - excused,
+                    unconfirmed=sum(duty.unconfirmed for duty in own),
                 )
             )
         return tallies

@@ -44,10 +44,10 @@ def open_proof(proof: AuditMessage) -> Signed[UpdateMessage]:
     signed = open_envelope(proof.update)
     update = signed.message
     if not isinstance(update, UpdateMessage) or update.job != proof.job:
-        raise MalformedError("the proof is not about an update of its job")
+        raise MalformedError("a proof is not about an update of its job")
     digest = _digest_proof(proof.verifier, signed.digest)
     if proof.signature is not None and not is_signed_by(update.audit_key or "", digest, proof.signature):
-        raise MalformedError("the proof is not signed with the update's audit key")
+        raise MalformedError("a proof is not signed with its update's audit key")
     return cast("Signed[UpdateMessage]", signed)
 
 

@@ -146,12 +146,11 @@ class DisturbedJob:
 
             def is_proven() -> bool:
                 history.refresh()
-                signed = {(vote.verifier, vote.record) for vote in history.votes}
                 duties = history.ledger.list_duties(history.convicted)
-                return all(duty.proven == duty.owed for duty in duties if (duty.verifier, duty.record) in signed)
+                return all(duty.proven == duty.owed for duty in duties if (duty.record, duty.verifier) in history.votes)
 
             wait_for(is_proven, "the proofs of all signed records")  # A swarm's last draws follow its end.
-        assert {vote.record for vote in history.votes} == {round_.number for round_ in history.rounds}
+        assert {record for record, _ in history.votes} == {round_.number for round_ in history.rounds}
         for tally in history.ledger.tally(history.convicted, due_records=len(history.rounds)):
             note(tally.describe())
             assert tally.proven > 0

@@ -579,7 +579,7 @@ class ScriptedJob:
     def tally_audits(self) -> list[AuditTally]:
         """Return each verifier's owed and proven audits, as if all were due."""
         terms = self.chain.terms
-        ledger = AuditLedger(self.spec, terms.verifiers, terms.threshold)
+        ledger = AuditLedger(JOB, self.spec, terms.verifiers, terms.threshold)
         for record in self.records:
             ledger.add_record(record, self.chain.block_hash)
         for proof in self.messages(AuditMessage):

@@ -94,7 +94,7 @@ class AuditService:
         spec = parse_stored_job_file(self._database.jobs.get_file(job.id), job.terms)
         if spec is None or spec.version != PROTOCOL_VERSION:  # No verifier serves such a job.
             return
-        empty = JobAudits(AuditLedger(spec, job.terms.verifiers, job.terms.threshold))
+        empty = JobAudits(AuditLedger(job.id, spec, job.terms.verifiers, job.terms.threshold))
         audits = self.jobs.setdefault(job.number, empty)
 
         known = audits.newest_round
@@ -105,7 +105,7 @@ class AuditService:
             del self.jobs[job.number]
             return
         for entry in reversed(rounds):
-            audits.ledger.add_record(entry.to_record(job.id), entry.block_hash)
+            audits.ledger.add_record(entry, entry.block_hash)
             audits.newest_round = entry
 
         page = self._database.messages.read_page(job.id, audits.position, PROOFS_TOPIC)

@@ -182,7 +182,7 @@ def test_a_verifier_that_names_the_hot_key_of_another_does_not_take_its_votes(sc
         party.cold_chain.vault.set_hot_key(honest.key.address, 0)
     script.vote(honest, record)
     script.history.refresh()
-    assert honest.account in [vote.verifier for vote in script.history.votes]
+    assert (3, honest.account) in script.history.votes
 
 
 def test_a_cheats_drop_and_its_steps_without_proofs_are_described(script: ScriptedJob, tmp_path: Path) -> None:
@@ -368,6 +368,7 @@ def test_a_swarms_result_names_each_draw_until_its_own_verifier_has_settled_it(
     history, (first, second, third) = script.history, script.verifiers
     update = script.update(0, 5)
     script.record(2, work=(Work(slot=0, lease=1, steps=2, newest_update=update.digest),))
+    script.publish(first, make_proof(first.account, script.update(0, 6), AUDIT_KEY))  # This version is not paid.
     script.prove(first, 0)
     script.accuse(third, "it is false")
     script.publish(third, make_proof(third.account, update, None))
@@ -377,7 +378,7 @@ def test_a_swarms_result_names_each_draw_until_its_own_verifier_has_settled_it(
 
     assert [tally.pending for tally in read_receipt(tmp_path / "result").audits] == [0, 1, 1]
     assert "confirmed its recorded update 1." in result.warnings[0]
-    assert "still had time for 2 audits" in result.warnings[1]
+    assert "lacks the proof of 2 audits" in result.warnings[1]
     assert verify_result(tmp_path / "result", market.chain).confirmed_by_chain
 
     script.prove(second, 0)
@@ -442,13 +443,13 @@ def test_a_receipt_fails_after_any_change_of_its_proofs(
         return " ".join(verify_result(folder, chain).problems)
 
     for changed, problem in (
-        (proof.model_copy(update={"verifier": lazy.account}), "proof 2 in receipt.json is invalid"),
+        (proof.model_copy(update={"verifier": lazy.account}), "receipt.json is invalid"),
         (proof.model_copy(update={"update": kept.update}), "is invalid"),
         (proof.model_copy(update={"signature": kept.signature}), "is invalid"),
         (proof.model_copy(update={"signature": None}), "states other audits"),
         (kept, "states other audits"),
-        (make_proof(second.account, later, AUDIT_KEY), "not about a paid update"),
-        (make_proof(second.account, self_signed, AUDIT_KEY), "not about a paid update"),
+        (make_proof(second.account, later, AUDIT_KEY), "states other audits"),
+        (make_proof(second.account, self_signed, AUDIT_KEY), "states other audits"),
     ):
         assert problem in forge(proofs=(kept, changed))
     assert "one block hash for each record" in forge(block_hashes=())

@@ -74,7 +74,7 @@ def test_a_job_is_pulled_verified_and_continued(market: Market, base: ModelSecti
     assert list(history.losses) == list(range(10))
     assert history.steps_seen == 10
     assert describe_incidents(history) == []
-    assert [vote.record for vote in history.votes] == list(range(1, history.job.rounds + 1))
+    assert sorted(record for record, _ in history.votes) == list(range(1, history.job.rounds + 1))
 
     run = pull_result(history, folder, source=RunSources(model=base.name))
     receipt = read_receipt(folder)

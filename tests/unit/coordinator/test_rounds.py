@@ -19,7 +19,7 @@ def test_a_step_is_audited_only_with_a_signed_proof_in_every_stage() -> None:
     key = derive_key(b"secret", "test")
     work = tuple(Work(slot=slot, lease=1, steps=1000, newest_update=DIGEST) for slot in (0, 1))
     run = make_run_id(DIGEST, "", [entry.worker for entry in work])
-    ledger = AuditLedger(make_spec(stages=2, steps=1000), [key.address], 1)
+    ledger = AuditLedger(DIGEST, make_spec(stages=2, steps=1000), [key.address], 1)
     for cursor, stage, audit_key in ((997, 0, key), (997, 1, key), (998, 0, key), (999, 0, key), (999, 1, None)):
         fields = {"worker": work[stage].worker, "run": run, "audit_key": key.address}
         update = sign_message(key, make_update(cursor, 1).model_copy(update=fields))

@@ -59,7 +59,7 @@ class Books:
 
     def __init__(self, *, threshold: int = 2, **options: Any) -> None:
         self.spec = make_job(**options)
-        self.ledger = AuditLedger(self.spec, VERIFIERS, threshold)
+        self.ledger = AuditLedger(JOB, self.spec, VERIFIERS, threshold)
         self.steps = 0
 
     def pay(self, steps: int, **changes: Any) -> RoundRecord:
@@ -126,6 +126,13 @@ def test_a_proof_counts_once_and_only_for_its_own_record_and_run() -> None:
     assert books.tally().describe().endswith("has proven 3 of 4 owed audits, with 1 overdue.")
     assert books.ledger.is_paid(sign_update(19))
     assert not books.ledger.is_paid(sign_update(20))
+
+
+def test_a_record_that_repeats_its_cursors_cannot_reuse_a_proof() -> None:
+    books = Books()
+    books.prove(0)
+    books.ledger.add_record(books.pay(1), BLOCK_HASH)
+    assert books.tally().overdue == 1
 
 
 def test_steps_without_a_gradient_settle_no_audit_of_a_single_replica_while_another_has_one() -> None:
