@@ -39,6 +39,7 @@ from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.incidents import describe_incidents
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.utils.text import short_address
 from sentinel_market.verification.draw import list_draws
 from tests.support.localnet import Party, run_localnet
 from tests.support.market import Market, run_market
@@ -156,8 +157,10 @@ def list_warnings(market: Market, history: JobHistory) -> Iterator[tuple[str, st
     """Yield the place and the verifier's account for each warning about overdue audits."""
     for _ in range(2):  # `job watch` refreshes many times in a round, and a record counts from the second time.
         history.refresh()
-    for account in re.findall(r"Verifier (\w+) has not proven audits", "\n".join(describe_incidents(history))):
-        yield "submitter", account
+    notes = "\n".join(describe_incidents(history))
+    for account in history.job.terms.verifiers:
+        if f"Verifier {short_address(account)} has not proven audits" in notes:
+            yield "submitter", account
     with urlopen(f"{market.coordinator.url}/api/jobs/{history.job.number}") as page:
         for tally in json.load(page)["tallies"]:
             if tally["overdue"]:
@@ -202,7 +205,7 @@ def measure(market: Market, model: ModelSection, kind: str) -> Iterator[list[obj
 def calculate_surplus(rate: float, steps: int, *, is_pipeline: bool) -> float:
     """Return the share by which the rule of `SoloTracker` adds to a round's draws and its last audit."""
     chance = random.Random(0)
-    num_rounds, added = 20_000, 0
+    num_rounds, added = 5000, 0
     for _ in range(num_rounds):
         proven = 0
         for step in range(1, steps + 1):
