@@ -231,7 +231,7 @@ def test_all_views_follow_a_live_network(
     browser.run("waitForText", "Live")
     browser.run("ignoreFailedRequests")
     browser.run("assertNoProblems")
-    export_docs_images(tmp_path, market=range(1346), job=range(1317), account=range(852))
+    export_docs_images(tmp_path, market=range(1346), job=range(1745), account=range(852))
 
 
 def test_a_stall_and_a_drop_are_shown(market: Market, browser: Browser) -> None:
@@ -269,7 +269,9 @@ def test_a_swarm_shows_the_steps_and_the_outcome_of_each_slot(
     market: Market, browser: Browser, tmp_path: Path, *, stages: int, replicas: int, local_steps: int
 ) -> None:
     verifier, judge, cheat, worker = market.verifier(), market.verifier(), market.party(), market.net.party(32 * STAKE)
-    spec = make_spec(LARGE_MODEL, steps=160 * local_steps, stages=stages, replicas=replicas, local_steps=local_steps)
+    spec = make_spec(
+        LARGE_MODEL, steps=160 * local_steps, stages=stages, replicas=replicas, local_steps=local_steps, num_audits=8
+    )
     job_id = market.post(spec, [verifier])
     record = accept_job(job_id, [verifier])
     holders = {
@@ -319,5 +321,5 @@ def test_a_swarm_shows_the_steps_and_the_outcome_of_each_slot(
         browser.run("waitForText", "394 steps", "114 steps")
     browser.run("checkLayout", "swarm", 2)
     if local_steps > 1:
-        export_docs_images(tmp_path, swarm=range(322, 710))
+        export_docs_images(tmp_path, swarm=range(385, 841))
     browser.run("assertNoProblems")
