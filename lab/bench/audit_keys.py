@@ -19,12 +19,14 @@ import torch
 
 from lab.harness.workloads import Workload, commands_workload, store_weights
 from sentinel_market.protocol.market import LeaseId
+from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.engine.batches import make_batch
 from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.train.engine.codecs.gradients import digest_block_sums
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.payloads import encode_update
 from sentinel_market.train.engine.step import compute_update
+from sentinel_market.train.models.base_model import resolve_model
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.verification.claims import StepClaim, digest_claim
 from sentinel_market.verification.proofs import derive_audit_key
@@ -77,8 +79,10 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=3, help="steps of each run")
     workload = commands_workload(parser.parse_args().steps)
     torch.set_num_threads(1)
+    _derive_address(b"")  # This loads the curve's library, which a worker has done for its own key.
     print(f"A step has {workload.config.batch_size} sequences of up to {workload.section.seq_len} tokens.")
-    for section in (workload.section, store_weights(replace(workload.section, method="full"))):
+    full, _ = resolve_model(ModelSection(name=workload.section.name, method="full"))
+    for section in (workload.section, store_weights(replace(full, seq_len=workload.section.seq_len))):
         model = StageModel(section)
         control_digest, control = _train(model, workload, with_keys=False)
         digest, seconds = _train(model, workload, with_keys=True)

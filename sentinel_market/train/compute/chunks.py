@@ -10,7 +10,7 @@ FORCED_DRAWS: Final = 64
 """A teacher-forced pass draws this many tokens at a time, which bounds the memory of their logits."""
 
 HOST_VECTOR_CHUNK: Final = 1 << 18
-"""The elements of a flat vector that one CPU core handles at a time. They stay in the cache."""
+"""The elements of a flat vector that one CPU core handles at a time, in its cache. Audit keys depend on it."""
 DEVICE_VECTOR_CHUNK: Final = 1 << 23
 """The same for a GPU, where it changes no bit. A kernel of this size takes longer than Python needs to launch it."""
 

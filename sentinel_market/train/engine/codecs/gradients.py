@@ -143,12 +143,13 @@ def squared_block_norms(gradient: Tensor) -> Array:
 
 
 def digest_block_sums(gradient: Tensor) -> bytes:
-    """Return the BLAKE3 digest of the sum of each block of a gradient (fp32, shape [N]).
+    """Return the BLAKE3 digest of the N / 256 block sums of a gradient (fp32, shape [N]), equal on every machine.
 
-    It is the same on every machine. Unlike a block's norm or maximum, its sum does not follow from its scale.
+    These blocks are not the quantizer's. Each has 256 evenly spaced elements of a chunk, so that the additions run over
+    long stretches of memory, which is nearly three times as fast.
     """
-    blocks = as_array(gradient.cpu()).reshape(-1, BLOCK_SIZE)
-    sums = np.concatenate(map_chunks(lambda part: _sum_blocks(blocks[_to_blocks(part)]), len(gradient)))
+    values = as_array(gradient.cpu())
+    sums = np.concatenate(map_chunks(lambda part: _sum_blocks(values[part].reshape(BLOCK_SIZE, -1).T), len(values)))
     # Quantization ignores the sign of a zero and subnormal numbers, so the digest must not depend on them either.
     sums[abs(sums) < _MIN_SCALE] = 0
     return blake3.blake3(sums.tobytes()).digest()

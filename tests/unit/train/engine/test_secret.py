@@ -40,7 +40,7 @@ def test_the_published_update_does_not_yield_the_secret(
     assert update.secret == digest_block_sums(true)
 
     # Nor can the sums be guessed: many are off by more than 2^8 units in the last place, even in this tiny adapter.
-    true_sums, guessed_sums = (vector.view(-1, BLOCK_SIZE).sum(dim=1) for vector in (true, published))
+    true_sums, guessed_sums = (vector.view(BLOCK_SIZE, -1).sum(dim=0) for vector in (true, published))
     is_far_off = (guessed_sums - true_sums).abs() > 2**-15 * true_sums.abs()
     assert is_far_off.sum() >= 16
 
