@@ -4,11 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from sentinel_market.protocol.costs.fees import UNPAID_RECORDS, count_paid_records, record_cost
-from sentinel_market.protocol.market import Terms
+from sentinel_market.protocol.costs.fees import record_cost
 from sentinel_market.submitter.history import JobHistory
-from sentinel_market.submitter.quoting.pricing import total_cost, total_verifier_pay
-from sentinel_market.submitter.quoting.request import JobPlan, NetworkRules
 from sentinel_market.utils.amounts import show_amount
 
 
@@ -43,18 +40,6 @@ class Cost:
         return {name: str(amount) for name, amount in vars(self).items()}
 
 
-def estimate_cost(plan: JobPlan, terms: Terms, rules: NetworkRules) -> Cost:
-    """Return a job's cost if the planned workers do all steps at the opening price."""
-    num_staffed = len(plan.workers) // terms.stages
-    num_records = UNPAID_RECORDS + count_paid_records(plan.spec, num_staffed)
-    return _split(
-        total_cost(terms, terms.opening_price, rules.fee_bps),
-        workers=terms.opening_price * terms.stages * terms.steps,
-        verifiers=total_verifier_pay(terms),
-        gas=num_records * record_cost(plan.spec, len(terms.verifiers), rules.gas_price, num_staffed=num_staffed),
-    )
-
-
 def read_cost(history: JobHistory) -> Cost:
     """Return what the chain has paid so far, from a refreshed history."""
     job = history.job
@@ -68,12 +53,12 @@ def read_cost(history: JobHistory) -> Cost:
             num_staffed=len(record.work) // job.terms.stages,
         )
     # The verifiers' pay does not follow from the terms, because a removed verifier is no longer paid.
-    return _split(
+    return split_cost(
         job.spent(history.chain.deployment.coordinator_fee_bps), workers=workers, verifiers=job.paid - workers, gas=gas
     )
 
 
-def _split(total: int, *, workers: int, verifiers: int, gas: int) -> Cost:
+def split_cost(total: int, *, workers: int, verifiers: int, gas: int) -> Cost:
     """Take the gas out of the verifiers' pay. Any gas beyond that pay is their own loss, and no cost of the job."""
     gas = min(gas, verifiers)
     return Cost(total=total, workers=workers, verifiers=verifiers - gas, gas=gas, fees=total - workers - verifiers)

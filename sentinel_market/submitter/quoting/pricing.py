@@ -14,10 +14,12 @@ from typing import Final
 from sentinel_market.network.chain.abis import ZERO_ADDRESS
 from sentinel_market.node.estimates import machines
 from sentinel_market.protocol.costs import fees, rates
+from sentinel_market.protocol.costs.fees import UNPAID_RECORDS, count_paid_records, record_cost
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import Terms, coordinator_fee
 from sentinel_market.protocol.signing import parse_address
+from sentinel_market.submitter.cost import Cost, split_cost
 from sentinel_market.submitter.options import MAX_VERIFIERS, Options
 from sentinel_market.submitter.quoting.request import JobPlan, NetworkRules
 from sentinel_market.train.config.options import given_or
@@ -136,6 +138,18 @@ def total_cost(terms: Terms, price: int, fee_bps: int) -> int:
     """Return the cost of all steps at a price, with verifiers and fees. At the highest price this is the budget."""
     pay = price * terms.stages * terms.steps + total_verifier_pay(terms)
     return pay + coordinator_fee(pay, fee_bps) + terms.storage_fee
+
+
+def estimate_cost(plan: JobPlan, terms: Terms, rules: NetworkRules) -> Cost:
+    """Return a job's cost if the planned workers do all steps at the opening price."""
+    num_staffed = len(plan.workers) // terms.stages
+    num_records = UNPAID_RECORDS + count_paid_records(plan.spec, num_staffed)
+    return split_cost(
+        total_cost(terms, terms.opening_price, rules.fee_bps),
+        workers=terms.opening_price * terms.stages * terms.steps,
+        verifiers=total_verifier_pay(terms),
+        gas=num_records * record_cost(plan.spec, len(terms.verifiers), rules.gas_price, num_staffed=num_staffed),
+    )
 
 
 def total_verifier_pay(terms: Terms) -> int:

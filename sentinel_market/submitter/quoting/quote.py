@@ -11,10 +11,10 @@ from typing import Any, Final
 from sentinel_market.node.estimates.workload import JobWorkload
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Terms
-from sentinel_market.submitter.cost import Cost, estimate_cost
+from sentinel_market.submitter.cost import Cost
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.planner import plan_job
-from sentinel_market.submitter.quoting.pricing import plan_terms, total_cost
+from sentinel_market.submitter.quoting.pricing import estimate_cost, plan_terms, total_cost
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, NetworkRules
 from sentinel_market.submitter.quoting.rewards import require_room_for_code, require_same_scores
 from sentinel_market.submitter.quoting.summary import describe_job

@@ -13,8 +13,7 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Terms
 from sentinel_market.protocol.rounds import audited_share
 from sentinel_market.submitter.books import acceptance_fees
-from sentinel_market.submitter.cost import estimate_cost
-from sentinel_market.submitter.quoting.pricing import total_cost
+from sentinel_market.submitter.quoting.pricing import estimate_cost, total_cost
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, NetworkRules
 from sentinel_market.train.estimates.workload import disk_seconds
 from sentinel_market.utils.amounts import show_amount
