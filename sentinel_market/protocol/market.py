@@ -345,9 +345,9 @@ class Slash:
 class Domain:
     """The chain and the contracts for which records and reports are signed as EIP-712 typed data."""
 
-    chain_id: int
-    market: str
-    court: str
+    chain_id: Annotated[int, Field(ge=0, lt=2**256)]
+    market: Address
+    court: Address
 
     def record_digest(self, record: RoundRecord) -> str:
         """Return the EIP-712 digest that the verifiers sign. It equals `Market.recordDigest`."""

@@ -14,6 +14,7 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Address, Domain, LeaseId, RoundRecord
 from sentinel_market.protocol.messages import AuditMessage
 from sentinel_market.protocol.rounds import plan_round
+from sentinel_market.submitter.options import MAX_VERIFIERS
 from sentinel_market.submitter.records import RecordedRound, UnauditedSteps, paid_steps
 from sentinel_market.train.config.spec import Digest, StartSection
 from sentinel_market.train.output.record import parse_result_file
@@ -61,7 +62,7 @@ class Receipt(BaseModel):
     job_number: int
     domain: Domain
     spec: JobSpec
-    verifiers: tuple[Address, ...]
+    verifiers: Annotated[tuple[Address, ...], Field(max_length=MAX_VERIFIERS)]
     threshold: int
     allowed_workers: tuple[Address, ...] = ()
     records: Annotated[tuple[RoundRecord, ...], Field(min_length=1)]

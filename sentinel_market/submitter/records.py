@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.market import LeaseId, RoundRecord
+from sentinel_market.protocol.market import Address, LeaseId, RoundRecord
 from sentinel_market.protocol.rounds import ReplicaPlan, RoundPlan, number_step
 from sentinel_market.train.config.metrics import StepMetrics, average_metrics
 from sentinel_market.utils.text import short_address
@@ -47,7 +47,7 @@ class UnauditedSteps:
     """
 
     worker: LeaseId
-    account: str
+    account: Address
     steps: tuple[StepId, ...]
     record: int
 

@@ -114,7 +114,7 @@ def differences_from_chain(receipt: Receipt, chain: ChainClient) -> list[str]:
         raise ChainMismatchError("the network in use does not have this job")
     job = chain.market.get_job(receipt.job_id)
     differences = []
-    if job.terms.job_file != receipt.spec.digest():
+    if job.terms.job_file != receipt.spec.digest() or job.terms.allowed_workers != receipt.allowed_workers:
         differences.append("the job on the chain has other settings")
     if job.terms.verifiers != receipt.verifiers or job.terms.threshold != receipt.threshold:
         differences.append("the job on the chain has other verifiers")

@@ -94,7 +94,7 @@ class AuditTally:
         if self.overdue:
             text += f", with {self.overdue} overdue"
         if self.unconfirmed:
-            text += f". It says that {self.unconfirmed} failed, which no other verifier has confirmed"
+            text += f". It says that {self.unconfirmed} failed, but the chain does not confirm that"
         return f"{text}."
 
 

@@ -28,7 +28,7 @@ export function overdueNotices({ tallies }) {
       "Verifier ",
       accountLink(verifier),
       ` has ${plural(overdue, "overdue audit")}. Nothing proves that it has replayed those steps.`,
-      unconfirmed > 0 && ` It says that ${formatCount(unconfirmed)} failed, which no other verifier has confirmed.`,
+      unconfirmed > 0 && ` It says that ${formatCount(unconfirmed)} failed, but the chain does not confirm that.`,
     ]);
   return tallies.filter((tally) => tally.overdue > 0).map(warn);
 }

@@ -40,7 +40,7 @@ from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.output.record import BEST_FOLDER, RunSources, read_record
 from sentinel_market.train.output.store import RunStore
-from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError
+from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, MalformedError
 from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.text import short_address
 from sentinel_market.verification.proofs import make_proof
@@ -456,3 +456,12 @@ def test_a_receipt_fails_after_any_change_of_its_proofs(
     assert "other records" in forge(script.market.chain, block_hashes=receipt.block_hashes[::-1])
     assert "other verifiers" in forge(script.market.chain, threshold=1)
     assert "other convicted workers" in forge(script.market.chain, convicted=(script.lease,))
+    assert "other settings" in forge(script.market.chain, allowed_workers=())
+    assert "does not follow" in forge(domain=replace(receipt.domain, market="0x" + "aB" * 20))
+    for unreadable in (
+        {"verifiers": receipt.verifiers * 1000},
+        {"domain": replace(receipt.domain, chain_id=-1)},
+        {"domain": replace(receipt.domain, market="")},
+    ):
+        with pytest.raises(ConfigError, match="is damaged"):
+            forge(**unreadable)

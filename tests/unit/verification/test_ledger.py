@@ -176,7 +176,7 @@ def test_a_draw_is_settled_only_by_a_refusal_and_a_conviction_together() -> None
     books.pay(1)
     assert books.tally(WORKER).overdue == 1
     books.prove(0, key=None)
-    assert "with 1 overdue. It says that 1 failed, which no other" in books.tally().describe()
+    assert "with 1 overdue. It says that 1 failed, but the chain" in books.tally().describe()
     assert books.tally(WORKER).owed == 0
 
 
