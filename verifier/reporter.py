@@ -95,7 +95,7 @@ class Reporter:
             paid=paid,
         )
         session.publish(finding, label=FINDINGS_LABEL, blobs=finding_blobs)
-        if evidence is not None and fault.audit is not None:
+        if blobs and fault.audit is not None:
             self._report(lease, fault.audit, blobs)
 
     def _report(self, lease: Lease, audit: FailedAudit, blobs: list[bytes]) -> None:

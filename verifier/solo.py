@@ -22,7 +22,7 @@ from sentinel_market.train.engine.step import train_pipeline_step
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.verification.ledger import count_owed_audits
 from verifier.checker import StageFault
-from verifier.collector import SignedStep
+from verifier.collector import SignedStep, SignedStepClaim
 from verifier.decision import Outlook, RoundState
 from verifier.replica import JobContext, ReplicaTracker, StepStatus
 from verifier.round import Round
@@ -96,9 +96,9 @@ class SoloTracker(ReplicaTracker):
         self._num_candidates = 0
         self._candidate: SignedStep | None = None
         # A step without a gradient has no audit key, so its audit proves nothing. The spare is an unaudited step that
-        # has a key. It takes memory only while the candidate has none.
+        # has all its keys. It takes memory only while the candidate lacks one.
         self._spare: SignedStep | None = None
-        self._num_provable = 0  # The accepted steps with an audit key.
+        self._num_provable = 0  # The accepted steps with an audit key in some stage.
 
     def run_last_audit(self) -> StepStatus:
         """Audit one random step among the accepted steps that have had no audit.
@@ -123,18 +123,15 @@ class SoloTracker(ReplicaTracker):
 
     def _take_step(self, step: SignedStep) -> StageFault | None:
         """Keep up with the owed proofs, and replay the optimizer with the published gradients."""
-        is_provable = False
-        for update in step.updates:
-            if cast("UpdateMessage", update.signed.message).audit_key:
-                is_provable = True
-            else:  # No audit is owed for this update, once the verifier has named it.
-                self._context.checker.proofs.publish(update.signed, key=None)
-        if is_provable:
+        keyless = [update for update in step.updates if not _has_key(update)]
+        for update in keyless:  # No audit is owed for these, once the verifier has named them.
+            self._context.checker.proofs.publish(update.signed, key=None)
+        if len(keyless) < len(step.updates):
             # A record may end with this step, and would then call for this many proofs.
             owed = count_owed_audits(self._context.session.spec, self._num_provable + 1)
             # The last audit will add a proof. In a pipeline, its step may have had the audit of some stages already,
-            # so it is sure to give a worker only its first proof.
-            if len(self.members) == 1 or owed == 1:
+            # so it is sure to give a worker only its first proof. A step with a keyless stage cannot be its spare.
+            if not keyless and (len(self.members) == 1 or owed == 1):
                 owed -= 1
             fault = self._audit_if_short(step, owed)
             if fault:
@@ -154,16 +151,20 @@ class SoloTracker(ReplicaTracker):
             self._num_candidates += 1
             if secrets.randbelow(self._num_candidates) == 0:
                 self._candidate = step
-            if is_provable and (self._candidate is step or not self._spare):
+            if not keyless and (self._candidate is step or not self._spare):
                 self._spare = step
         return None
 
     def _audit_if_short(self, step: SignedStep, owed: int) -> StageFault | None:
-        """Audit the stages of a step whose workers have fewer than `owed` proofs in this round."""
+        """Audit the stages of a step that have a key, and whose workers have fewer than `owed` proofs in this round."""
         checker = self._context.checker
-        stages = [stage for stage, member in enumerate(self.members) if checker.num_proofs[member] < owed]
-        return checker.audit_step(step, stages)
+        short = [update for update in step.updates if checker.num_proofs[self.members[update.stage]] < owed]
+        return checker.audit_step(step, [update.stage for update in short if _has_key(update)])
 
     def _run_step(self) -> None:
         batch = self._step.batch
         train_pipeline_step(self._context.stages, self.states, batch, config=self._config, position=self.cursor)
+
+
+def _has_key(update: SignedStepClaim) -> bool:
+    return cast("UpdateMessage", update.signed.message).audit_key is not None

@@ -17,7 +17,7 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.messages import UpdateMessage
 from sentinel_market.submitter.cost import read_cost
 from sentinel_market.submitter.history import JobHistory
-from sentinel_market.submitter.receipt import Receipt, UpdateSigner
+from sentinel_market.submitter.receipt import Receipt, list_signers
 from sentinel_market.submitter.records import paid_steps
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.config.metrics import find_best
@@ -106,7 +106,7 @@ def _make_receipt(history: JobHistory, record: int) -> Receipt:
         threshold=history.job.terms.threshold,
         records=records,
         block_hashes=tuple(history.block_hashes[:record]),
-        signers=tuple(UpdateSigner(worker=lease.id, account=lease.worker, key=lease.key) for lease in leases),
+        signers=list_signers(leases),
         unaudited=tuple(history.unaudited_until(record)),
         convicted=history.convicted,
         due_records=history.due_records,
@@ -138,11 +138,11 @@ def _make_run_record(history: JobHistory, receipt: Receipt, source: RunSources) 
 
 def _describe_provenance(receipt: Receipt) -> dict[str, str]:
     """Return the market's rows of the model card."""
-    spec, steps_by_account = receipt.spec, receipt.steps_by_account()
+    steps_by_account = receipt.steps_by_account()
     rows = {
         "job": str(receipt.job_number),
         # The class's name comes from a stranger's listing, so it must not be read as Markdown.
-        "compute class": re.sub(r"[^\w .,()@+-]", " ", str(spec.compute_class)),
+        "compute class": re.sub(r"[^\w .,()@+-]", " ", str(receipt.spec.compute_class)),
         "audits": " ".join(tally.describe() for tally in receipt.audits),
     }
     for account, steps in steps_by_account.items():

@@ -11,7 +11,7 @@ from typing import Annotated, Final
 from pydantic import BaseModel, ConfigDict, Field
 
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.market import Address, Domain, LeaseId, RoundRecord
+from sentinel_market.protocol.market import Address, Domain, Lease, LeaseId, RoundRecord
 from sentinel_market.protocol.messages import AuditMessage
 from sentinel_market.protocol.rounds import plan_round
 from sentinel_market.submitter.options import MAX_VERIFIERS
@@ -33,6 +33,11 @@ class UpdateSigner:
     worker: LeaseId
     account: Address
     key: Address
+
+
+def list_signers(leases: Iterable[Lease]) -> tuple[UpdateSigner, ...]:
+    """Return the `signers` of a receipt that pays these leases."""
+    return tuple(UpdateSigner(worker=lease.id, account=lease.worker, key=lease.key) for lease in leases)
 
 
 class Receipt(BaseModel):

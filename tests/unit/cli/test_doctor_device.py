@@ -33,6 +33,7 @@ def run_doctor(home: Path, device: str) -> Any:
 
 
 @pytest.mark.soak
+@pytest.mark.timeout(1500)
 @pytest.mark.parametrize("device", ["cuda", "cpu"])
 def test_a_sound_device_passes_with_each_kind_of_job(device: str, tmp_path: Path) -> None:
     report = run_doctor(tmp_path, device) if device == "cpu" else call_on_gpu(Gpu(), run_doctor, tmp_path, device)

@@ -49,6 +49,19 @@ def test_a_pipelines_last_audit_may_repeat_a_stages_draw(start_job: StartJob, mo
     assert_all_proven(job, owed=6)
 
 
+def test_stages_whose_gradients_vanish_in_different_steps_are_all_proven(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("verifier.solo.secrets.randbelow", lambda _: 0)
+    # This bound puts the gradients at the edge below which they are quantized to zero.
+    job = start_job(stages=2, max_grad_norm=6.1e-28, num_audits=0, rounds=replace(ROUNDS, steps=8))
+    for _ in range(6):
+        job.train(8)
+
+    assert any(proof.signature is None for proof in job.messages(AuditMessage))
+    assert job.tally_audits()[0].overdue == 0
+
+
 def test_a_lie_in_an_owed_audit_is_reported(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:
     job = start_job(**EVERY_FOURTH)
     choose_round_audit(monkeypatch, 1)
