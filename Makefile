@@ -206,7 +206,7 @@ slither: setup requirements/slither.lock ## static analysis of the contracts; ea
 	@[ -x $(VENV)/slither/bin/slither ] || { "$(PYTHON)" -m venv $(VENV)/slither && $(VENV)/slither/bin/python -m pip install --quiet --disable-pip-version-check --no-deps -r requirements/slither.lock; }
 	@$(BIN)/python scripts/slither.py $(VENV)/slither/bin/slither
 
-soak: setup-dev ## the invariant campaigns, 100,000 calls each, and the long runs; over an hour
+soak: setup-dev ## the invariant campaigns, 100,000 calls each, and the long runs; several hours
 	@echo "Solidity: invariants and fuzz tests, profile soak."
 	@$(BIN)/node scripts/soak.mjs
 	@echo "Python: the long runs that make test leaves out."
