@@ -248,7 +248,8 @@ def test_no_time_counts_while_a_record_is_due(start_job: StartJob) -> None:
     job.train()
     job.wait(SLOW_SECONDS + 10)
 
-    own_votes = [signed.message for signed in job.storage.feed if signed.signer == job.parties[0].key.address]
+    own = [signed.message for signed in job.storage.feed if signed.signer == job.parties[0].key.address]
+    own_votes = [message for message in own if isinstance(message, VoteMessage)]
     assert [(vote.record.cursors, vote.record.dropped) for vote in own_votes[2:]] == [((1,), ())]
 
 
