@@ -376,7 +376,8 @@ def test_a_swarms_result_names_each_draw_until_its_own_verifier_has_settled_it(
 
     result = pull_result(history, tmp_path / "result", source=RunSources(model=base.name))
 
-    assert [tally.pending for tally in read_receipt(tmp_path / "result").audits] == [0, 1, 1]
+    pending = {tally.verifier: tally.pending for tally in read_receipt(tmp_path / "result").audits}
+    assert pending == {first.account: 0, second.account: 1, third.account: 1}
     assert "confirmed its recorded update 1." in result.warnings[0]
     assert "lacks the proof of 2 audits" in result.warnings[1]
     assert verify_result(tmp_path / "result", market.chain).confirmed_by_chain
