@@ -105,6 +105,7 @@ def _run_trl(model: Any, spec: TrainSpec, prompts: Prompts, completions: Complet
             per_device_train_batch_size=spec.training.batch_size,
             num_generations=sampling.group_size,
             temperature=sampling.temperature,
+            beta=spec.training.objective_args["beta"],
             reward_weights=[reward.weight for reward in sampling.rewards],
             use_cpu=True,
             bf16=False,

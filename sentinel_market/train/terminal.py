@@ -153,7 +153,7 @@ def _describe_group(group: SampledGroup) -> str:
         answers[label] = completion
     text = _format_sample(f"Step {group.step}", group.prompt, answers)
     if group.flat_groups:
-        text += f"\n  {group.flat_groups} of {group.num_groups} groups had equal rewards, and so no gradient."
+        text += f"\n  {group.flat_groups} of {group.num_groups} groups had equal rewards, and so no advantage."
     return text
 
 

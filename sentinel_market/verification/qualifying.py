@@ -34,7 +34,7 @@ QUALIFYING_BATCHES: Final = range(1)
 def can_qualify(claim: StepClaim) -> bool:
     """Return whether a passed audit of this step proves that the worker's machine is in the job's compute class.
 
-    A GRPO step with zero advantages skips the backward pass, so it proves too little.
+    A GRPO step with a zero gradient shows nothing of the backward pass, so it proves too little.
     """
     gradient = claim.update.gradient
     return claim.update.completions is None or (gradient is not None and not gradient.is_zero())

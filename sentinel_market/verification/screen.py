@@ -250,6 +250,7 @@ def _tensors_in_causal_order(
             yield TensorStream(stage, "rewards"), None, scores.mean(dim=1)
             yield TensorStream(stage, "lengths"), None, update.completions.lengths()
         # Skip the zero gradient that equal rewards give in GRPO. It would spoil the thresholds, and `rules` checks it.
+        # The gradient of a KL penalty alone is screened like any other, because no rule constrains it.
         if update.gradient is not None and (update.completions is None or not update.gradient.is_zero()):
             yield TensorStream(stage, "gradient"), None, _sample_blocks(update.gradient, offset)
 

@@ -16,7 +16,6 @@ from sentinel_market.protocol.limits import StorageCaps
 from sentinel_market.protocol.messages import MAX_MESSAGE_BYTES
 from sentinel_market.protocol.rounds import audit_rate, max_round_steps, max_unrecorded_steps
 from sentinel_market.train.config.boundaries import boundary_bytes
-from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.train.config.spec import ParallelismSection, max_text_bytes, shard_bytes
 from sentinel_market.utils.errors import Obstacle
 
@@ -309,7 +308,7 @@ def _step_evidence_bytes(spec: JobSpec) -> int:
     """Return an upper bound on the evidence of one update, with the tensors that its stage has sent and received."""
     training = spec.training
     # The evidence has the weights and the gradient in fp32. A reference model may add an adapter.
-    num_vectors = 3 if OBJECTIVES[training.objective].uses_reference_model else 2
+    num_vectors = 3 if training.uses_reference_model else 2
     vectors = _tensor_bytes(spec, stages=spec.parallelism.stages, bits=32 * num_vectors)
     rows = training.batch_size * (training.local_steps * _TOKEN_BYTES * spec.model.seq_len + MIN_BLOB_BYTES)
     return vectors + rows + max_text_bytes(spec.model, training) + 2 * _sent_tensor_bytes(spec)

@@ -149,6 +149,10 @@ def _collect_options(options_class: type) -> Mapping[str, Option]:
 def validate_values(options_class: type, values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the values of some options in their normal form. Raises ConfigError for a wrong name or value."""
     options = get_options(options_class)
+    values = dict(values)
+    if "beta" in values:  # TRL has it as an option of its own.
+        objective_args = options["objective_args"].validate(values.get("objective_args", {}))
+        values["objective_args"] = objective_args | {"beta": values.pop("beta")}
     for name in values:
         if name not in options:
             shown = escape_controls(name[:80])

@@ -31,7 +31,8 @@ class Objective:
         purpose: A phrase that follows its name in `--help`.
         hyperparameters: Users set them with `--objective-arg`. The loss reads them from `config.objective_args`.
         uses_pairs: Each sequence is a preference pair and has one loss. Otherwise each target token has one loss.
-        uses_reference_model: The loss needs the frozen initial model, which costs one more forward pass.
+        uses_reference_model: The loss needs the frozen initial model, which costs one more forward pass. A run
+            with a `beta` of 0 does without it; see `spec.Hyperparameters.uses_reference_model`.
         uses_sampling: The data has prompts, and each step samples their completions. See `spec.SamplingSection`.
         learning_rate_divisor: The default learning rate is divided by this number.
     """
@@ -69,9 +70,12 @@ OBJECTIVES: Final[Mapping[str, Objective]] = {
     ),
     "grpo": Objective(
         title="GRPO",
-        label="GRPO",
+        label="GRPO with beta {beta:g}",
         purpose="is reinforcement learning from graded completions",
+        hyperparameters={"beta": Hyperparameter(default=0, minimum=0, maximum=10)},
+        uses_reference_model=True,
         uses_sampling=True,
+        learning_rate_divisor=10,  # At SFT's rate the model degenerates. `lab.bench.safe_defaults` measures this.
     ),
 }
 

@@ -122,7 +122,7 @@ class TrainOptions(spec.Hyperparameters):
     adapter: str | None = option(
         None,
         "LoRA adapter to start from: a directory, a Hub repository (NAME@REVISION), or the number of a job. It sets "
-        "the LoRA options, and is the reference model in DPO.",
+        "the LoRA options, and is the reference model in DPO and GRPO.",
         group=MODEL,
         inherit="fixed",
         metavar="ADAPTER",

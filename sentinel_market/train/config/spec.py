@@ -276,7 +276,7 @@ class Hyperparameters:
     )
     objective_args: Annotated[dict[str, float], Field(max_length=16)] = option(
         {},
-        "Hyperparameter of the objective. DPO has beta (0.1), and a higher one stays closer to the reference model.",
+        "Hyperparameter of the objective. A higher beta (0.1 in DPO, 0 in GRPO) stays closer to the starting model.",
         group=OPTIMIZER,
         flag="--objective-arg",
         metavar="NAME=NUMBER",
@@ -290,6 +290,12 @@ class Hyperparameters:
     max_grad_norm: Annotated[float, Field(gt=0, le=10**9)] = option(
         1.0, "The gradient of the whole model is clipped to this L2 norm.", group=OPTIMIZER
     )
+
+    @property
+    def uses_reference_model(self) -> bool:
+        """Whether each step also runs the frozen model from which training started."""
+        beta = with_default_args(self.objective, self.objective_args).get("beta")
+        return OBJECTIVES[self.objective].uses_reference_model and beta != 0
 
 
 @with_config(STRICT)

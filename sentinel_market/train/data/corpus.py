@@ -87,7 +87,7 @@ class Corpus:
     Attributes:
         train: The training rows that are in no shard. They are numbered after the sharded rows.
         vocabulary: If the sequences are prompts, the bytes of each token id. See `make_vocabulary`.
-        reference_adapter: The trained weights of DPO's reference model (fp32, shape [N]), if it is not the base model.
+        reference_adapter: The trained weights of the reference model (fp32, shape [N]), if it is not the base model.
         shards: The digests of the shards.
         read_shard: Returns the rows of the shard with a digest. `engine.inputs.read_corpus` sets it.
     """

@@ -12,7 +12,6 @@ import torch
 from blake3 import blake3
 from torch import Tensor
 
-from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.train.config.spec import TrainSpec, shard_rows
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.data.shards import Fetch, make_shard_reader, open_local_shards
@@ -58,7 +57,7 @@ def require_valid_reference(spec: TrainSpec, corpus: Corpus) -> None:
     weights = corpus.reference_adapter
     if weights is None:
         return
-    if not OBJECTIVES[spec.training.objective].uses_reference_model:
+    if not spec.training.uses_reference_model:
         raise ConfigError(f"its data has a reference adapter, and the objective {spec.training.objective} uses none")
     size = flat_size(spec.model, 0, 1)
     if weights.dtype != torch.float32 or weights.shape != (size,) or not weights.isfinite().all():

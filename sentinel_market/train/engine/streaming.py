@@ -24,7 +24,6 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
 from sentinel_market.train.compute.portable import portable_arithmetic
-from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.train.config.spec import ModelSection, Precision
 from sentinel_market.train.engine.batches import Microbatch
 from sentinel_market.train.engine.config import TrainingConfig
@@ -162,7 +161,7 @@ class StreamedStage(StageModel):
         keeps = num_targets is not None and not runs_backward and not self._kept
 
         references: Sequence[Tensor | None] = [None] * len(group)
-        if OBJECTIVES[config.objective].uses_reference_model:
+        if config.uses_reference_model:
             with self.as_reference():
                 references = [state.hidden for state in self._forward_layers(inputs, config, saves_inputs=False)]
         passes = self._pop_kept_passes(inputs) if runs_backward else []

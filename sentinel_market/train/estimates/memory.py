@@ -15,7 +15,6 @@ from typing import Final, NamedTuple
 
 from sentinel_market.train.compute.chunks import DEVICE_VECTOR_CHUNK, FORCED_DRAWS, MAX_LOGITS, max_decoded_elements
 from sentinel_market.train.compute.products import MAX_TERMS, MAX_TOKENS
-from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.train.config.spec import ModelSection, Precision, TrainSpec
 from sentinel_market.train.models.architecture import (
     cache_sizes,
@@ -172,7 +171,7 @@ def with_device_optimizer(spec: TrainSpec, plans: Sequence[MemoryPlan], device: 
         return plans
     state = math.ceil(_OPTIMIZER_VECTORS * sum(vector_sizes(spec)))
     extra = state + decoded_update_bytes(spec) + _CHUNK_COPIES * _FLOAT_BYTES * DEVICE_VECTOR_CHUNK
-    if OBJECTIVES[spec.training.objective].uses_reference_model:
+    if spec.training.uses_reference_model:
         extra += _vector_bytes(spec, 0)  # The reference model's adapter stays on the GPU too.
     variants = []
     for plan in plans:
@@ -237,7 +236,7 @@ def streamed_bytes_per_step(spec: TrainSpec) -> int:
     num_passes = 2  # The forward and the backward pass each read all layers.
     if stages > 1 and num_groups > 1:
         num_passes += 1  # A stage before the last keeps only one group's forward pass, and repeats the others.
-    if OBJECTIVES[spec.training.objective].uses_reference_model:
+    if spec.training.uses_reference_model:
         num_passes += 1  # The reference model has its own forward pass.
     layer_bytes = max(sum(_frozen_bytes(spec.model, stage, stages).layers) for stage in range(stages))
     return num_groups * num_passes * layer_bytes
@@ -339,7 +338,7 @@ def _pass_bytes(spec: TrainSpec, stage: int, device_type: str, *, group: int = R
         workspace += _tile_bytes(spec) + model.num_layers * model.layer_weights // _WEIGHTS_PER_SCALE_BYTE
     if spec.training.local_steps > 1:
         workspace += _inner_optimizer_bytes(spec)
-    if OBJECTIVES[spec.training.objective].uses_reference_model:
+    if spec.training.uses_reference_model:
         activations += _vector_bytes(spec, stage)  # The reference model may have an adapter.
     if stage < spec.parallelism.stages - 1:
         return activations + workspace

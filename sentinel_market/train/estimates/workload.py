@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from sentinel_market.train.config.hardware import Hardware
-from sentinel_market.train.config.objectives import OBJECTIVES, ObjectiveName
+from sentinel_market.train.config.objectives import ObjectiveName
 from sentinel_market.train.config.rewards import MAX_REFERENCE_BYTES, MEAN_TOKEN_BYTES
 from sentinel_market.train.config.spec import (
     ModelSection,
@@ -93,6 +93,7 @@ class Workload:
     hardware: Hardware
     precision: Precision
     objective: ObjectiveName
+    uses_reference_model: bool = False
     sampling: SamplingSection | None = None
     cache_size: int = 0
     microbatch_size: int = 1
@@ -127,11 +128,11 @@ class Workload:
 
     @property
     def num_passes(self) -> int:
-        """The cost of a step in forward passes. Activation checkpointing and DPO's reference model each add one."""
+        """The cost of a step in forward passes. Activation checkpointing and a reference model each add one."""
         # LoRA computes no gradients of the frozen weights, which halves the backward pass.
         backward = 1 if self.model.is_lora else 2
         recomputed = 1 if self.activation_checkpointing else 0
-        reference = 1 if OBJECTIVES[self.objective].uses_reference_model else 0
+        reference = 1 if self.uses_reference_model else 0
         return 1 + backward + recomputed + reference
 
     @property
@@ -244,7 +245,7 @@ class Workload:
             size = min(training.eval_sequences, training.batch_size)
             return num_batches * self.sampling_seconds(size, size, machine)
         # A forward pass takes the same share of a step, whether the device or the disk limits the step.
-        num_passes = 2 if OBJECTIVES[self.objective].uses_reference_model else 1
+        num_passes = 2 if self.uses_reference_model else 1
         length_factor = max(1, forward_flops(self.model, self.held_out_length) / self.forward_flops)
         sequence_seconds = stage_seconds / training.batch_size / self.num_passes * num_passes * length_factor
         return self.parallelism.stages * training.eval_sequences * sequence_seconds

@@ -17,7 +17,7 @@ _NUM_SAMPLES: Final = 5
 """A run shows about this many samples."""
 _FLAT_STEPS: Final = 5
 _FLAT_SHARE: Final = 0.9
-"""A run gets a warning if this share of the groups has no gradient in each of `_FLAT_STEPS` consecutive steps."""
+"""A run gets a warning if this share of the groups has equal rewards in each of `_FLAT_STEPS` consecutive steps."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -26,7 +26,7 @@ class SampledGroup:
 
     Attributes:
         prompt: The data's own text if the run keeps it, or else the prompt in its template, without special tokens.
-        flat_groups: How many of the step's `num_groups` have equal rewards, and so no gradient.
+        flat_groups: How many of the step's `num_groups` have equal rewards, and so no advantage.
     """
 
     step: int
@@ -74,7 +74,7 @@ def choose_group(prompts: Prompts, completions: Completions, sampling: SamplingS
 
 
 def warn_of_flat_rewards(metrics: Mapping[int, StepMetrics], *, steps_before: int) -> list[str]:
-    """Return a warning for the first `_FLAT_STEPS` consecutive steps in which almost no group has a gradient.
+    """Return a warning for the first `_FLAT_STEPS` consecutive steps in which almost no group has an advantage.
 
     Args:
         metrics: The metrics of each step, by the number of this run's steps before it.
@@ -85,7 +85,7 @@ def warn_of_flat_rewards(metrics: Mapping[int, StepMetrics], *, steps_before: in
         if is_flat and len(positions) == _FLAT_STEPS:
             return [
                 f"In steps {steps_before + positions[0] + 1} to {steps_before + positions[-1] + 1}, at least "
-                f"{100 * _FLAT_SHARE:.0f} % of the groups had equal rewards, and so no gradient. "
+                f"{100 * _FLAT_SHARE:.0f} % of the groups had equal rewards, and so no advantage. "
                 + _advise(metrics[positions[-1]])
             ]
     return []

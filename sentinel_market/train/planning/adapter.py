@@ -6,7 +6,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from sentinel_market.train.config.manifest import with_manifest
-from sentinel_market.train.config.objectives import OBJECTIVES, ObjectiveName
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.config.spec import ModelSection, TrainSpec
 from sentinel_market.train.data.corpus import Corpus
@@ -77,9 +76,9 @@ def list_warnings(
     return tuple(warnings)
 
 
-def with_reference(corpus: Corpus, model: ModelSection, adapter: Adapter, objective: ObjectiveName) -> Corpus:
+def with_reference(corpus: Corpus, model: ModelSection, adapter: Adapter, options: TrainOptions) -> Corpus:
     """Return the data with the adapter, if the objective compares the model with a reference."""
-    if not OBJECTIVES[objective].uses_reference_model:
+    if not options.uses_reference_model:
         return corpus
     return replace(corpus, reference_adapter=flatten_tensors(model, adapter.tensors))
 

@@ -102,6 +102,11 @@ def prepare_continuation(
     if changes.get("learning_rate") is not None:
         del inherited["min_learning_rate"]  # Its default follows the new peak.
     options = options_class(**inherited | _plan_schedule(earlier, changes) | changes)
+    # The data holds the starting adapter only if the first run needed it as its reference model.
+    if earlier.source.adapter and options.uses_reference_model != spec.training.uses_reference_model:
+        raise ConfigError(
+            "beta cannot change from or to 0 in a run that began with an adapter; start a new run with --adapter"
+        )
 
     graders = load_graders(options.rewards)
     if sampling is not None:

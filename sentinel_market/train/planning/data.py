@@ -96,7 +96,7 @@ def prepare_data(
 def rebuild_data(spec: TrainSpec, source: RunSources) -> bytes:
     """Return the file of tokens of an earlier run from its sources. Raises ConfigError if they have changed."""
     reference = None
-    if source.adapter and OBJECTIVES[spec.training.objective].uses_reference_model:
+    if source.adapter and spec.training.uses_reference_model:
         try:
             reference = flatten_tensors(spec.model, read_adapter(source.adapter).tensors)
         except ConfigError:

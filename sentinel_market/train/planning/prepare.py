@@ -93,7 +93,7 @@ def prepare_run(
         adapters.require_same_settings(model, fitted, options)
         warnings += adapters.list_warnings(adapter, fitted, options, untrained_tokens=tokens)
         model = fitted
-        corpus = adapters.with_reference(corpus, model, adapter, options.objective)
+        corpus = adapters.with_reference(corpus, model, adapter, options)
 
     source = RunSources(
         model=model.name,

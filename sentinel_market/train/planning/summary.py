@@ -82,6 +82,7 @@ def _describe_training(spec: TrainSpec, shape: DataShape) -> list[str]:
     epochs = training.steps * training.rows_per_step / shape.sequences
     read = f"{epochs:.1f} epochs" if epochs >= 0.995 else f"{100 * epochs:.2g} % of an epoch"
     sentences = [f"{format_count(training.steps, 'step')} of {examples} ({read})."]
+    sentences.append(f"The peak learning rate is {training.learning_rate:g}.")
     if spec.num_merges:
         sentences.append(_describe_merges(spec))
     if training.optimizer == "muon":

@@ -1,8 +1,8 @@
 """Group relative policy optimization (GRPO): on-policy RL with advantages normalized within each prompt's group.
 
 Source: Shao et al., "DeepSeekMath", https://arxiv.org/abs/2402.03300. The loss is the default of TRL's `GRPOTrainer`:
-a mean over all sampled tokens of the step, with rewards scaled within each group, and no KL term. Each batch gets one
-update, so the importance ratio is 1, and clipping never applies.
+a mean over all sampled tokens of the step, with rewards scaled within each group. Each batch gets one update, so the
+importance ratio is 1, and clipping never applies. `beta` weighs a KL penalty towards the model at the start.
 """
 
 from __future__ import annotations
@@ -37,19 +37,34 @@ _EPSILON: Final = 1e-4
 
 
 class Grpo(TrainingObjective):
-    """The policy-gradient loss of each sampled token. Its value is minus the advantage, whatever the model."""
+    """The policy-gradient loss of each sampled token. Its value is the KL penalty minus the advantage."""
 
     def compute_losses(self, model: LanguageModel, microbatch: Microbatch, config: TrainingConfig) -> Tensor:
         assert config.sampling is not None
         assert microbatch.advantages is not None
         temperature = config.sampling.temperature
-        log_probs = -compute_token_losses(
-            model, microbatch, lambda logits, targets: cross_entropy(logits / temperature, targets)
-        )
+
+        def compute_log_probs(logits: Tensor, targets: Tensor) -> Tensor:
+            return -cross_entropy(logits / temperature, targets)
+
+        # The reference runs first, because activation checkpointing recomputes with the state of the last forward pass.
+        reference_log_probs = None
+        if config.uses_reference_model:
+            with model.as_reference():
+                reference_log_probs = compute_token_losses(model, microbatch, compute_log_probs)
+        log_probs = compute_token_losses(model, microbatch, compute_log_probs)
         rows = target_indices(microbatch) // microbatch.targets.shape[1]
         advantages = microbatch.advantages.index_select(0, rows).to(model.device)
         # The importance ratio has the value 1, and the gradient of `log_probs`.
-        return -advantages * (log_probs - log_probs.detach()).exp()
+        ratio = (log_probs - log_probs.detach()).exp()
+        if reference_log_probs is None:
+            return -advantages * ratio
+
+        # This is the paper's estimator of the KL divergence (equation 4). Multiplying it by the ratio makes its
+        # gradient unbiased, like TRL's default `use_bias_correction_kl` (https://arxiv.org/abs/2512.02556).
+        difference = reference_log_probs - log_probs
+        kl = difference.exp() - difference - 1
+        return (config.objective_args["beta"] * kl - advantages) * ratio
 
     def find_data_problem(self, corpus: Corpus, spec: TrainSpec) -> str:
         assert spec.training.sampling is not None
@@ -74,7 +89,7 @@ class Grpo(TrainingObjective):
             vocabulary=corpus.vocabulary,
             index=index,
         )
-        return Batch((), 0, prompts)
+        return Batch((), 0, prompts, reference_adapter=corpus.reference_adapter)
 
     def roll_out(self, model: Stage, batch: Batch, config: TrainingConfig, grade: Grade) -> tuple[Batch, Completions]:
         assert batch.prompts is not None
@@ -103,6 +118,8 @@ class Grpo(TrainingObjective):
             if ids[-1] not in sampling.stop_tokens and len(ids) < sampling.max_tokens:
                 return "a completion ends without a stop token"
         has_advantage = any(compute_advantages(completions.rewards(sampling), sampling.group_size))
+        if config.uses_reference_model and not has_advantage:
+            return None  # The KL penalty has a gradient unless the model equals its reference. Only an audit can tell.
         if gradient is not None and gradient.is_zero() == has_advantage:
             return "the gradient must be zero exactly if the rewards are equal in each group"
         return None
@@ -126,12 +143,12 @@ def compute_advantages(rewards: Sequence[float | None], group_size: int) -> list
 
 
 def make_policy_batch(prompts: Prompts, completions: Completions, config: TrainingConfig) -> Batch:
-    """Return the microbatches of prompts with their completions. Completions with zero advantage are left out."""
+    """Return the microbatches of prompts with their completions. Those that can have no gradient are left out."""
     assert config.sampling is not None
     group_size = config.sampling.group_size
     prompt_ids, completion_ids = prompts.rows(), completions.rows()
     advantages = compute_advantages(completions.rewards(config.sampling), group_size)
-    learned = [row for row, advantage in enumerate(advantages) if advantage]
+    learned = [row for row, advantage in enumerate(advantages) if advantage or config.uses_reference_model]
     microbatches = []
     for start in range(0, len(learned), config.microbatch_size):
         rows = learned[start : start + config.microbatch_size]

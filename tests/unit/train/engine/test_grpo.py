@@ -85,14 +85,21 @@ def with_completions(claim: StepClaim, **tensors: Tensor) -> StepClaim:
     return replace(claim, update=replace(claim.update, completions=replace(claim.update.completions, **tensors)))
 
 
-def test_loss_gradient_and_metrics_equal_those_of_trl(folders: dict[str, Path], lora: ModelSection) -> None:
+@pytest.mark.parametrize("beta", [0, 5])
+def test_loss_gradient_and_metrics_equal_those_of_trl(
+    folders: dict[str, Path], lora: ModelSection, beta: float
+) -> None:
     # Each reward skips some completions, and both skip those that begin with a 1.
     rewards = (
         python_reward("None if text[:1] in '12' else text.count('7') - 1.5", weight=2),
         python_reward("None if text[:1] in '13' else sum(map(int, text.split()))", weight=-0.3),
     )
     spec = grpo_spec(
-        lora, sampling=replace(DIGITS_SAMPLING, temperature=0.7, rewards=rewards), batch_size=32, microbatch_size=3
+        lora,
+        sampling=replace(DIGITS_SAMPLING, temperature=0.7, rewards=rewards),
+        batch_size=32,
+        microbatch_size=3,
+        objective_args={"beta": beta},
     )
     comparison = compare_with_trl(spec, CORPUS, folders["llama-3.2"])
     assert abs(comparison.trl_loss) > 1e-3
