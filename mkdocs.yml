@@ -22,6 +22,7 @@ nav:
       - Pretrain with a swarm: swarm.md
       - Dataset formats: data.md
       - GRPO: grpo.md
+      - Agents and tools: agents.md
       - Export and serve a model: use.md
       - Python API: python.md
   - Earn and operate:
