@@ -27,6 +27,7 @@ from sentinel_market.train.config.objectives import (
     with_default_args,
 )
 from sentinel_market.train.config.rewards import MAX_REWARDS, MAX_ROW_BYTES, MEAN_TOKEN_BYTES, Reward
+from sentinel_market.train.config.tool_format import ToolFormat
 from sentinel_market.utils.errors import SpecError
 from sentinel_market.utils.text import escape_controls
 
@@ -245,6 +246,7 @@ class SamplingSection:
         max_tokens: The most tokens of a completion, with its stop token.
         stop_tokens: The ids of the tokens that end a completion.
         rewards: The reward of a completion is the weighted sum of their scores.
+        tool_format: How calls and replies are written, if the prompts show tools.
     """
 
     group_size: GroupSize = 8
@@ -253,6 +255,7 @@ class SamplingSection:
     max_tokens: MaxTokens
     stop_tokens: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(min_length=1, max_length=8)]
     rewards: Annotated[tuple[Reward, ...], Field(min_length=1, max_length=MAX_REWARDS)]
+    tool_format: ToolFormat | None = None
 
     @property
     def has_code(self) -> bool:

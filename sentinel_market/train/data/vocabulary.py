@@ -13,6 +13,7 @@ from sentinel_market.train.config.rewards import MAX_TOKEN_BYTES, MEAN_TOKEN_BYT
 from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.data.texts import SPECIAL, WORD_START, Texts
 from sentinel_market.train.rewards.answers import MARKERS, PROMPT_END_TOKENS, split_reasoning
+from sentinel_market.train.rewards.formats import parse_turn
 from sentinel_market.train.rewards.inputs import Completion
 from sentinel_market.utils.errors import ConfigError
 
@@ -26,7 +27,7 @@ _PROBE: Final = 'It is 1,024.5 - "yes"!\n\n  {café: 東京}'
 def make_vocabulary(tokenizer: PreTrainedTokenizerBase, vocab_size: int) -> Texts:
     """Return the bytes of each of a model's token ids.
 
-    Unused and special tokens are empty, except for the markers of reasoning, which get the prefix `SPECIAL`.
+    Unused and special tokens are empty, except for the markers of reasoning and calls, which get the prefix `SPECIAL`.
 
     Raises:
         ConfigError: The tokenizer is neither byte-level BPE nor of SentencePiece's kind.
@@ -59,12 +60,19 @@ def read_completion(
     finished = tokens[-1] in sampling.stop_tokens
     ids = tokens[:-1] if finished else tokens
     max_length = MEAN_TOKEN_BYTES * sampling.max_tokens
-    reasoning, answer = split_reasoning(
-        vocabulary.decode(ids, keep_special=True)[:max_length],
-        vocabulary.decode(prompt[-PROMPT_END_TOKENS:], keep_special=True),
-    )
+    with_markers = vocabulary.decode(ids, keep_special=True)[:max_length]
+    prompt_end = vocabulary.decode(prompt[-PROMPT_END_TOKENS:], keep_special=True)
+    reasoning, answer = split_reasoning(with_markers, prompt_end)
     text = vocabulary.decode(ids)[:max_length]
-    return Completion(text=text, answer=answer, reasoning=reasoning, finished=finished, tokens=tuple(tokens))
+    # Without tools, the content keeps its thoughts as in TRL, because many rewards look for their tags.
+    message = {"role": "assistant", "content": text}
+    if sampling.tool_format:
+        message = parse_turn(with_markers, sampling.tool_format, prompt_end)
+    elif reasoning:
+        message["reasoning_content"] = reasoning
+    return Completion(
+        text=text, answer=answer, reasoning=reasoning, finished=finished, tokens=tuple(tokens), messages=(message,)
+    )
 
 
 def _from_byte_level(tokens: Iterable[str]) -> Sequence[bytes]:

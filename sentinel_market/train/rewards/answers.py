@@ -11,8 +11,9 @@ _THINK_BLOCKS: Final = {"<think>": "</think>", "[THINK]": "[/THINK]", "<|channel
 _CHANNEL: Final = "<|channel|>"
 _MESSAGE: Final = "<|message|>"
 _END: Final = "<|end|>"
-MARKERS: Final = frozenset((*_THINK_BLOCKS, *_THINK_BLOCKS.values(), _CHANNEL, _MESSAGE, _END))
-"""The texts that `split_reasoning` reads. Decoding must keep them, even where they are special tokens."""
+_CALL_MARKERS: Final = ("<tool_call>", "</tool_call>", "<|constrain|>")
+MARKERS: Final = frozenset((*_THINK_BLOCKS, *_THINK_BLOCKS.values(), _CHANNEL, _MESSAGE, _END, *_CALL_MARKERS))
+"""The texts that `split_reasoning` and `parse_turn` read. Decoding must keep them, even as special tokens."""
 
 PROMPT_END_TOKENS: Final = 64
 """This many last tokens of a prompt show whether it has opened a thought."""

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 from pydantic import JsonValue, TypeAdapter, ValidationError
 from pydantic_core import to_json
 
 from sentinel_market.train.config.rewards import MAX_REFERENCE_BYTES, MAX_REFERENCES
 from sentinel_market.utils.errors import RewardError
+
+Message = dict[str, Any]
+"""A message of a chat, as TRL has it: `role` and `content`, and maybe `tool_calls`, reasoning, or a tool's `name`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,6 +70,7 @@ class Completion:
         reasoning: The thoughts before the final answer, without their markers.
         finished: Whether the model has ended the completion itself, before the limit on its tokens.
         tokens: The token ids, with the stop token if there is one.
+        messages: The chat after the prompt: the model's turns, and the replies of its tools.
     """
 
     text: str
@@ -73,3 +78,4 @@ class Completion:
     reasoning: str = ""
     finished: bool = True
     tokens: tuple[int, ...] = ()
+    messages: tuple[Message, ...] = ()

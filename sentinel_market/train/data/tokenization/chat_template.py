@@ -72,6 +72,7 @@ class ChatTemplate:
         special_tokens: The texts of the tokenizer's special tokens.
         end_of_answer: The end-of-turn token, which may differ from the EOS token.
         end_tokens: All special tokens that end an answer or a text.
+        call_end_tokens: The special tokens that end only a turn with a tool call, in gpt-oss and Llama.
         prompt_suffix: The generation prompt: the text between a question and its answer, stripped of white space.
         is_raw: Whether the template puts nothing between a question and its answer.
     """
@@ -81,6 +82,7 @@ class ChatTemplate:
         added = tokenizer.added_tokens_decoder.values()
         self.special_tokens = {token.content for token in added if token.special or token.content in KNOWN_END_TOKENS}
         self.end_of_answer = str(tokenizer.eos_token)
+        self.call_end_tokens = sorted(self.special_tokens & {"<|call|>", "<|eom_id|>"})
         self.prompt_suffix = ""
         self.is_raw = False
         # Render a dummy chat to see what the template writes after a question and after an answer.

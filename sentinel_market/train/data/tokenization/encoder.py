@@ -65,6 +65,7 @@ class Encoder:
         start_ids: The start token, if the tokenizer puts one before a text.
         end_id: The token that ends a text.
         end_of_answer_id: The token that ends an answer in a chat.
+        call_end_ids: The further stop tokens of a model that calls tools.
 
     Raises:
         ConfigError: The tokenizer cannot tell where an answer begins and ends.
@@ -80,6 +81,7 @@ class Encoder:
         self.start_ids = [token for token in tokenizer.encode("a")[:1] if token == tokenizer.bos_token_id]
         self.end_id: int = tokenizer.eos_token_id
         self.end_of_answer_id = self.tokenize(self.template.end_of_answer)[-1]
+        self.call_end_ids = self.tokenize("".join(self.template.call_end_tokens))
         self._end_ids = {self.tokenize(token)[-1] for token in self.template.end_tokens}
         added = tokenizer.added_tokens_decoder.items()
         self._hidden_ids = {index for index, token in added if token.special and token.content not in MARKERS}

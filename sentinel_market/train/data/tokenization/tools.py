@@ -1,0 +1,115 @@
+"""Finds out how a chat template writes tool calls and replies, by rendering small chats with it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from itertools import chain
+from typing import Any, Final, get_args
+
+from sentinel_market.train.config.tool_format import TOOL_NAME, FormatName, ToolFormat
+from sentinel_market.train.data.errors import DropRowError, RefuseDataError
+from sentinel_market.train.data.parsing.examples import ChatExample
+from sentinel_market.train.data.parsing.messages import Message, ToolCall
+from sentinel_market.train.data.tokenization.encoder import Encoder
+from sentinel_market.train.rewards.formats import parse_turn
+from sentinel_market.train.rewards.replies import render_replies
+from sentinel_market.utils.errors import ConfigError
+
+_PLACEHOLDER: Final = "__text__"
+_AWKWARD_REPLY: Final = ' <a> "é" \\\n\tb\n'
+"""A reply that shows whether a template trims or escapes anything."""
+_ARGUMENTS: Final = {"city": "Le Mans", "days": [1]}
+
+
+def encode_open_prompt(encoder: Encoder, chat: ChatExample) -> list[int]:
+    """Return a prompt's tokens up to the end of the user's text, which an environment's `reset` can continue.
+
+    Raises:
+        DropRowError: The prompt does not end with a user's message, or the template rejects it.
+        RefuseDataError: The template drops a part of it.
+    """
+    *earlier, last = chat.messages
+    if last.role != "user":
+        raise DropRowError("the prompt of an episode must end with a user message")
+    marked = replace(chat, messages=(*earlier, Message("user", last.content + _PLACEHOLDER)))
+    return encoder.tokenize(encoder.template.render_chat_prompt(marked).rpartition(_PLACEHOLDER)[0])
+
+
+def detect_tool_format(
+    encoder: Encoder, tools: Sequence[dict[str, Any]], template_kwargs: dict[str, Any]
+) -> ToolFormat:
+    """Return the format that reads back the calls of the chat template, and writes replies as it does.
+
+    Args:
+        tools: The JSON schemas of all tools, as `apply_chat_template` takes them.
+        template_kwargs: The template's arguments, such as `enable_thinking`. They hold for all episodes.
+
+    Raises:
+        ConfigError: No format fits the template.
+    """
+    for name in get_args(FormatName):
+        with suppress(DropRowError, RefuseDataError, ValueError):
+            return _probe(name, encoder, ChatExample((), tuple(tools), template_kwargs))
+    raise ConfigError(
+        "the chat template does not write these tools, their calls and their replies as Qwen3, Qwen3.5, Llama 3.1 or "
+        "gpt-oss does; use such a model, or add --chat-template FILE"
+    )
+
+
+def _probe(name: FormatName, encoder: Encoder, empty_chat: ChatExample) -> ToolFormat:
+    """Cut the texts of a format out of rendered chats, and check them. Raises ValueError if it does not fit."""
+    num_calls = 2 if name.startswith("qwen") else 1
+
+    def render(*replies: str, question: str = _PLACEHOLDER) -> str:
+        """Render a question, and for each reply a turn whose calls all get that reply."""
+        messages = [Message("user", question)]
+        for reply in replies:
+            messages.append(Message("assistant", "", tool_calls=(ToolCall(TOOL_NAME, _ARGUMENTS),) * num_calls))
+            messages += [Message("tool", reply, tool_name=TOOL_NAME)] * num_calls
+        return encoder.template.render_chat_prompt(replace(empty_chat, messages=tuple(messages)))
+
+    prompt = render()
+    answered = render(_PLACEHOLDER)
+    _, after_user = prompt.split(_PLACEHOLDER)
+    _, until_replies, *between_replies, after_replies = re.split(f'"?{_PLACEHOLDER}"?', answered)
+    from_turn = _without_thoughts(until_replies).removeprefix(_without_thoughts(after_user))
+    stop_pattern = "|".join(map(re.escape, [encoder.template.end_of_answer, *encoder.template.call_end_tokens]))
+    turn, stop, before_replies = re.split(f"({stop_pattern})", from_turn, maxsplit=1)
+    tool_format = ToolFormat(
+        name=name,
+        after_user=after_user,
+        before_replies=before_replies,
+        between_replies="".join(between_replies),
+        after_replies=after_replies,
+        trims_user=render(question=_PLACEHOLDER + " ") == prompt,
+        trims_replies=render(_PLACEHOLDER + " ") == answered,
+        quotes_replies=f'"{_PLACEHOLDER}"' in answered,
+        string_parameters=tuple(_list_string_parameters(empty_chat.tools)) if name == "qwen_xml" else (),
+    )
+
+    call = {"type": "function", "function": {"name": TOOL_NAME, "arguments": _ARGUMENTS}}
+    if parse_turn(turn, tool_format).get("tool_calls") != [call] * num_calls:
+        raise ValueError
+    # Two turns show whether the template numbers its replies, or rewrites earlier text.
+    pairs = render_replies([{"name": TOOL_NAME, "content": _AWKWARD_REPLY}] * num_calls, tool_format)
+    episode = prompt + 2 * (turn + stop + "".join(chain(*pairs)))
+    if _without_thoughts(episode) != _without_thoughts(render(_AWKWARD_REPLY, _AWKWARD_REPLY)):
+        raise ValueError
+    return tool_format
+
+
+def _without_thoughts(text: str) -> str:
+    """Remove the empty thoughts, which templates write in some turns and not in others."""
+    return re.sub(r"</?think>\s*", "", text)
+
+
+def _list_string_parameters(tools: Sequence[dict[str, Any]]) -> Iterator[str]:
+    for tool in tools:
+        match tool["function"]:
+            case {"name": name, "parameters": {"properties": dict(properties)}}:
+                for key, schema in properties.items():
+                    if isinstance(schema, dict) and "string" in str(schema.get("type")):
+                        yield f"{name}.{key}"

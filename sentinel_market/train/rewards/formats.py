@@ -1,0 +1,115 @@
+"""Parses the tool calls in a model's turn, in the formats of Qwen3, Qwen3.5, Llama 3.1 and gpt-oss (Harmony).
+
+A model can write anything, so parsing takes linear time and gives the same result on every machine.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from contextlib import suppress
+from typing import Any, Final
+
+from pydantic_core import from_json
+
+from sentinel_market.train.config.tool_format import ToolFormat
+from sentinel_market.train.rewards.answers import split_reasoning
+from sentinel_market.train.rewards.inputs import Message
+
+_MAX_DEPTH: Final = 32
+_PYTHON_CONSTANTS: Final = {"True": "true", "False": "false", "None": "null"}
+"""The templates that use XML write these three as Python does."""
+
+
+def parse_turn(text: str, tool_format: ToolFormat, prompt: str = "") -> Message:
+    """Return a turn as TRL's `parse_response` does. This never raises, and the result is valid JSON.
+
+    A call inside a thought does not count. If any call is malformed, the turn has none, and all its text is content.
+
+    Args:
+        text: The turn without its stop token, decoded as for `split_reasoning`.
+        prompt: The end of the text before the turn, which may have opened a thought.
+    """
+    reasoning, content = split_reasoning(text, prompt)
+    reasoning_key = "reasoning_content"
+    calls = []
+    try:
+        if tool_format.name == "harmony":
+            reasoning_key = "thinking"
+            earlier, _, last = text.rpartition("<|end|>")
+            header, _, body = last.partition("<|message|>")
+            # The recipient can come before or after the channel.
+            recipient = re.search(r"to=functions\.([^ <]+)", header)
+            if recipient and "<|channel|>commentary" in header:
+                reasoning, content = split_reasoning(earlier, prompt)
+                calls = [_as_call({"name": recipient[1], "arguments": _load_json(body)})]
+        elif tool_format.name == "llama":
+            start = re.search(r'\{\s*("type":\s*"function",\s*)?"name":\s*"[^"]+",\s*"parameters":', content)
+            if start:
+                calls = [_as_call(_load_json(content[start.start() :]), "parameters")]
+                content = content[: start.start()]
+        else:
+            content, calls = _split_tagged_calls(content, tool_format)
+    except ValueError:
+        return {"role": "assistant", "content": text}
+    message: Message = {"role": "assistant", "content": content.strip()}
+    if reasoning:
+        message[reasoning_key] = reasoning
+    if calls:
+        message["tool_calls"] = calls
+    return message
+
+
+def _split_tagged_calls(answer: str, tool_format: ToolFormat) -> tuple[str, list[dict[str, Any]]]:
+    """Return the text outside `<tool_call>` tags, and the calls inside them. Raises ValueError."""
+    # As in TRL, the last closing tag may be missing. So no search fails and starts again, which would be quadratic.
+    parts = re.split(r"(?s)<tool_call>(.*?)(?:</tool_call>\s*|\Z)", answer)
+    calls = []
+    for body in parts[1::2]:
+        function = _load_xml(body, tool_format) if tool_format.name == "qwen_xml" else _load_json(body)
+        calls.append(_as_call(function))
+    return "".join(parts[::2]), calls
+
+
+def _load_xml(body: str, tool_format: ToolFormat) -> dict[str, Any] | None:
+    """Return the name and the arguments in `<function=NAME><parameter=KEY>VALUE</parameter>...`, if it is that."""
+    name = re.match(r"\s*<function=([^\n>]+)>", body)
+    if not name:
+        return None
+    arguments = {}
+    for parameter in body.split("</parameter>")[:-1]:
+        key, _, value = parameter.partition("<parameter=")[2].partition(">")
+        arguments[key] = value.strip()
+        if f"{name[1]}.{key}" not in tool_format.string_parameters:
+            with suppress(ValueError):  # The tool then gets the text, as in TRL.
+                arguments[key] = _load_json(_PYTHON_CONSTANTS.get(value.strip(), value))
+    return {"name": name[1], "arguments": arguments}
+
+
+def _as_call(function: object, arguments_key: str = "arguments") -> dict[str, Any]:
+    """Return an entry of `tool_calls`. Arguments that are no object stay, and fail when the tool is called."""
+    match function:
+        case {"name": str(name), **others}:
+            return {"type": "function", "function": {"name": name, "arguments": others.get(arguments_key) or {}}}
+    raise ValueError
+
+
+def _load_json(text: str) -> Any:
+    """Parse JSON, or raise ValueError. Unlike `json.loads`, this refuses lone surrogates, which UTF-8 cannot hold."""
+    value = from_json(text.encode())
+    _require_plain(value, _MAX_DEPTH)
+    return value
+
+
+def _require_plain(value: object, max_depth: int) -> None:
+    """Raise ValueError for deep nesting, NaN and infinity, which could not be passed on to a tool or a reward."""
+    if max_depth < 0:
+        raise ValueError
+    match value:
+        case float() if not math.isfinite(value):
+            raise ValueError
+        case dict():
+            _require_plain(list(value.values()), max_depth)
+        case list():
+            for item in value:
+                _require_plain(item, max_depth - 1)
