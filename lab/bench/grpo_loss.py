@@ -122,5 +122,8 @@ def _run_trl(model: Any, spec: TrainSpec, prompts: Prompts, completions: Complet
             processing_class=byte_tokenizer(),
             rollout_func=lambda *_: rollouts,
         )
+        for name, parameter in model.named_parameters():
+            if ".ref." in name:  # TRL's reference is a copy of the adapter, and ours is the base model.
+                parameter.data.zero_()
         trainer.eos_token_ids = list(sampling.stop_tokens)
         return float(trainer.train().training_loss), trainer.state.log_history[0]
