@@ -1,10 +1,12 @@
-"""A tiny tokenizer whose chat template writes tools, calls and replies."""
+"""Tiny tokenizers whose chat templates write tools, calls and replies."""
 
 from __future__ import annotations
 
 import json
+import re
 from typing import Any
 
+from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers, trainers
 from transformers import PreTrainedTokenizerFast
 
 from sentinel_market.train.config.tool_format import ToolFormat
@@ -43,3 +45,21 @@ def tool_tokenizer(*calls: str) -> PreTrainedTokenizerFast:
 
 def tokenizer_json(tokenizer: PreTrainedTokenizerFast) -> bytes:
     return str(tokenizer.backend_tokenizer.to_str()).encode()
+
+
+def tokenizer_for(template: str) -> PreTrainedTokenizerFast:
+    """Return a small BPE tokenizer with the markers of a template as added tokens.
+
+    As in the real ones, punctuation can merge with the line breaks after it.
+    """
+    backend = Tokenizer(models.BPE())
+    words = pre_tokenizers.Split(Regex(r" ?\w+| ?[^\s\w]+\n*|\s+"), "isolated")
+    to_bytes = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
+    backend.pre_tokenizer = pre_tokenizers.Sequence([words, to_bytes])
+    backend.decoder = decoders.ByteLevel()
+    trainer = trainers.BpeTrainer(vocab_size=600, initial_alphabet=to_bytes.alphabet(), show_progress=False)
+    backend.train_from_iterator([template, *["\n\n", ".\n"] * 100], trainer)
+    end = next((token for token in ("<|im_end|>", "<|eot_id|>", "<|return|>") if token in template), "</s>")
+    backend.add_special_tokens([end, "<|constrain|>", *re.findall(r"<\|\w+\|>", template)])
+    backend.add_tokens(re.findall(r"</?(?:think|tool_call|tool_response)>", template))
+    return PreTrainedTokenizerFast(tokenizer_object=backend, bos_token="<s>", eos_token=end, chat_template=template)

@@ -62,25 +62,30 @@ def parse_turn(text: str, tool_format: ToolFormat, prompt: str = "") -> Message:
 
 def _split_tagged_calls(answer: str, tool_format: ToolFormat) -> tuple[str, list[dict[str, Any]]]:
     """Return the text outside `<tool_call>` tags, and the calls inside them. Raises ValueError."""
-    # As in TRL, the last closing tag may be missing. So no search fails and starts again, which would be quadratic.
-    parts = re.split(r"(?s)<tool_call>(.*?)(?:</tool_call>\s*|\Z)", answer)
+    *blocks, rest = answer.split("</tool_call>")
+    if "<tool_call>" in rest:
+        raise ValueError
+    string_parameters = set(tool_format.string_parameters)
+    content = ""
     calls = []
-    for body in parts[1::2]:
-        function = _load_xml(body, tool_format) if tool_format.name == "qwen_xml" else _load_json(body)
+    for block in blocks:
+        before, _, body = block.partition("<tool_call>")
+        content += before
+        function = _load_xml(body, string_parameters) if tool_format.name == "qwen_xml" else _load_json(body)
         calls.append(_as_call(function))
-    return "".join(parts[::2]), calls
+    return content + rest, calls
 
 
-def _load_xml(body: str, tool_format: ToolFormat) -> dict[str, Any] | None:
+def _load_xml(body: str, string_parameters: set[str]) -> dict[str, Any] | None:
     """Return the name and the arguments in `<function=NAME><parameter=KEY>VALUE</parameter>...`, if it is that."""
-    name = re.match(r"\s*<function=([^\n>]+)>", body)
+    name = re.match(r"\s*<function=([^\n>]{1,256})>", body)
     if not name:
         return None
     arguments = {}
     for parameter in body.split("</parameter>")[:-1]:
         key, _, value = parameter.partition("<parameter=")[2].partition(">")
         arguments[key] = value.strip()
-        if f"{name[1]}.{key}" not in tool_format.string_parameters:
+        if f"{name[1]}.{key}" not in string_parameters:
             with suppress(ValueError):  # The tool then gets the text, as in TRL.
                 arguments[key] = _load_json(_PYTHON_CONSTANTS.get(value.strip(), value))
     return {"name": name[1], "arguments": arguments}
