@@ -40,7 +40,7 @@ def render_replies(replies: Sequence[Message], tool_format: ToolFormat) -> list[
         if TOOL_NAME in header:
             before_name, _, header = header.partition(TOOL_NAME)
             pairs.append((before_name, reply["name"]))  # The model has chosen the name, so it is untrusted too.
-        text = reply["content"]
+        text = str(reply["content"])  # As in TRL, a list stays a list for the rewards.
         if tool_format.trims_replies:
             text = text.strip()
         if tool_format.quotes_replies:
