@@ -46,3 +46,9 @@ def short_address(address: str) -> str:
 def format_count(number: int, noun: str) -> str:
     """Return a phrase such as "1 step" or "1,200 steps"."""
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
+
+
+def shorten(text: str, limit: int = 200) -> str:
+    """Return untrusted text as one short line that cannot steer a terminal."""
+    escaped = escape_controls(text[: limit + 1])
+    return escaped if len(escaped) <= limit else escaped[:limit] + "..."

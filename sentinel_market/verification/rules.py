@@ -15,6 +15,7 @@ from torch import Tensor
 from sentinel_market.protocol.messages import ClaimDigests
 from sentinel_market.train.config.boundaries import Shape
 from sentinel_market.train.config.objectives import OBJECTIVES
+from sentinel_market.train.config.rewards import Source
 from sentinel_market.train.data.corpus import IGNORED, token_ids
 from sentinel_market.train.engine.batches import Batch, LocalSteps, count_targets
 from sentinel_market.train.engine.codecs.boundaries import BoundaryCodec, get_codec
@@ -25,7 +26,6 @@ from sentinel_market.train.engine.objectives import TRAINING_OBJECTIVES
 from sentinel_market.train.engine.pipeline import boundary_shape
 from sentinel_market.train.engine.stage import Stage
 from sentinel_market.train.engine.tensors import require_tensor
-from sentinel_market.train.rewards.functions import Source
 from sentinel_market.utils.errors import MalformedError, RewardError
 from sentinel_market.verification.claims import StepClaim, digest_claim
 

@@ -8,16 +8,15 @@ from itertools import cycle, islice
 from typing import Final
 
 from sentinel_market.protocol.job import MAX_JOB_FILE_BYTES
-from sentinel_market.train.config.rewards import MEAN_TOKEN_BYTES
+from sentinel_market.train.config.rewards import MEAN_TOKEN_BYTES, Source
 from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.inputs import read_corpus
 from sentinel_market.train.planning.plan import TrainPlan
-from sentinel_market.train.rewards.calls import shorten
-from sentinel_market.train.rewards.functions import Source
 from sentinel_market.train.rewards.grading import Grader
 from sentinel_market.train.rewards.inputs import Completion, RewardRow
 from sentinel_market.utils.errors import ConfigError, RewardError
+from sentinel_market.utils.text import shorten
 
 _MAX_SOURCES_BYTES: Final = MAX_JOB_FILE_BYTES * 3 // 4
 _NUM_GROUPS: Final = 4

@@ -14,6 +14,7 @@ from typing import Annotated, Any, Final, Literal, get_args
 from pydantic import ConfigDict, Field, TypeAdapter, ValidationError, with_config
 
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.text import shorten
 
 MAX_REWARDS: Final = 8
 MAX_SOURCE_BYTES: Final = 32 * 1024
@@ -95,9 +96,45 @@ class Reward:
         return self.kind == "python"
 
     @property
+    def is_get_reward(self) -> bool:
+        """Whether it is the method `get_reward` of the run's environment, which holds its source."""
+        return self.function.endswith(".get_reward")
+
+    @property
     def needs_reference(self) -> bool:
         """Whether it is a built-in rule whose score depends on a reference answer."""
         return self.kind in ("exact", "number", "math", "contains", "json") and not self.text
+
+
+@with_config(ConfigDict(extra="forbid", strict=True))
+@dataclass(frozen=True)
+class Source:
+    """The source of a function or a class, as it goes into a job.
+
+    Attributes:
+        file: The base name of its file.
+        function: Its name in `text`.
+        text: The statements that it needs, on their original lines. It is empty if they are unknown or too long.
+    """
+
+    file: Annotated[str, Field(max_length=1024)]
+    function: _Text
+    text: Annotated[str, Field(max_length=MAX_SOURCE_BYTES)]
+
+    @classmethod
+    def from_reward(cls, reward: Reward) -> Source:
+        """Return the source that a Python reward of a spec holds."""
+        return cls(reward.file, reward.function, reward.source)
+
+    def describe(self, line: int | None = None, *, role: str = "reward function") -> str:
+        """Name the function for an error message. `line` defaults to its definition. All fields may be hostile."""
+        if line is None:
+            name = re.escape(self.function[:200])
+            definition = re.search(rf"(?m)^[ \t]*(?:(?:async )?def {name}\(|class {name}\b|{name} =)", self.text)
+            if definition:
+                line = self.text.count("\n", 0, definition.start()) + 1
+        place = f", line {line}" if line else ""
+        return f"the {role} {shorten(self.function)} ({shorten(self.file)}{place})"
 
 
 _REWARD: Final = TypeAdapter(Reward)

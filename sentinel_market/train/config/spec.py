@@ -18,6 +18,7 @@ from blake3 import blake3
 from pydantic import ConfigDict, Field, TypeAdapter, ValidationError, with_config
 
 from sentinel_market.train.config.boundaries import ActivationBits
+from sentinel_market.train.config.environment import Environment
 from sentinel_market.train.config.fields import COMMON, OPTIMIZER, option
 from sentinel_market.train.config.objectives import (
     DEFAULT_OBJECTIVE,
@@ -246,6 +247,9 @@ class SamplingSection:
         max_tokens: The most tokens of a completion, with its stop token.
         stop_tokens: The ids of the tokens that end a completion.
         rewards: The reward of a completion is the weighted sum of their scores.
+        environment: The code that answers tool calls, or None if a completion is a single turn.
+        max_tool_calling_iterations: The most turns of an episode whose calls are answered. With None, only
+            `max_tokens` limits them.
         tool_format: How calls and replies are written, if the prompts show tools.
     """
 
@@ -255,12 +259,14 @@ class SamplingSection:
     max_tokens: MaxTokens
     stop_tokens: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(min_length=1, max_length=8)]
     rewards: Annotated[tuple[Reward, ...], Field(min_length=1, max_length=MAX_REWARDS)]
+    environment: Annotated[Environment | None, Field(exclude_if=operator.not_)] = None
+    max_tool_calling_iterations: Annotated[int | None, Field(ge=1, le=131_072, exclude_if=operator.not_)] = None
     tool_format: ToolFormat | None = None
 
     @property
     def has_code(self) -> bool:
-        """Whether a reward is a Python function."""
-        return any(reward.is_python for reward in self.rewards)
+        """Whether there is an environment, or a reward is a Python function."""
+        return self.environment is not None or any(reward.is_python for reward in self.rewards)
 
 
 @with_config(STRICT)

@@ -5,4 +5,5 @@
 - `builtin` has the built-in rewards, and `latex` the comparison for `math`.
 - A Python function has the signature of TRL's `GRPOTrainer` (`calls`). `functions` imports it and runs it natively.
   `extraction` cuts its source out of its file for the spec, and `sandbox` runs that source.
+- `environments` loads an agent's environment and tools, and `batches` runs them, natively or in the sandbox.
 """

@@ -10,12 +10,14 @@ from typing import Any, Final
 
 from sentinel_market.train.rewards.inputs import Completion, RewardRow
 from sentinel_market.utils.errors import RewardError
-from sentinel_market.utils.text import escape_controls, format_count
+from sentinel_market.utils.text import format_count, shorten
 
 Keywords = dict[str, list[Any]]
 
 LOGGERS: Final = ("log_metric", "log_extra")
 """TRL's keywords for logging. They are functions that do nothing here."""
+_SHARED: Final = (*LOGGERS, "trainer_state")
+"""The keywords that have one value for all completions."""
 SEARCH_SECONDS: Final = 5.0
 """The time after which the search for a failing row starts no further call."""
 _FLOAT32_MAX: Final = (2 - 2**-23) * 2**127
@@ -37,6 +39,11 @@ class CallError(Exception):
         self.has_row = has_row
         self.index = index
 
+    def explain(self, description: str, row: RewardRow | None) -> RewardError:
+        """Return the error for the user, given the description of the function and the row that is the cause."""
+        place = f" on {shorten(row.location)}" if row and row.location else ""
+        return RewardError(f"{description} failed{place}: it {self.reason}")
+
 
 def collect_scores(
     call: Callable[[Keywords], object],
@@ -44,12 +51,14 @@ def collect_scores(
     completions: Sequence[Completion],
     *,
     describe: Callable[[int | None], str],
+    instances: list[Any] | None,
 ) -> list[float | None]:
     """Call a function with TRL's keywords, and check its result.
 
     Args:
         call: Calls the function with a copy of each cell, and raises CallError.
         describe: Names the function, its file and the given line. With None, it names the line of the definition.
+        instances: The keyword `environments`, if the run has a factory.
 
     Raises:
         RewardError: The call has failed. To find the row, it was repeated on single completions.
@@ -59,23 +68,19 @@ def collect_scores(
     keywords["prompts"] = [prompt for prompt, _ in turns]
     keywords["completions"] = [completion for _, completion in turns]
     keywords["completion_ids"] = [list(completion.tokens) for completion in completions]
+    if instances:
+        keywords["environments"] = instances
 
     def score(indices: Sequence[int]) -> list[float | None]:
         chosen = {name: [cells[index] for index in indices] for name, cells in keywords.items()}
-        return _check_scores(call(chosen), len(indices))
+        return check_scores(call(chosen), len(indices))
 
     try:
         return score(range(len(rows))) if rows else []
     except CallError as failure:
-        index = _find_row(score, len(rows), failure)
-        row = f" on {shorten(rows[index].location)}" if index is not None and rows[index].location else ""
-        raise RewardError(f"{describe(failure.line)} failed{row}: it {failure.reason}") from failure.__cause__
-
-
-def shorten(text: str, limit: int = 200) -> str:
-    """Return untrusted text as one short line that cannot steer a terminal."""
-    escaped = escape_controls(text[: limit + 1])
-    return escaped if len(escaped) <= limit else escaped[:limit] + "..."
+        index = find_row(score, len(rows), failure)
+        row = None if index is None else rows[index]
+        raise failure.explain(describe(failure.line), row) from failure.__cause__
 
 
 def wrong_arguments(error: str, keywords: Keywords) -> CallError:
@@ -90,7 +95,7 @@ def require_parameters(function: Callable[..., Any], row: RewardRow, *, descript
     keywords: Keywords = {name: [] for name in ("prompts", "completions", "completion_ids", *_column_names([row]))}
     try:
         with suppress(ValueError):  # A compiled function may have no signature.
-            inspect.signature(function, follow_wrapped=False).bind(**keywords, **dict.fromkeys(LOGGERS))
+            inspect.signature(function, follow_wrapped=False).bind(**keywords, **dict.fromkeys(_SHARED))
     except TypeError as error:
         raise RewardError(f"{description} {wrong_arguments(str(error), keywords).reason}") from None
 
@@ -109,10 +114,11 @@ def _as_turn(row: RewardRow, text: str) -> tuple[object, object]:
 
 
 def _column_names(rows: Sequence[RewardRow]) -> list[str]:
-    return list(dict.fromkeys(name for row in rows for name in row.columns if name not in LOGGERS))
+    return list(dict.fromkeys(name for row in rows for name in row.columns if name not in _SHARED))
 
 
-def _check_scores(result: object, count: int) -> list[float | None]:
+def check_scores(result: object, count: int) -> list[float | None]:
+    """Return a function's result as `count` scores. Raises CallError."""
     if not isinstance(result, Iterable) or isinstance(result, str | bytes | Mapping | Set):
         raise CallError(f"returned {type(result).__name__}, not a list with a number for each completion")
     values = list(result)
@@ -134,7 +140,7 @@ def _check_score(value: Any, index: int) -> float:
     return score
 
 
-def _find_row(score: Callable[[Sequence[int]], object], count: int, failure: CallError) -> int | None:
+def find_row(score: Callable[[Sequence[int]], object], count: int, failure: CallError) -> int | None:
     """Return the first completion that fails alone at the same line, if one is found in time."""
     if failure.index is not None or not failure.has_row:
         return failure.index

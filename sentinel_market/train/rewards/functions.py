@@ -7,26 +7,26 @@ import asyncio
 import inspect
 import linecache
 import logging
-import re
 import signal
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections import UserList
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from copy import deepcopy
-from dataclasses import dataclass
 from functools import cache, partial
 from itertools import takewhile
 from pathlib import Path
 from types import FrameType, ModuleType
 from typing import Any, Final
 
-from sentinel_market.train.config.rewards import Reward
-from sentinel_market.train.rewards.calls import LOGGERS, CallError, Keywords, collect_scores, shorten, wrong_arguments
+from sentinel_market.train.config.rewards import MAX_SOURCE_BYTES, Source
+from sentinel_market.train.rewards.calls import LOGGERS, CallError, Keywords, collect_scores, wrong_arguments
 from sentinel_market.train.rewards.extraction import extract_definition
-from sentinel_market.train.rewards.inputs import Completion, RewardRow
+from sentinel_market.train.rewards.inputs import FIRST_STEP, Completion, RewardRow, TrainerState
 from sentinel_market.utils.errors import RewardError
+from sentinel_market.utils.text import shorten
 
 logger = logging.getLogger(__name__)
 
@@ -35,36 +35,6 @@ _SLOW_SECONDS: Final = 60.0
 
 _modules: dict[tuple[Path, bytes], ModuleType] = {}
 """The imported files by their paths and contents."""
-
-
-@dataclass(frozen=True)
-class Source:
-    """The source of a reward function, as it goes into a job.
-
-    Attributes:
-        file: The base name of its file.
-        function: Its name in `text`.
-        text: The statements that it needs, on their original lines. It is empty if the source is unknown.
-    """
-
-    file: str
-    function: str
-    text: str
-
-    @classmethod
-    def from_reward(cls, reward: Reward) -> Source:
-        """Return the source that a Python reward of a spec holds."""
-        return cls(reward.file, reward.function, reward.source)
-
-    def describe(self, line: int | None = None) -> str:
-        """Name the function for an error message. `line` defaults to its definition. All fields may be hostile."""
-        if line is None:
-            name = re.escape(self.function[:200])
-            definition = re.search(rf"(?m)^[ \t]*(?:(?:async )?def {name}\(|{name} =)", self.text)
-            if definition:
-                line = self.text.count("\n", 0, definition.start()) + 1
-        place = f", line {line}" if line else ""
-        return f"the reward function {shorten(self.function)} ({shorten(self.file)}{place})"
 
 
 def load_function(path: Path, name: str) -> Callable[..., Any]:
@@ -76,15 +46,15 @@ def load_function(path: Path, name: str) -> Callable[..., Any]:
     try:
         key = (path.resolve(), path.read_bytes())
     except OSError as error:
-        raise RewardError(f"cannot read the reward file {path} ({error.strerror}): check its path") from None
+        raise RewardError(f"cannot read the file {path} ({error.strerror}): check its path") from None
     if key not in _modules:
         _modules[key] = _import_file(*key)
     namespace = vars(_modules[key])
     function: Callable[..., Any] | None = namespace.get(name)
     if not callable(function):
-        own = [n for n, value in namespace.items() if inspect.isfunction(value) and value.__globals__ is namespace]
+        own = [n for n, value in namespace.items() if getattr(value, "__module__", "") == namespace["__name__"]]
         way_out = f"choose one of {shorten(', '.join(own))}" if own else "define it at the top level"
-        raise RewardError(f"{path} has no function {name!r}: {way_out}")
+        raise RewardError(f"{path} has no function or class {name!r}: {way_out}")
     return function
 
 
@@ -128,7 +98,7 @@ def read_source(function: Callable[..., Any]) -> Source:
     if name is None:
         name = getattr(function, "__name__", type(function).__name__).strip("<>")
         if not inspect.isfunction(function) or function.__closure__ or "__file__" not in namespace:
-            return Source(file, name, "")
+            return Source(file, name[:100], "")
         nested_line = function.__code__.co_firstlineno
     # A script that is still running may define the same names again further down.
     running = (line for frame, line in traceback.walk_stack(sys._getframe()) if _is_top_level(frame, namespace))
@@ -142,7 +112,7 @@ def read_source(function: Callable[..., Any]) -> Source:
         )
     except (SyntaxError, ValueError, RecursionError):
         text = ""
-    return Source(file, name, text)
+    return Source(file, name[:100], text if len(text.encode()) <= MAX_SOURCE_BYTES else "")
 
 
 def _is_top_level(frame: FrameType, namespace: dict[str, Any]) -> bool:
@@ -175,52 +145,99 @@ def _read_text(namespace: dict[str, Any]) -> tuple[str, str]:
 
 
 def call_function(
-    function: Callable[..., Any], rows: Sequence[RewardRow], completions: Sequence[Completion]
+    function: Callable[..., Any],
+    rows: Sequence[RewardRow],
+    completions: Sequence[Completion],
+    *,
+    instances: list[Any] | None = None,
+    trainer_state: TrainerState = FIRST_STEP,
 ) -> list[float | None]:
-    """Call a function natively with TRL's keywords, and return its scores. There is one row for each completion.
+    """Call a function natively with TRL's keywords, and return its scores.
+
+    There is one row for each completion, and one of the `instances` if the run has an environment.
 
     Raises:
         RewardError: It has raised an exception, or not returned a finite number or None for each completion.
     """
-    namespace, _ = _find_global(function)
+    environments = _WatchedList()
 
     def call(keywords: Keywords) -> object:
-        copies = {name: list(map(deepcopy, cells)) for name, cells in keywords.items()}
+        if environments.was_read:  # The search for a failing row must not run an environment again.
+            return [None]
+        shared: dict[str, object] = dict.fromkeys(LOGGERS, lambda *_, **__: None)
+        if instances:
+            environments.data = keywords["environments"]
+            shared["environments"] = environments
+        copies = {name: list(map(deepcopy, cells)) for name, cells in keywords.items() if name not in shared}
         try:
-            result = function(**copies, **dict.fromkeys(LOGGERS, lambda *_, **__: None))
+            result = function(**copies, **shared, trainer_state=trainer_state)
             if inspect.iscoroutine(result):
-                result = asyncio.run_coroutine_threadsafe(result, _event_loop()).result()
+                result = run_coroutine(result)
             if isinstance(result, Iterator):  # A generator's code runs only now.
                 return list(result)
             return result.tolist() if hasattr(result, "tolist") else result
         except (Exception, SystemExit) as error:
-            frames = list(traceback.walk_tb(error.__traceback__))
             # A single frame means that the call failed before it entered the function.
-            if isinstance(error, TypeError) and len(frames) == 1:
+            if isinstance(error, TypeError) and len(traceback.extract_tb(error.__traceback__)) == 1:
                 raise wrong_arguments(_describe_error(error), keywords) from None
-            raise CallError(f"raised {_describe_error(error)}", _last_line(frames, namespace)) from error
+            raise explain_exception(function, error, environments.position) from error
 
-    def describe(line: int | None) -> str:
-        source = read_source(function)
-        code = None if source.text else getattr(function, "__code__", None)
-        if code and not line:
-            line = code.co_firstlineno
-        return source.describe(line)
+    describe = partial(describe_function, function, role="reward function")
+    with warn_when_slow(function, rows, role="reward function"):
+        return collect_scores(call, rows, completions, describe=describe, instances=instances)
+
+
+class _WatchedList(UserList[Any]):
+    """A list that knows which item was read last, which shows the row on which a function has failed."""
+
+    was_read = False
+    position: int | None = None
+
+    def __getitem__(self, index: Any) -> Any:
+        self.was_read = True
+        self.position = index if index in range(len(self)) else None  # A finished loop has read past the end.
+        return self.data[index]
+
+
+def describe_function(function: Callable[..., Any], line: int | None = None, *, role: str) -> str:
+    """Name a function and its file for an error message. `line` defaults to its definition."""
+    source = read_source(function)
+    code = None if source.text else getattr(function, "__code__", None)
+    if code and not line:
+        line = code.co_firstlineno
+    return source.describe(line, role=role)
+
+
+def explain_exception(function: Callable[..., Any], error: BaseException, index: int | None = None) -> CallError:
+    """Return the failure of a function that has raised an exception, with the last line that has run in its file."""
+    namespace, _ = _find_global(function)
+    line = _last_line(traceback.walk_tb(error.__traceback__), namespace)
+    return CallError(f"raised {_describe_error(error)}", line, index=index)
+
+
+def warn_when_slow(
+    function: Callable[..., Any], rows: Sequence[RewardRow], *, role: str
+) -> AbstractContextManager[None]:
+    """Return a context that logs the function's current line and the rows if it takes long."""
 
     def warn(frame: FrameType | None) -> None:
+        namespace, _ = _find_global(function)
         line = _last_line(reversed(list(traceback.walk_stack(frame))), namespace)
+        description = describe_function(function, line, role=role)
         places = shorten("; ".join(dict.fromkeys(row.location for row in rows)))
-        logger.warning(
-            "%s is still running after %.0f s on %s. Ctrl-C stops it.", describe(line), _SLOW_SECONDS, places
-        )
+        logger.warning("%s is still running after %.0f s on %s. Ctrl-C stops it.", description, _SLOW_SECONDS, places)
 
-    with _when_slow(warn):
-        return collect_scores(call, rows, completions, describe=describe)
+    return _when_slow(warn)
+
+
+def run_coroutine(coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Run a coroutine in the shared event loop, and wait for its result."""
+    return asyncio.run_coroutine_threadsafe(coroutine, _event_loop()).result()
 
 
 @cache
 def _event_loop() -> asyncio.AbstractEventLoop:
-    """Return the event loop that runs async reward functions, in a background thread.
+    """Return the event loop that runs async rewards and tools, in a background thread.
 
     All calls share it, because an async HTTP client is tied to one loop. It needs its own thread, because a notebook
     already runs a loop in the main thread.

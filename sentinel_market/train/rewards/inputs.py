@@ -79,3 +79,20 @@ class Completion:
     finished: bool = True
     tokens: tuple[int, ...] = ()
     messages: tuple[Message, ...] = ()
+
+
+@dataclass(frozen=True)
+class TrainerState:
+    """The progress of a run, with the names of `transformers.TrainerState`.
+
+    Attributes:
+        global_step: The number of finished steps.
+        max_steps: The number of steps of the whole run.
+    """
+
+    global_step: int = 0
+    max_steps: int = 1
+
+
+FIRST_STEP = TrainerState()
+"""The state that a reward gets outside a training step."""

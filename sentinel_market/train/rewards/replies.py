@@ -18,10 +18,10 @@ from typing import Any, Final
 
 from sentinel_market.train.config.rewards import MEAN_TOKEN_BYTES
 from sentinel_market.train.config.tool_format import TOOL_NAME, ToolFormat
-from sentinel_market.train.rewards.calls import shorten
 from sentinel_market.train.rewards.inputs import Message
 from sentinel_market.utils.errors import JobUnavailableError, RewardError
 from sentinel_market.utils.settings import environment_without_settings
+from sentinel_market.utils.text import shorten
 
 _LIMIT_SIGNALS: Final = (signal.SIGPROF, signal.SIGABRT, signal.SIGSEGV)
 """These end a child that exceeds its time, its memory or its stack. Any other end is the machine's fault."""

@@ -52,7 +52,7 @@ def test_a_function_gets_the_keywords_of_trl(score):
     chat = [{"role": "user", "content": "q"}]
     rows = [RewardRow(prompt=chat, columns={"a": [1], "prompts": 0}), RewardRow(prompt="q", columns={"b c": 2})]
     text = f"""
-        def f(prompts, completions, completion_ids, log_metric, log_extra, **columns):
+        def f(prompts, completions, completion_ids, log_metric, log_extra, trainer_state, **columns):
             log_metric("name", 1.0)
             log_extra(column="name", values=[1, 2])
             print("a line")

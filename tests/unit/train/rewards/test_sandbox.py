@@ -15,8 +15,8 @@ from contextlib import contextmanager, nullcontext, suppress
 import psutil
 import pytest
 
+from sentinel_market.train.config.rewards import Source
 from sentinel_market.train.rewards import sandbox
-from sentinel_market.train.rewards.functions import Source
 from sentinel_market.train.rewards.inputs import Completion, RewardRow
 from sentinel_market.train.rewards.sandbox import call_in_sandbox
 from sentinel_market.utils.errors import JobUnavailableError, RewardError
