@@ -20,7 +20,7 @@ from typing import Any, Final
 from sentinel_market.train.config.environment import Environment
 from sentinel_market.train.rewards.calls import CallError, check_scores, find_row
 from sentinel_market.train.rewards.functions import describe_function, explain_exception, run_coroutine, warn_when_slow
-from sentinel_market.train.rewards.inputs import RewardRow
+from sentinel_market.train.rewards.inputs import Message, RewardRow
 from sentinel_market.train.rewards.sandbox import MAX_REPLY_CHARS, Sandbox
 from sentinel_market.utils.errors import RewardError
 
@@ -37,7 +37,7 @@ class EnvironmentBatch(ABC):
     """The environments of some episodes. Each method raises RewardError if their code fails or exceeds a limit.
 
     Attributes:
-        rows: The row of each episode.
+        rows: The row of each episode. After `reset`, its prompt ends with the returned text, as rewards see it in TRL.
         instances: The `environments` of a reward function. For the sandbox, they are the calls that rebuild them.
     """
 
@@ -45,7 +45,7 @@ class EnvironmentBatch(ABC):
 
     def __init__(self, spec: Environment, rows: Sequence[RewardRow]) -> None:
         self.spec = spec
-        self.rows = rows
+        self.rows = list(rows)
         self._tools = {tool.name: tool for tool in spec.tools}
 
     def reset(self) -> list[str]:
@@ -58,14 +58,17 @@ class EnvironmentBatch(ABC):
             if not isinstance(text, str | None):
                 raise self._failure("reset", CallError(f"returned {type(text).__name__}, not a text or None"), index)
             texts.append(text or "")
+            match self.rows[index].prompt:
+                case [*earlier, {"content": str(content)} as last] if text:
+                    self.rows[index] = replace(self.rows[index], prompt=[*earlier, last | {"content": content + text}])
         return texts
 
-    def call(self, tool_calls: Mapping[int, Sequence[Any]]) -> dict[int, list[dict[str, Any]]]:
+    def call(self, tool_calls: Mapping[int, Sequence[Any]]) -> dict[int, list[Message]]:
         """Run the `tool_calls` of some episodes by their indices, and return a tool message for each call.
 
         As in TRL, a message's content is a text, or a list if the tool has returned one.
         """
-        messages: dict[int, list[dict[str, Any]]] = {index: [] for index in tool_calls}
+        messages: dict[int, list[Message]] = {index: [] for index in tool_calls}
         valid: dict[int, list[Call]] = {}
         unanswered = []
         for index, calls in tool_calls.items():
@@ -73,7 +76,7 @@ class EnvironmentBatch(ABC):
                 name = call["function"]["name"]
                 arguments = call["function"]["arguments"]
                 problem = self._check_call(name, arguments, position)
-                message: dict[str, Any] = {"role": "tool", "name": name, "content": str({"error": problem})}
+                message: Message = {"role": "tool", "name": name, "content": str({"error": problem})}
                 messages[index].append(message)
                 if not problem:
                     valid.setdefault(index, []).append((name, arguments))

@@ -64,7 +64,7 @@ def collect_scores(
         RewardError: The call has failed. To find the row, it was repeated on single completions.
     """
     keywords: Keywords = {name: [row.columns.get(name) for row in rows] for name in _column_names(rows)}
-    turns = [_as_turn(row, completion.text) for row, completion in zip(rows, completions, strict=True)]
+    turns = [_as_turn(row, completion) for row, completion in zip(rows, completions, strict=True)]
     keywords["prompts"] = [prompt for prompt, _ in turns]
     keywords["completions"] = [completion for _, completion in turns]
     keywords["completion_ids"] = [list(completion.tokens) for completion in completions]
@@ -100,17 +100,18 @@ def require_parameters(function: Callable[..., Any], row: RewardRow, *, descript
         raise RewardError(f"{description} {wrong_arguments(str(error), keywords).reason}") from None
 
 
-def _as_turn(row: RewardRow, text: str) -> tuple[object, object]:
+def _as_turn(row: RewardRow, completion: Completion) -> tuple[object, object]:
     """Return a prompt and its completion, as texts or as messages. A prefill moves to the start of the completion."""
     prompt = row.prompt
     if isinstance(prompt, str):
-        return prompt, text
+        return prompt, completion.text
+    first, *later = completion.messages or [{"role": "assistant", "content": completion.text}]
     if prompt and prompt[-1].get("role") == "assistant":
         prefill = prompt[-1].get("content")
         if isinstance(prefill, str):
             prompt = prompt[:-1]
-            text = prefill + text
-    return prompt, [{"role": "assistant", "content": text}]
+            first = first | {"content": prefill + first["content"]}
+    return prompt, [first, *later]
 
 
 def _column_names(rows: Sequence[RewardRow]) -> list[str]:

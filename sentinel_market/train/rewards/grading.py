@@ -52,6 +52,7 @@ class Grader:
         if environments and environments.spec.factory:
             if reward.is_get_reward:
                 return environments.get_rewards()
+            rows = environments.rows
             # Instances cannot enter or leave the sandbox, so only a function on their side of it gets them.
             if isinstance(environments, NativeBatch) == (self.function is not None):
                 spec = environments.spec

@@ -32,8 +32,8 @@ SANDBOX_VERSION: Final = f"monty {monty.__version__}"
 MAX_REPLY_CHARS: Final = 100_000
 """A tool's reply is cut to this length, also in a local run."""
 
-_MAX_TURN_CHARS: Final = 8 << 20
-"""The most characters of JSON that all episodes of a batch can return in one turn."""
+_MAX_BATCH_CHARS: Final = 16 << 20
+"""The most characters of JSON that the episodes of a batch can return in all their turns."""
 _TIME_LIMITS_PER_BATCH: Final = 5
 """All turns of a batch together get this many times the time of one call."""
 _BASE_SECONDS: Final = 2.0
@@ -158,6 +158,7 @@ class Sandbox:
         count: The number of completions, which sets the limits.
         environment: The code that rebuilds the keyword `environments` from each episode's seed and calls.
         used_seconds: The CPU time of all calls so far.
+        used_chars: The size of their results.
     """
 
     source: Source
@@ -165,12 +166,13 @@ class Sandbox:
     environment: Environment | None
     trainer_state: TrainerState = FIRST_STEP
     used_seconds: float = 0.0
+    used_chars: int = 0
 
     def replay(self, episodes: list[Any]) -> list[list[Any]]:
         """Rebuild episodes from their `seed` and `turns`, and return the results of the calls in their last turns."""
         if self.used_seconds > _TIME_LIMITS_PER_BATCH * time_limit_seconds(self.count):
             raise CallError(f"{_TOO_SLOW} for all turns of a step", has_row=False)
-        results = self.call("_last_results", {"environments": episodes}, max_chars=_MAX_TURN_CHARS)
+        results = self.call("_last_results", {"environments": episodes}, max_chars=_MAX_BATCH_CHARS - self.used_chars)
         if isinstance(results, list) and all(isinstance(turn, list) for turn in results):
             num_calls = [len(episode["turns"][-1]) for episode in episodes]
             if list(map(len, results)) == num_calls:
@@ -212,6 +214,7 @@ class Sandbox:
                     raise CallError(_TOO_SLOW)
         # The result is untrusted, so its size is bounded before it is parsed. The parser bounds its depth.
         if isinstance(result, str) and len(result) <= max_chars:
+            self.used_chars += len(result)
             with suppress(ValueError):
                 return from_json(result)
         raise CallError("returned much more than a number or a reply for each completion")
