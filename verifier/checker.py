@@ -176,7 +176,7 @@ class StepChecker:
             trigger = self._find_trigger(update, screening, must_audit)
             if trigger:
                 triggers[update.stage] = trigger
-        # Audit a step whose scores differ, so that a reward mismatch cannot hide false completions or gradients.
+        # Audit a step whose replies or scores differ, so that a reward mismatch cannot hide false tokens or gradients.
         objection = self._grade(step.updates[0])
         if objection:
             triggers[0] = Trigger.RULE, str(objection)
@@ -186,7 +186,7 @@ class StepChecker:
         if isinstance(objection, RewardError):
             raise objection
         if objection:
-            # Built-in rewards are the same on all machines, so only a Python reward excuses a mismatch.
+            # Built-in rewards are the same on all machines, so only Python code excuses a mismatch.
             kind = Trigger.REWARD if self._spec.has_code else Trigger.RULE
             return StageFault(stage=0, cursor=step.cursor, reason=objection, trigger=kind)
 

@@ -149,7 +149,7 @@ class HeldOutEvaluator:
         spec, corpus = self._session.spec, self._context.corpus
         config, size = training_config(spec), evaluation_part_size(spec)
         start = len(pending.measurements) * size
-        batch = held_out_batch(spec, corpus, slice(start, start + size))
+        batch = held_out_batch(spec, corpus, slice(start, start + size), position=pending.steps)
         report = partial(
             HeldOutLossMessage, job=self._session.job_id, checkpoint=pending.checkpoint, steps=pending.steps
         )

@@ -9,8 +9,9 @@ from typing import Final
 import torch
 from torch import Tensor
 
+from lab.harness.prompts import grade_completions
 from sentinel_market.train.config.spec import SamplingSection
-from sentinel_market.train.engine.completions import PADDING, Completions, Prompts, grade_completions
+from sentinel_market.train.engine.completions import PADDING, Completions, Prompts
 
 Sampler = Callable[[Prompts], Completions]
 """The honest sampler, which also grades its completions."""

@@ -12,8 +12,9 @@ from torch import Tensor
 
 from lab.attacks.completions import SAMPLING_ATTACKS
 from sentinel_market.train.engine.batches import Microbatch
-from sentinel_market.train.engine.completions import Completions, Grade, Prompts, grade_completions
+from sentinel_market.train.engine.completions import Completions, Prompts
 from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.episodes import EnvironmentResponder, MakeResponder
 from sentinel_market.train.engine.gradient import MicrobatchOutput
 from worker.trainer import StageTrainer
 
@@ -61,10 +62,15 @@ class _ScaledActivations(_CheatingTrainer):
 
 class _FalseCompletions(_CheatingTrainer):
     def compute_completions(
-        self, prompts: Prompts, config: TrainingConfig, *, grade: Grade = grade_completions, greedy: bool = False
+        self,
+        prompts: Prompts,
+        config: TrainingConfig,
+        *,
+        make_responder: MakeResponder = EnvironmentResponder,
+        greedy: bool = False,
     ) -> Completions:
         assert config.sampling is not None
-        sample = partial(super().compute_completions, config=config, grade=grade, greedy=greedy)
+        sample = partial(super().compute_completions, config=config, make_responder=make_responder, greedy=greedy)
         return SAMPLING_ATTACKS[self.attack](sample, prompts, config.sampling) if self.is_lying else sample(prompts)
 
 

@@ -30,7 +30,7 @@ from lab.bench.link import Link
 from lab.bench.programs import VERIFIER, make_model, post_job
 from lab.harness.corpus import ByteCorpus, small_llama, standard_library
 from lab.harness.network import WITHOUT_FEES, LabNetwork
-from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus
+from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus, grade_completions
 from lab.harness.threads import run_threads
 from sentinel_market.network.chain.market import Market
 from sentinel_market.network.transport.http import HttpClient
@@ -50,7 +50,6 @@ from sentinel_market.train.compute.device import Devices
 from sentinel_market.train.config.spec import DataSection, TrainingSection, shard_bytes, shard_rows
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.batches import Microbatch
-from sentinel_market.train.engine.completions import grade_completions
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.inputs import train_batch

@@ -10,7 +10,7 @@ from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.protocol.rounds import plan_round
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.completions import Grade, grade_completions
+from sentinel_market.train.engine.episodes import EnvironmentResponder, MakeResponder
 from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.stage import Stage
 from sentinel_market.train.engine.step import train_pipeline_step
@@ -22,7 +22,7 @@ def train_on_records(
     corpus: Corpus,
     records: Sequence[RoundRecord],
     stages: Sequence[Stage],
-    grade: Grade = grade_completions,
+    make_responder: MakeResponder = EnvironmentResponder,
 ) -> list[Checkpoint]:
     """Return the state of each stage that honest workers reach with the rounds of these records."""
     config = training_config(spec)
@@ -38,8 +38,12 @@ def train_on_records(
             ]
         if not spec.rules.merges_updates:
             for position, batch in enumerate(batches, plan.recorded_steps):
-                states, _ = train_pipeline_step(stages, states, batch, config=config, position=position, grade=grade)
+                states, _ = train_pipeline_step(
+                    stages, states, batch, config=config, position=position, make_responder=make_responder
+                )
         elif batches:
-            trained = train_round(stages, states, batches, config=config, position=plan.recorded_steps, grade=grade)
+            trained = train_round(
+                stages, states, batches, config=config, position=plan.recorded_steps, make_responder=make_responder
+            )
             states = list(trained.checkpoints)
     return states

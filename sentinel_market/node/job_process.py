@@ -29,8 +29,9 @@ from sentinel_market.train.compute.classes import portable_class, probe_native_c
 from sentinel_market.train.compute.device import Devices
 from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.train.engine.batches import Microbatch
-from sentinel_market.train.engine.completions import Completions, Grade, Prompts, grade_completions
+from sentinel_market.train.engine.completions import Completions, LiveEpisodes, Prompts
 from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.episodes import EnvironmentResponder, MakeResponder
 from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.self_test import COMPILE_SECONDS, require_implementation, run_self_test
 from sentinel_market.train.engine.stage import Stage
@@ -55,7 +56,7 @@ class RemoteStage(Stage):
     """A proxy of a stage that computes in a `JobProcess`. Its methods raise the errors of `JobProcess.call`.
 
     Attributes:
-        compute_seconds: The time of all its passes and rewards so far.
+        compute_seconds: The time of all its passes, tool calls and rewards so far.
     """
 
     def __init__(self, process: JobProcess, stage: int, specs: Sequence[ParameterSpec]) -> None:
@@ -115,15 +116,21 @@ class RemoteStage(Stage):
         config: TrainingConfig,
         index: int | None,
         claimed: Completions | None = None,
+        live: LiveEpisodes | None = None,
     ) -> tuple[Tensor, Tensor]:
-        [sampled] = self.process.call(rank.sample, self.stage, prompts, config, index, claimed)
+        [sampled] = self.process.call(rank.sample, self.stage, prompts, config, index, claimed, live)
         return sampled
 
     def compute_completions(
-        self, prompts: Prompts, config: TrainingConfig, *, grade: Grade = grade_completions, greedy: bool = False
+        self,
+        prompts: Prompts,
+        config: TrainingConfig,
+        *,
+        make_responder: MakeResponder = EnvironmentResponder,
+        greedy: bool = False,
     ) -> Completions:
         start = time.monotonic()
-        completions = super().compute_completions(prompts, config, grade=grade, greedy=greedy)
+        completions = super().compute_completions(prompts, config, make_responder=make_responder, greedy=greedy)
         self.compute_seconds += time.monotonic() - start
         return completions
 

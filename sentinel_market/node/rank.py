@@ -10,7 +10,7 @@ import os
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Literal
+from typing import Any, Literal
 
 import torch.distributed as dist
 from torch import Tensor
@@ -30,7 +30,6 @@ from sentinel_market.train.compute.fusion import Implementation
 from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.train.engine.batches import Microbatch
 from sentinel_market.train.engine.checks import require_trainable_spec
-from sentinel_market.train.engine.completions import Completions
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.model import StageModel
@@ -191,10 +190,8 @@ def load_weights(stage: int, weights: Tensor) -> None:
     _stages[stage].load_weights(weights)
 
 
-def sample(
-    stage: int, prompts: Sequence[Sequence[int]], config: TrainingConfig, index: int | None, claimed: Completions | None
-) -> tuple[Tensor, Tensor]:
-    return _stages[stage].sample(prompts, config, index, claimed)
+def sample(stage: int, *args: Any) -> tuple[Tensor, Tensor]:
+    return _stages[stage].sample(*args)
 
 
 def load_reference(stage: int, weights: Tensor) -> None:

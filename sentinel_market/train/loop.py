@@ -23,7 +23,8 @@ from sentinel_market.train.config.manifest import CheckpointManifest, with_manif
 from sentinel_market.train.config.metrics import HeldOutPoint, StepMetrics, average_metrics, find_best
 from sentinel_market.train.config.spec import Precision, TrainSpec
 from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.completions import Completions, Prompts, grade_completions
+from sentinel_market.train.engine.completions import Completions, Prompts
+from sentinel_market.train.engine.episodes import EnvironmentResponder
 from sentinel_market.train.engine.inputs import held_out_batch, read_corpus, train_batch, training_config
 from sentinel_market.train.engine.layer_runner import LayerRunner
 from sentinel_market.train.engine.metrics import step_metrics
@@ -160,7 +161,7 @@ class LocalRun:
             self.spec = spec = with_base_digest(plan.spec, plan.source)
             self._source = plan.source
             self._config = training_config(spec)
-            self._grade = partial(grade_completions, graders=plan.graders)
+            self._make_responder = partial(EnvironmentResponder, graders=plan.graders, environment=plan.environment)
             self._corpus = read_corpus(spec, plan.data)
             require_base_model(spec.model)
             self._stages, memory, self._layer_runner = _build_stages(spec, plan)
@@ -331,7 +332,7 @@ class LocalRun:
         # The last round may have too few steps left for all replicas.
         num_replicas = min(config.replicas, config.steps - self.steps)
         batches = [train_batch(spec, self._corpus, replica, cursor) for replica in range(num_replicas)]
-        settings: dict[str, Any] = {"config": config, "position": self.steps, "grade": self._grade}
+        settings: dict[str, Any] = {"config": config, "position": self.steps, "make_responder": self._make_responder}
         with class_settings(spec.compute_class.threads):
             if spec.is_swarm:
                 show = partial(self._show_local_step, count(spec.start.steps + self.steps + 1))
@@ -370,8 +371,8 @@ class LocalRun:
             return
         weights = [checkpoint.weights for checkpoint in self._trained.checkpoints]
         with class_settings(self.spec.compute_class.threads), suppress(NonFiniteError):
-            batch = held_out_batch(self.spec, self._corpus)
-            metrics = evaluate(self._stages, weights, batch, config=self._config, grade=self._grade)
+            batch = held_out_batch(self.spec, self._corpus, position=self.steps)
+            metrics = evaluate(self._stages, weights, batch, config=self._config, make_responder=self._make_responder)
             self.held_out += (HeldOutPoint(self.steps, digest_blob(blobs[-1]), **asdict(metrics)),)
 
     def _save(self, *, is_evaluated: bool) -> None:

@@ -3,7 +3,8 @@
 The replay must run in the job's compute class (see `train.compute.classes`), and costs as much as the step itself.
 Only sampling can be cheaper to check, in the portable class (see `train.engine.sampling`).
 
-It runs no reward. A reward is the submitter's code, which could frame a worker, so the replay takes the signed scores.
+It runs no reward, environment or tokenizer. Those are the submitter's, and could frame a worker. So the replay takes
+the signed scores, and the signed tokens of the environment.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from torch import Tensor
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.train.engine.batches import Batch
 from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.episodes import ScriptedResponder
 from sentinel_market.train.engine.gradient import present_tensors
 from sentinel_market.train.engine.pipeline import boundary_shape, decode_published
 from sentinel_market.train.engine.stage import Stage
@@ -77,8 +79,9 @@ def _replay(model: Stage, claim: StepClaim, config: TrainingConfig, after_local_
     if signed is not None:
         assert claim.batch.prompts is not None
         batch = replace(claim.batch, prompts=replace(claim.batch.prompts, claimed=signed))
+        responder = ScriptedResponder(signed.episodes(), signed.scores)
         return compute_update(
-            model, claim.weights, batch, config=config, grade=lambda *_: signed.scores, with_secret=True
+            model, claim.weights, batch, config=config, make_responder=lambda *_: responder, with_secret=True
         )
     if claim.update.gradient is not None:
         return compute_update(

@@ -20,6 +20,7 @@ from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.batches import Microbatch
 from sentinel_market.train.engine.codecs.boundaries import get_codec
 from sentinel_market.train.engine.completions import Prompts
+from sentinel_market.train.engine.episodes import ScriptedResponder
 from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.pipeline import boundary_shape
 from sentinel_market.train.engine.stage import Stage
@@ -63,9 +64,11 @@ def compute_qualifying_claim(model: Stage, spec: TrainSpec, corpus: Corpus) -> S
         for microbatch in batch.microbatches
     )
     batch, weights = replace(batch, microbatches=microbatches), model.initial_weights(spec.seed)
-    return StepClaim(weights, batch, compute_update(model, weights, batch, config=config, grade=_score_alternately))
+    return StepClaim(weights, batch, compute_update(model, weights, batch, config=config, make_responder=_make_script))
 
 
-def _score_alternately(_prompts: Prompts, tokens: Tensor, sampling: SamplingSection) -> Tensor:
-    """Return scores of 0 and 1 in turn. They give a gradient, and no reward function has to agree between machines."""
-    return (torch.arange(len(tokens)) % 2).float().unsqueeze(1).repeat(1, len(sampling.rewards))
+def _make_script(prompts: Prompts, sampling: SamplingSection, group_size: int) -> ScriptedResponder:
+    """Give the scores 0 and 1 in turn, which make a gradient. So no code of the job has to agree between machines."""
+    scores = (torch.arange(len(prompts.tokens) * group_size) % 2).float().unsqueeze(1).repeat(1, len(sampling.rewards))
+    episode = [[], [], [0]]  # If the job has several turns, the reply of one token leads to a second.
+    return ScriptedResponder([episode] * len(scores), scores)

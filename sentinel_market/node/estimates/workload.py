@@ -30,7 +30,7 @@ from sentinel_market.train.config.spec import (
     shard_rows,
 )
 from sentinel_market.train.estimates.workload import Streaming, Workload, count_evaluations, disk_seconds
-from sentinel_market.train.rewards.sandbox import time_limit_seconds
+from sentinel_market.train.rewards.sandbox import environment_seconds, time_limit_seconds
 
 _DOWNLINK_PER_UPLINK: Final = 5
 _FLAGGED_SHARE: Final = 0.03
@@ -75,9 +75,11 @@ class JobWorkload(Workload):
         return CHECKPOINT_BYTES_PER_PARAMETER * self.num_trained
 
     def code_seconds(self, num_completions: int) -> float:
-        """Return the sandbox's time limit for all Python rewards. A stranger's function may use all of it."""
-        rewards = self.sampling.rewards if self.sampling else ()
-        return sum(reward.is_python for reward in rewards) * time_limit_seconds(num_completions)
+        """Return the sandbox's time limit for the rewards and the environment. A stranger's code may use all of it."""
+        if self.sampling is None:
+            return 0.0
+        seconds = sum(reward.is_python for reward in self.sampling.rewards) * time_limit_seconds(num_completions)
+        return seconds + (environment_seconds(num_completions) if self.sampling.environment else 0)
 
     def sampling_seconds(self, num_prompts: int, num_completions: int, machine: Hardware) -> float:
         return super().sampling_seconds(num_prompts, num_completions, machine) + self.code_seconds(num_completions)
@@ -222,8 +224,9 @@ class JobWorkload(Workload):
         return audits + self.checkpoint_seconds() + self.held_out_seconds(spec)
 
     def _replay_seconds(self, batch_size: int) -> float:
-        if self.has_forced_pass:
-            return (self.num_passes + 1) * self.pass_seconds(batch_size, self.verifier) + self.code_seconds(batch_size)
+        if self.sampling and self.has_forced_pass:
+            num_passes = self.num_passes + self.sampling.max_turns
+            return num_passes * self.pass_seconds(batch_size, self.verifier) + self.code_seconds(batch_size)
         return self.compute_seconds(batch_size, self.verifier)
 
     def _step_checking_seconds(self, spec: JobSpec) -> float:

@@ -58,6 +58,8 @@ ModuleName = Annotated[str, Field(pattern=r"^[a-z0-9_]{1,64}$")]
 MAX_TRAINABLE_TOKENS: Final = 64
 MAX_SAMPLED_TOKENS: Final = 1 << 20
 """The most tokens that one step may sample. It bounds the time to grade a step."""
+_SHORT_ITERATION_TOKENS: Final = 32
+"""A short tool call and its reply have about this many tokens together."""
 MAX_UPDATE_TOKENS: Final = 1 << 27
 """The most tokens in the local steps of one update. The evidence against a false update must include all of them."""
 GradientBits = Literal[2, 4, 8, 32]
@@ -262,6 +264,13 @@ class SamplingSection:
     environment: Annotated[Environment | None, Field(exclude_if=operator.not_)] = None
     max_tool_calling_iterations: Annotated[int | None, Field(ge=1, le=131_072, exclude_if=operator.not_)] = None
     tool_format: ToolFormat | None = None
+
+    @property
+    def max_turns(self) -> int:
+        """The most turns of the model in an episode. By default `max_tokens` nearly always ends an episode first."""
+        if self.environment is None:
+            return 1
+        return 1 + (self.max_tool_calling_iterations or math.ceil(self.max_tokens / _SHORT_ITERATION_TOKENS))
 
     @property
     def has_code(self) -> bool:

@@ -90,6 +90,7 @@ class Corpus:
         reference_adapter: The trained weights of the reference model (fp32, shape [N]), if it is not the base model.
         shards: The digests of the shards.
         read_shard: Returns the rows of the shard with a digest. `engine.inputs.read_corpus` sets it.
+        tokenizer: If the run has an environment, the `tokenizer.json` that encodes its replies. It is untrusted.
     """
 
     train: Sequences
@@ -98,6 +99,7 @@ class Corpus:
     reference_adapter: Tensor | None = None
     shards: tuple[str, ...] = ()
     read_shard: Callable[[str], Sequences] | None = None
+    tokenizer: bytes = b""
 
     @property
     def seq_len(self) -> int:
@@ -148,6 +150,8 @@ class Corpus:
                 tensors |= texts.to_tensors(name)
         if self.reference_adapter is not None:
             tensors["reference_adapter"] = self.reference_adapter
+        if self.tokenizer:
+            tensors["tokenizer"] = torch.frombuffer(bytearray(self.tokenizer), dtype=torch.uint8)
         # The library refuses tensors that share memory, so each is cloned.
         content = safetensors.torch.save({name: tensor.contiguous().clone() for name, tensor in tensors.items()})
         return bytes.fromhex("".join(self.shards)) + bytes(content)
@@ -168,6 +172,7 @@ class Corpus:
                 )
                 for part in _PARTS
             )
+            tokenizer = named["tokenizer"].numpy().tobytes() if "tokenizer" in named else b""
         except (safetensors.SafetensorError, KeyError, TypeError, ValueError, RuntimeError) as error:
             raise ConfigError(f"the run's data cannot be read ({error!r:.100}); prepare it again") from None
         for name, part in zip(_PARTS, (train, validation), strict=True):
@@ -183,6 +188,7 @@ class Corpus:
             Texts.from_tensors(named, "vocabulary"),
             reference_adapter=named.get("reference_adapter"),
             shards=split_digests(data[:start]),
+            tokenizer=tokenizer,
         )
 
 

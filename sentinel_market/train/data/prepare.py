@@ -202,6 +202,8 @@ def prepare(
         blocks = chain(map(pack_train, [train]), map(pack_later_block, later_blocks))
         shards, sequences = write_shards(blocks, seq_len, seed=seed)
     corpus = Corpus(sequences, pack_part(validation), task.vocabulary if task else None, shards=shards)
+    if task and task.sampling.environment:
+        corpus = replace(corpus, tokenizer=tokenizer.backend_tokenizer.to_str().encode())
 
     report.seq_len = seq_len
     report.sequences = corpus.num_rows

@@ -3,8 +3,8 @@
 Start at `step.train_pipeline_step`, which makes two calls for each stage:
 
 1. `step.compute_update` runs a `stage.Stage` on a `batches.Batch`, with a loss from `objectives`. It clips the gradient
-   (`gradient`), and quantizes it (`codecs`). In GRPO it first samples and grades completions (`sampling`,
-   `decoder`, `completions`). The call is deterministic, so that another machine can replay it bit for bit.
+   (`gradient`), and quantizes it (`codecs`). In GRPO it first samples and grades completions (`episodes`,
+   `sampling`, `decoder`). The call is deterministic, so that another machine can replay it bit for bit.
 2. `checkpoint.apply_gradient` runs the bit-exact AdamW of `optimizer` on it.
 
 Clipping, quantization and AdamW run where the checkpoint is: on all CPU cores, or on the GPU of a local run (`arrays`).

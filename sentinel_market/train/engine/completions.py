@@ -5,37 +5,53 @@ In shapes, P counts the prompts, C the completions and R the rewards. L is the m
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
+from itertools import chain, pairwise
+from typing import Final, TypeVar
 
 import torch
 from torch import Tensor
+from torch.nn import functional
 
-from sentinel_market.train.config.rewards import MAX_STEP_ROW_BYTES
 from sentinel_market.train.config.spec import ModelSection, SamplingSection, TrainingSection
 from sentinel_market.train.data.texts import Texts
-from sentinel_market.train.data.vocabulary import read_completion
 from sentinel_market.train.engine.tensors import require_tensor
-from sentinel_market.train.rewards.grading import Grader, sum_scores
-from sentinel_market.train.rewards.inputs import RewardRow
-from sentinel_market.utils.errors import MalformedError, RewardError
+from sentinel_market.train.rewards.grading import sum_scores
+from sentinel_market.train.rewards.inputs import FIRST_STEP, TrainerState
+from sentinel_market.utils.errors import MalformedError
+
+T = TypeVar("T")
 
 PADDING: Final = -1
 """The token id that fills a row after the last token of a prompt or a completion."""
+GIVEN: Final = -1.0
+"""The probability that marks a token of the environment. The model has not sampled it, so it gets no loss."""
+
+Episode = list[list[int]]
+"""The token ids of a completion in *parts*, which are given and sampled in turn: [opening, turn, reply, ..., turn].
+
+The *opening* is the text of the environment's `reset` with the generation prompt. Without an environment it is empty.
+"""
+LiveEpisodes = Mapping[int, Episode]
+"""The parts so far of the episodes that have not ended, by their rows in the batch."""
 
 
 @dataclass(frozen=True)
 class Prompts:
     """The inputs of generation and grading. They include the vocabulary, so that a step replays without the corpus.
 
+    No blob holds the fields from `claimed` on, because a replay does not need them.
+
     Attributes:
         tokens: int32, shape [P, T], with `PADDING`.
         reward_rows: The `RewardRow` of each prompt as JSON.
         vocabulary: The bytes of each token id.
         index: The index of the batch in the run's order. With the run's seed it decides the random numbers.
-        claimed: The worker's completions, which an audit adds to save time (see `sample_tokens`). No blob holds them.
+        claimed: The worker's completions, which an audit adds to save time (see `sample_tokens`).
+        tokenizer: `Corpus.tokenizer`.
+        seeds: The seed of each prompt's environments. A group shares it, and so its task.
+        trainer_state: The run's progress, as rewards get it.
     """
 
     tokens: Tensor
@@ -43,6 +59,9 @@ class Prompts:
     vocabulary: Texts
     index: int
     claimed: Completions | None = None
+    tokenizer: bytes = b""
+    seeds: Sequence[int] = ()
+    trainer_state: TrainerState = FIRST_STEP
 
     def rows(self) -> list[list[int]]:
         """Return the token ids of each prompt."""
@@ -78,8 +97,8 @@ class Completions:
     """The sampled completions of a step. The completions of one prompt are its *group*, in consecutive rows.
 
     Attributes:
-        tokens: int32, shape [C, L]. `PADDING` follows the stop token.
-        probabilities: fp32, shape [C, L]. The sampling probability of each token, or 0 for padding.
+        tokens: int32, shape [C, L]. Each row is a whole `Episode`, followed by `PADDING`.
+        probabilities: fp32, shape [C, L]. The sampling probability of each token, `GIVEN`, or 0 for padding.
             A replay needs these to detect inexact arithmetic, which usually samples the same tokens.
         scores: fp32, shape [C, R]. The unweighted score of each reward, or NaN where it is skipped.
     """
@@ -92,9 +111,22 @@ class Completions:
         """Return the token ids of each completion, with its stop token if it has one."""
         return unpad_rows(self.tokens)
 
+    @property
+    def is_sampled(self) -> Tensor:
+        """The loss mask, which is true for the model's own tokens: bool, shape [C, L]."""
+        return (self.tokens != PADDING) & (self.probabilities != GIVEN)
+
     def lengths(self) -> Tensor:
-        """Return the number of tokens of each completion: int64, shape [C]."""
-        return (self.tokens != PADDING).sum(dim=1)
+        """Return the number of sampled tokens of each completion: int64, shape [C]."""
+        return self.is_sampled.sum(dim=1)
+
+    def episodes(self) -> list[Episode]:
+        """Split each completion into its parts."""
+        episodes = []
+        for tokens, is_edge in zip(self.rows(), functional.pad(self.is_sampled, (1, 1)).diff(), strict=True):
+            edges = is_edge.nonzero().flatten().tolist()  # These are the start and the stop of each turn.
+            episodes.append([tokens[start:stop] for start, stop in pairwise([0, *edges])])
+        return episodes
 
     def rewards(self, sampling: SamplingSection) -> list[float | None]:
         """Return each completion's reward: the weighted sum of its scores, or None if all of them are NaN."""
@@ -120,46 +152,27 @@ class Completions:
         shape = (training.batch_size, training.sampling.max_tokens)
         _require_rows(self.tokens, "the completions", shape, model)
         require_tensor(self.probabilities, "the probabilities", shape, dtype=torch.float32)
+        last_columns = (self.tokens != PADDING).sum(dim=1, keepdim=True) - 1
+        if not self.is_sampled.gather(1, last_columns).all():
+            raise MalformedError("a completion does not end with a sampled token")
         # NaN marks a skipped score, so it is masked before the check for finite values.
         present = self.scores.masked_fill(self.scores.isnan(), 0) if self.scores.dtype == torch.float32 else None
         require_tensor(present, "the scores", (shape[0], len(training.sampling.rewards)), dtype=torch.float32)
 
 
-Grade = Callable[[Prompts, Tensor, SamplingSection], Tensor]
-"""A source of a step's scores, with the signature of `grade_completions`."""
+def join_parts(episode: Episode) -> list[int]:
+    """Return the token ids of an episode in one list."""
+    return list(chain(*episode))
 
 
-def grade_completions(
-    prompts: Prompts, tokens: Tensor, sampling: SamplingSection, *, graders: Sequence[Grader] = ()
-) -> Tensor:
-    """Return the scores (fp32, shape [C, R]) of completions (int32, shape [C, L]).
-
-    Args:
-        graders: The user's own graders for `sampling.rewards`. Without them, Python functions run in the sandbox.
-
-    Raises:
-        RewardError: A Python function has failed, or the rows are malformed or too large.
-    """
-    num_prompts, prompt_ids = len(prompts.tokens), prompts.rows()
-    group_size = len(tokens) // num_prompts
-    if not graders and group_size * len(prompts.reward_rows.content) > MAX_STEP_ROW_BYTES:
-        raise RewardError(f"a step's rows exceed {MAX_STEP_ROW_BYTES >> 20} MiB; remove columns, or lower --batch-size")
-    prompt_rows = [RewardRow.from_bytes(data) for data in prompts.reward_rows.take(range(num_prompts))]
-    rows = [row for row in prompt_rows for _ in range(group_size)]
-    completions = [
-        read_completion(prompts.vocabulary, prompt_ids[index // group_size], ids, sampling)
-        for index, ids in enumerate(unpad_rows(tokens))
-    ]
-    columns = [grader.score(rows, completions) for grader in graders or map(Grader, sampling.rewards)]
-    scores = []
-    for row_scores in zip(*columns, strict=True):
-        scores.append([math.nan if score is None else score for score in row_scores])
-    return torch.tensor(scores, dtype=torch.float32)
+def repeat_each(items: Iterable[T], count: int) -> list[T]:
+    """Repeat the item of each prompt for the `count` completions of its group."""
+    return [item for item in items for _ in range(count)]
 
 
-def pad_rows(rows: Sequence[Sequence[int]], value: int = PADDING) -> Tensor:
-    """Right-pad rows of token ids to the length of the longest: int32, shape [n, T]."""
-    length = max(map(len, rows))
+def pad_rows(rows: Sequence[Sequence[int]], value: int = PADDING, *, length: int = 0) -> Tensor:
+    """Right-pad rows of token ids to a length, by default that of the longest: int32, shape [n, T]."""
+    length = length or max(map(len, rows))
     return torch.tensor([[*row, *[value] * (length - len(row))] for row in rows], dtype=torch.int32)
 
 

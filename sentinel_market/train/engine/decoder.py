@@ -89,9 +89,12 @@ class Decoder:
     Args:
         prompts: The prompt of each row: int32, shape [n, T], with `PADDING` on the left, on the CPU.
         numbers: The random number of each token: int64, shape [n, L]. With None, decoding is greedy.
+        budgets: The most tokens that each row may sample, from 1 to L: int64, shape [n], on the CPU.
     """
 
-    def __init__(self, model: SamplingModel, config: TrainingConfig, prompts: Tensor, numbers: Tensor | None) -> None:
+    def __init__(
+        self, model: SamplingModel, config: TrainingConfig, prompts: Tensor, numbers: Tensor | None, *, budgets: Tensor
+    ) -> None:
         assert config.sampling is not None
         device, max_tokens = model.device, config.sampling.max_tokens
         self._model = model
@@ -99,10 +102,13 @@ class Decoder:
         self._microbatch_tokens = config.microbatch_size * model.section.seq_len
         self._arithmetic = portable_arithmetic if model.portable else nullcontext
         self._prompts = prompts
+        self._budgets = budgets
         self._numbers = None if numbers is None else numbers.to(device)
         # The mask hides only the padding. Unwritten slots lie in the future, so causal attention hides them.
-        self._mask = functional.pad(prompts != PADDING, (0, max_tokens), value=True).to(device)  # [n, T + L]
-        self._position_ids = (self._mask.cumsum(dim=1) - 1).clamp(min=0)
+        self._mask = functional.pad(prompts != PADDING, (0, int(budgets.max())), value=True).to(device)
+        # A GPU computes a row past its budget for a while, where the model may have no more position embeddings.
+        max_lengths = ((prompts != PADDING).sum(dim=1) + budgets).unsqueeze(1).to(device)
+        self._position_ids = (self._mask.cumsum(dim=1).minimum(max_lengths) - 1).clamp(min=0)
         # Each draw is a token and the bits of its probability.
         self._draws = prompts.new_zeros((len(prompts), max_tokens, 2), device=device)
         # The rows of the wave that the cache holds, in its order. Only these are computed.
@@ -127,11 +133,12 @@ class Decoder:
             span_tokens = sync_tokens = row_multiple = 1
 
         self._prefill()
-        for column in range(1, self._sampling.max_tokens):
+        for column in range(1, int(self._budgets.max())):
             slot = prompt_length + column - 1  # The token before this column is read into this slot.
             has_new_shapes = slot not in self._position.span  # The first token always starts a span.
             if column % sync_tokens == 0:
                 has_ended = self._is_stop(self._draws[self._rows, :column, 0].cpu()).any(dim=1)
+                has_ended |= self._budgets[self._rows.cpu()] <= column
                 if has_ended.all():
                     break
                 has_new_shapes |= self._drop_rows(has_ended, row_multiple)
@@ -146,11 +153,11 @@ class Decoder:
     def redraw(self, tokens: Tensor) -> tuple[Tensor, Tensor]:
         """Draw each token from the given tokens before it, in a teacher-forced pass. The result is like `sample`'s.
 
-        Only a drawn stop token is followed by `PADDING`, and other undrawn places are 0. So a row that was cut short
-        differs from its result.
+        Only a drawn stop token or the end of the budget is followed by `PADDING`, and other undrawn places are 0. So a
+        row that was cut short differs from its result.
 
         Args:
-            tokens: The `tokens` of valid `Completions`: int32, shape [n, L].
+            tokens: The claimed turn of each row, within its budget, and then `PADDING`: int32, shape [n, L].
         """
         self._prefill()
         tokens = tokens.to(self._model.device)
@@ -236,8 +243,9 @@ class Decoder:
         return torch.isin(tokens, torch.tensor(self._sampling.stop_tokens))
 
     def _collect(self) -> tuple[Tensor, Tensor]:
-        """Return the tokens and their probabilities, without what was drawn after a row's first stop token."""
+        """Return the tokens and their probabilities, without what was drawn after a row's stop token or budget."""
         tokens, bits = self._draws.cpu().unbind(dim=2)
         is_stop = self._is_stop(tokens).int()
-        has_earlier_stop = is_stop.cumsum(dim=1) > is_stop
-        return tokens.masked_fill(has_earlier_stop, PADDING), bits.view(torch.float32).masked_fill(has_earlier_stop, 0)
+        has_ended = is_stop.cumsum(dim=1) > is_stop
+        has_ended |= torch.arange(tokens.shape[1]) >= self._budgets.unsqueeze(1)
+        return tokens.masked_fill(has_ended, PADDING), bits.view(torch.float32).masked_fill(has_ended, 0)

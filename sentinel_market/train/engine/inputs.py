@@ -19,6 +19,7 @@ from sentinel_market.train.engine.batches import Batch, LocalSteps, order_rows
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.objectives import TRAINING_OBJECTIVES
 from sentinel_market.train.models.layout import flat_size
+from sentinel_market.train.rewards.inputs import TrainerState
 from sentinel_market.utils.errors import ConfigError
 
 
@@ -77,14 +78,17 @@ def train_batch(
         ShardError: A shard with its rows is missing or malformed.
     """
     config = training_config(spec)
+    if position is None or not spec.is_swarm:  # A single replica's rounds do not affect its steps.
+        position = cursor * config.replicas
     if config.local_steps == 1:
         index = cursor * config.replicas + replica
         part, rows = corpus.load(_list_rows(spec, corpus, [index]))
         objective = TRAINING_OBJECTIVES[config.objective]
-        return objective.make_batch(corpus, part, rows, index=_first_batch(spec) + index, config=config)
+        index += _first_batch(spec)
+        batch = objective.make_batch(corpus, part, rows, index=index, config=config)
+        seeds = (_derive_seed(f"{spec.seed}/{index}/{group}") for group in range(len(rows)))
+        return _with_episode_inputs(batch, spec, seeds, position=position)
 
-    if position is None:
-        position = cursor * config.replicas
     indices = spec.remaining_batches(replica, cursor)[: config.local_steps][:steps]
     part, rows = corpus.load(_list_rows(spec, corpus, indices))
     tokens, targets = part.take(rows)
@@ -116,11 +120,30 @@ def list_remaining_shards(spec: TrainSpec, corpus: Corpus, cursor: int) -> list[
     return _find_shards(corpus, _order_rows(spec, corpus, samples))
 
 
-def held_out_batch(spec: TrainSpec, corpus: Corpus, part: slice = slice(None)) -> Batch:
-    """Return the sequences on which the held-out loss is measured, or a part of them."""
+def held_out_batch(spec: TrainSpec, corpus: Corpus, part: slice = slice(None), *, position: int = 0) -> Batch:
+    """Return the sequences on which the held-out loss is measured, or a part of them.
+
+    Each row's number is the seed of its environment, so that all checkpoints get the same tasks.
+
+    Args:
+        position: The steps of this run before the evaluation.
+    """
     rows = list(range(min(len(corpus.validation), spec.training.eval_sequences))[part])
     config = training_config(spec)
-    return TRAINING_OBJECTIVES[config.objective].make_batch(corpus, corpus.validation, rows, index=0, config=config)
+    batch = TRAINING_OBJECTIVES[config.objective].make_batch(corpus, corpus.validation, rows, index=0, config=config)
+    return _with_episode_inputs(batch, spec, rows, position=position)
+
+
+def _with_episode_inputs(batch: Batch, spec: TrainSpec, seeds: Iterable[int], *, position: int) -> Batch:
+    """Add the seeds and the trainer's state to a batch of prompts. The steps of earlier runs count."""
+    if batch.prompts is None:
+        return batch
+    state = TrainerState(spec.start.steps + position, spec.start.steps + spec.training.steps)
+    return replace(batch, prompts=replace(batch.prompts, seeds=tuple(seeds), trainer_state=state))
+
+
+def _derive_seed(name: str) -> int:
+    return int.from_bytes(blake3(f"sentinel-market/environment/v1/{name}".encode()).digest(6))
 
 
 def _first_batch(spec: TrainSpec) -> int:

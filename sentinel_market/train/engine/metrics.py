@@ -12,7 +12,7 @@ from functools import reduce
 from statistics import fmean, stdev
 
 from sentinel_market.train.config.spec import SamplingSection, TrainingSection
-from sentinel_market.train.engine.completions import PADDING, Completions
+from sentinel_market.train.engine.completions import Completions
 from sentinel_market.train.engine.objectives.grpo import compute_advantages
 from sentinel_market.train.engine.step import Update, mean_loss
 
@@ -49,7 +49,7 @@ def _measure_completions(completions: Completions, sampling: SamplingSection) ->
 def _estimate_entropy(completions: Completions) -> float:
     """Return the mean of -log p over the sampled tokens, in nats. Unlike `math.log`, `decimal` is portable."""
     # A dishonest worker can publish any number as a probability, so clamp it to keep the logarithm finite.
-    probabilities = completions.probabilities[completions.tokens != PADDING].clamp(2.0**-126, 1).tolist()
+    probabilities = completions.probabilities[completions.is_sampled].clamp(2.0**-126, 1).tolist()
     context = Context(prec=20, Emin=MIN_EMIN, Emax=MAX_EMAX)
     likelihood = reduce(context.multiply, map(Decimal, probabilities))
     return abs(float(context.ln(likelihood))) / len(probabilities)

@@ -22,7 +22,7 @@ from sentinel_market.train.engine.attention import use_own_attention
 from sentinel_market.train.engine.base_weights.layers import decode_on_use, use_exact_products
 from sentinel_market.train.engine.base_weights.loading import load_frozen, scale_names
 from sentinel_market.train.engine.batches import Microbatch
-from sentinel_market.train.engine.completions import Completions
+from sentinel_market.train.engine.completions import Completions, LiveEpisodes
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.experts import run_experts_in_order
 from sentinel_market.train.engine.gradient import MicrobatchOutput
@@ -217,8 +217,9 @@ class StageModel(nn.Module, Stage):
         config: TrainingConfig,
         index: int | None,
         claimed: Completions | None = None,
+        live: LiveEpisodes | None = None,
     ) -> tuple[Tensor, Tensor]:
-        return sample_tokens(self, prompts, config, index, claimed)
+        return sample_tokens(self, prompts, config, index, claimed, live)
 
     def load_reference(self, weights: Tensor) -> None:
         self._reference = [self._copy_input(spec.view(weights)) for spec in self.specs]

@@ -3,6 +3,9 @@
 The completions of a step are sampled in *waves* of `wave_size` rows, so that any batch fits the memory. A wave's
 shapes follow from the spec and the sampled tokens alone. The random numbers come from BLAKE3, and a token is drawn
 with exact sums. So all machines of a compute class sample the same tokens. `completions` defines the shapes.
+
+Each turn of an episode has new waves, which read all tokens so far as their prompts. To append a reply to the KV cache
+would leave masked gaps in the shorter rows, across which sliding windows and recurrent layers forget the prompt.
 """
 
 from __future__ import annotations
@@ -17,10 +20,18 @@ import blake3
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.nn import functional
 
 from sentinel_market.train.compute.products import split
 from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.completions import Completions, pad_rows
+from sentinel_market.train.engine.completions import (
+    PADDING,
+    Completions,
+    LiveEpisodes,
+    join_parts,
+    pad_rows,
+    repeat_each,
+)
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.decoder import RANDOM_BITS, Decoder, SamplingModel
 from sentinel_market.train.engine.precision import autocast
@@ -45,29 +56,46 @@ def sample_tokens(
     config: TrainingConfig,
     index: int | None,
     claimed: Completions | None = None,
+    live: LiveEpisodes | None = None,
 ) -> tuple[Tensor, Tensor]:
-    """Return the `tokens` and the `probabilities` of `Completions`. An overflow gives NaN probabilities.
+    """Sample one turn of n episodes, and return its tokens and their probabilities: shape [n, L], as in `Completions`.
+
+    An overflow gives NaN probabilities.
 
     Args:
         prompts: The token ids of each prompt.
         index: The index of the batch. With None, each prompt gets one completion, by greedy decoding.
         claimed: Valid completions that somebody claims to have sampled. They only save time: a wave that a
             teacher-forced pass confirms is not sampled. So a verdict against the claim always rests on sampling.
+        live: The episodes that take this turn. By default these are all, and they have no tokens yet.
     """
     sampling = config.sampling
     assert sampling is not None
     numbers = None
     if index is not None:
-        prompts = [prompt for prompt in prompts for _ in range(sampling.group_size)]
+        prompts = repeat_each(prompts, sampling.group_size)
         numbers = _random_numbers(config.seed, index, (len(prompts), sampling.max_tokens))
+    histories = {row: join_parts(live[row]) if live else [] for row in live or range(len(prompts))}
 
-    def run_wave(rows: slice) -> tuple[Tensor, Tensor]:
-        left_padded = pad_rows([prompt[::-1] for prompt in prompts[rows]]).flip(1)
-        make_decoder = partial(Decoder, model, config, left_padded, None if numbers is None else numbers[rows])
+    def run_wave(rows: list[int]) -> tuple[Tensor, Tensor]:
+        left_padded = pad_rows([[*prompts[row], *histories[row]][::-1] for row in rows]).flip(1)
+        starts = torch.tensor([len(histories[row]) for row in rows])
+        columns = starts.unsqueeze(1) + torch.arange(sampling.max_tokens)
+
+        def take_rest(values: Tensor) -> Tensor:
+            """Return the wave's rows of a tensor [C, L] from the start of this turn on, filled up with zeros."""
+            return functional.pad(values[rows], (0, sampling.max_tokens)).gather(1, columns)
+
+        # Each place in an episode has its own random number, so no two turns share one.
+        turn_numbers = None if numbers is None else take_rest(numbers)
+        make_decoder = partial(Decoder, model, config, left_padded, turn_numbers, budgets=sampling.max_tokens - starts)
         if claimed is not None and has_forced_pass(model.section, portable=model.portable):
+            is_in_turn = take_rest(claimed.is_sampled).cummin(dim=1).values
+            claimed_tokens = take_rest(claimed.tokens).where(is_in_turn, PADDING)
+            claimed_probabilities = take_rest(claimed.probabilities).where(is_in_turn, 0)
             try:
-                tokens, probabilities = make_decoder().redraw(claimed.tokens[rows])
-                if tokens.equal(claimed.tokens[rows]) and probabilities.equal(claimed.probabilities[rows]):
+                tokens, probabilities = make_decoder().redraw(claimed_tokens)
+                if tokens.equal(claimed_tokens) and probabilities.equal(claimed_probabilities):
                     return tokens, probabilities
             except RuntimeError as error:  # That includes running out of memory.
                 log.warning("The audit samples again, because its teacher-forced pass has raised %.200s", repr(error))
@@ -76,7 +104,7 @@ def sample_tokens(
     adapters = _fuse_adapters(model.transformer) if config.precision == "bf16" else nullcontext()
     # Within one block, autocast casts each trained weight only once. That happens in the prefill, outside any graph.
     with autocast(model.device, config.precision), adapters:
-        waves = [run_wave(rows) for rows in split(len(prompts), sampling.wave_size)]
+        waves = [run_wave(list(histories)[wave]) for wave in split(len(histories), sampling.wave_size)]
     tokens, probabilities = zip(*waves, strict=True)
     return torch.cat(tokens), torch.cat(probabilities)
 

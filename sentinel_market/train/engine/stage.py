@@ -16,8 +16,23 @@ from torch import Tensor
 
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.engine.batches import Microbatch
-from sentinel_market.train.engine.completions import Completions, Grade, Prompts, grade_completions
+from sentinel_market.train.engine.completions import (
+    GIVEN,
+    PADDING,
+    Completions,
+    LiveEpisodes,
+    Prompts,
+    join_parts,
+    pad_rows,
+    unpad_rows,
+)
 from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.episodes import (
+    EnvironmentResponder,
+    MakeResponder,
+    NextParts,
+    play_episodes,
+)
 from sentinel_market.train.engine.gradient import MicrobatchOutput, clip_gradient, present_tensors
 from sentinel_market.train.engine.tensors import NonFiniteError, is_finite
 from sentinel_market.train.models.initialization import make_initial_weights
@@ -89,19 +104,39 @@ class Stage(StageLayout, ABC):
         return outputs
 
     def compute_completions(
-        self, prompts: Prompts, config: TrainingConfig, *, grade: Grade = grade_completions, greedy: bool = False
+        self,
+        prompts: Prompts,
+        config: TrainingConfig,
+        *,
+        make_responder: MakeResponder = EnvironmentResponder,
+        greedy: bool = False,
     ) -> Completions:
         """Sample a group of completions for each prompt, or with `greedy` the likeliest one, and grade them.
 
         Raises:
             NonFiniteError: A probability is NaN or Inf.
-            RewardError: A reward has failed.
+            RewardError: A reward or the environment has failed.
         """
-        assert config.sampling is not None
-        tokens, probabilities = self.sample(prompts.rows(), config, None if greedy else prompts.index, prompts.claimed)
-        if not is_finite(probabilities):
-            raise NonFiniteError("the probabilities of the next token contain NaN or Inf")
-        return Completions(tokens, probabilities, grade(prompts, tokens, config.sampling))
+        sampling = config.sampling
+        assert sampling is not None
+        group_size = 1 if greedy else sampling.group_size
+        probabilities = torch.full((len(prompts.tokens) * group_size, sampling.max_tokens), GIVEN)
+
+        def take_turns(live: LiveEpisodes) -> NextParts:
+            index = None if greedy else prompts.index
+            turn_tokens, turn_probabilities = self.sample(prompts.rows(), config, index, prompts.claimed, live)
+            if not is_finite(turn_probabilities):
+                raise NonFiniteError("the probabilities of the next token contain NaN or Inf")
+            turns = dict(zip(live, unpad_rows(turn_tokens), strict=True))
+            for (row, turn), values in zip(turns.items(), turn_probabilities, strict=True):
+                start = len(join_parts(live[row]))
+                probabilities[row, start : start + len(turn)] = values[: len(turn)]
+            return turns
+
+        responder = make_responder(prompts, sampling, group_size)
+        episodes = play_episodes(take_turns, responder, sampling)
+        tokens = pad_rows(list(map(join_parts, episodes)), length=sampling.max_tokens)
+        return Completions(tokens, probabilities.masked_fill(tokens == PADDING, 0), responder.score(episodes))
 
     def compute_gradient(self, config: TrainingConfig) -> Tensor:
         """Return the accumulated gradient, clipped: fp32, shape [N]. Call it once a step. Raises NonFiniteError."""
@@ -155,6 +190,7 @@ class Stage(StageLayout, ABC):
         config: TrainingConfig,
         index: int | None,
         claimed: Completions | None = None,
+        live: LiveEpisodes | None = None,
     ) -> tuple[Tensor, Tensor]:
         """Run `sampling.sample_tokens`. The stage must be the whole model, resident on one device."""
 

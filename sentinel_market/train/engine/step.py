@@ -19,8 +19,9 @@ from torch import Tensor
 from sentinel_market.train.engine.batches import Batch, LocalSteps
 from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.train.engine.codecs.gradients import QuantizedGradient, digest_block_sums, quantize_gradient
-from sentinel_market.train.engine.completions import Completions, Grade, grade_completions
+from sentinel_market.train.engine.completions import Completions
 from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.episodes import EnvironmentResponder, MakeResponder
 from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.objectives import TRAINING_OBJECTIVES
 from sentinel_market.train.engine.objectives.grpo import compute_greedy_rewards
@@ -84,7 +85,7 @@ def compute_update(
     *,
     config: TrainingConfig,
     link: PipelineLink | None = None,
-    grade: Grade = grade_completions,
+    make_responder: MakeResponder = EnvironmentResponder,
     after_local_step: StepCallback = lambda _: None,
     with_secret: bool = False,
 ) -> Update:
@@ -93,20 +94,20 @@ def compute_update(
     Args:
         weights: fp32, shape [N].
         link: The source of a pipeline stage's incoming tensors. Without one, the batch must hold their codes.
-        grade: The source of the scores in a step that samples. By default Python rewards run in the sandbox.
+        make_responder: The source of a sampling step's replies and scores. By default, code runs in the sandbox.
         after_local_step: If it ends the update after n steps, the result has the bits of `batch.take_steps(n)`.
         with_secret: Whether to compute `Update.secret`, which takes one more pass over the gradient on the host.
 
     Raises:
         NonFiniteError: An output or the gradient contains NaN or Inf.
-        RewardError: A reward has failed.
+        RewardError: A reward or the environment has failed.
     """
     _load(model, weights, batch)
     if batch.local_steps is not None:
         update = _run_local_steps(model, batch.local_steps, config, after_local_step)
         gradient = model.compute_change(weights)
     else:
-        batch, completions = TRAINING_OBJECTIVES[config.objective].roll_out(model, batch, config, grade)
+        batch, completions = TRAINING_OBJECTIVES[config.objective].roll_out(model, batch, config, make_responder)
         outputs = _run_loaded(model, batch, config, link)
         gradient = model.compute_gradient(config)
         # The losses of sampled tokens follow from the rewards, so they are not published.
@@ -174,7 +175,7 @@ def train_pipeline_step(
     *,
     config: TrainingConfig,
     position: int,
-    grade: Grade = grade_completions,
+    make_responder: MakeResponder = EnvironmentResponder,
 ) -> tuple[list[Checkpoint], Update]:
     """Run one step through all stages in this process. Return the state of each after it, and their joined update.
 
@@ -182,7 +183,7 @@ def train_pipeline_step(
         NonFiniteError: Training has diverged.
     """
     weights = [checkpoint.weights for checkpoint in checkpoints]
-    updates = compute_pipeline_updates(stages, weights, batch, config=config, grade=grade)
+    updates = compute_pipeline_updates(stages, weights, batch, config=config, make_responder=make_responder)
     next_checkpoints = []
     for model, checkpoint, update in zip(stages, checkpoints, updates, strict=True):
         assert update.gradient is not None
@@ -196,7 +197,7 @@ def compute_pipeline_updates(
     batch: Batch,
     *,
     config: TrainingConfig,
-    grade: Grade = grade_completions,
+    make_responder: MakeResponder = EnvironmentResponder,
     after_local_step: StepCallback = lambda _: None,
 ) -> list[Update]:
     """Run a batch through all stages in this process, and return the update of each. Raises NonFiniteError."""
@@ -204,7 +205,7 @@ def compute_pipeline_updates(
     stage_batches = forward_pipeline(stages, weights, batch, config=config)
 
     # Then go from the last stage to the first. Each needs the gradient that the stage after it sends back.
-    compute = partial(compute_update, config=config, grade=grade, after_local_step=after_local_step)
+    compute = partial(compute_update, config=config, make_responder=make_responder, after_local_step=after_local_step)
     updates: list[Update] = []
     for model in reversed(stages):
         stage_batch = stage_batches[model.stage]
@@ -269,7 +270,7 @@ def evaluate(
     batch: Batch,
     *,
     config: TrainingConfig,
-    grade: Grade = grade_completions,
+    make_responder: MakeResponder = EnvironmentResponder,
 ) -> HeldOutMetrics:
     """Evaluate a model on a batch in the run's precision, without quantizing the activations between stages.
 
@@ -279,7 +280,9 @@ def evaluate(
     Raises:
         NonFiniteError: An output contains NaN or Inf.
     """
-    return summarize_measurements(measure_batch(stages, weights, batch, config=config, grade=grade), config)
+    return summarize_measurements(
+        measure_batch(stages, weights, batch, config=config, make_responder=make_responder), config
+    )
 
 
 def measure_batch(
@@ -288,13 +291,13 @@ def measure_batch(
     batch: Batch,
     *,
     config: TrainingConfig,
-    grade: Grade = grade_completions,
+    make_responder: MakeResponder = EnvironmentResponder,
 ) -> Tensor:
     """Run the passes of `evaluate`, and return the loss of each target, or the reward of each prompt: shape [n]."""
     for model, stage_weights in zip(stages, weights, strict=True):
         _load(model, stage_weights, batch)
     if batch.prompts is not None:
-        return compute_greedy_rewards(stages[0], batch.prompts, config, grade)
+        return compute_greedy_rewards(stages[0], batch.prompts, config, make_responder)
     outputs = [MicrobatchOutput()] * len(batch.microbatches)
     for model in stages:
         for group in group_microbatches(model, batch):

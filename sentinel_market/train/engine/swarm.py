@@ -8,8 +8,8 @@ from dataclasses import dataclass, replace
 from sentinel_market.train.engine.batches import Batch
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.codecs.gradients import QuantizedGradient
-from sentinel_market.train.engine.completions import Grade, grade_completions
 from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.episodes import EnvironmentResponder, MakeResponder
 from sentinel_market.train.engine.loss_check import merge_round
 from sentinel_market.train.engine.merge import Contribution
 from sentinel_market.train.engine.stage import Stage
@@ -40,7 +40,7 @@ def train_round(
     *,
     config: TrainingConfig,
     position: int,
-    grade: Grade = grade_completions,
+    make_responder: MakeResponder = EnvironmentResponder,
     after_local_step: StepCallback = lambda _: None,
 ) -> TrainedRound:
     """Compute the update of each replica in turn, merge them, and take the optimizer step.
@@ -57,7 +57,7 @@ def train_round(
     joined = []
     for batch in batches:
         updates = compute_pipeline_updates(
-            stages, weights, batch, config=config, grade=grade, after_local_step=after_local_step
+            stages, weights, batch, config=config, make_responder=make_responder, after_local_step=after_local_step
         )
         for own, update in zip(contributions, updates, strict=True):
             own.append(Contribution.for_batch(batch, update.gradient, config))

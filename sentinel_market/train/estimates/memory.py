@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import lru_cache
 from typing import Final, NamedTuple
 
@@ -347,6 +348,8 @@ def _pass_bytes(spec: TrainSpec, stage: int, device_type: str, *, group: int = R
     if sampling is None:
         return workspace + activations + logits
     rows = min(sampling.wave_size, spec.training.batch_size)
+    if sampling.environment:  # One row of a wave can have read nearly all its tokens, while another has nearly none.
+        model = replace(model, seq_len=model.seq_len + sampling.max_tokens)
     wave = _wave_bytes(model, precision, rows=rows, chunk_tokens=tokens, portable=portable)
     return workspace + max(activations + logits, wave)  # The last wave ends before the passes begin.
 

@@ -179,23 +179,29 @@ class Workload:
         """Return how long it takes to prefill the prompts and to sample their completions, wave after wave.
 
         A wave is padded to its longest prompt, so each prompt counts with the greatest length that the spec allows.
+        Each episode counts with all its turns.
         """
         assert self.sampling is not None
         flops = self.flops(machine)
         reading = _WEIGHT_READING_TOKENS_ON_GPU if machine.has_gpu else _WEIGHT_READING_TOKENS_ON_CPU
         token_flops = forward_flops(self.model, self.model.seq_len) / self.model.seq_len
         num_waves = math.ceil(num_completions / self.sampling.wave_size) or 1  # An evaluation may be empty.
+        # A turn lasts as long as its longest row, which is assumed to use up its budget: half of `max_tokens` on
+        # average in a later turn. The worst case takes less than twice as long, which a job's time limit allows.
+        later_turns = self.sampling.max_turns - 1
+        full_waves = num_waves * (1 + later_turns / 2)
         # Each row reads its own KV cache. An element takes as long to read as a weight, which stands for 2 FLOPs.
         row_flops = token_flops + 2 * reading * self.cache_size
-        pass_flops = num_completions / num_waves * row_flops + reading * token_flops
+        pass_flops = num_completions / full_waves * row_flops + reading * token_flops
         one_pass = pass_flops / flops + self.decoding_seconds(machine)
         # A pass has only one token per sequence, so Python's overhead can dominate on a CPU too.
         launching = self.launch_share * self.launch_seconds(machine)
         one_pass = max(one_pass, launching if machine.has_gpu else self.model.num_layers * self._layer_launch_seconds)
         num_prefills = num_prompts + num_waves - 1  # A group that spans two waves is prefilled in both.
         prefill = num_prefills * forward_flops(self.model, self.model.seq_len - self.sampling.max_tokens) / flops
+        prefill += later_turns * num_completions * forward_flops(self.model, self.model.seq_len) / flops
         # Grading time matters only if a hostile job makes it exceed the sampling time.
-        return max(prefill + num_waves * self.sampling.max_tokens * one_pass, self.grading_seconds(num_completions))
+        return max(prefill + full_waves * self.sampling.max_tokens * one_pass, self.grading_seconds(num_completions))
 
     def grading_seconds(self, num_completions: int) -> float:
         """Return how long the built-in rewards need for completions and reference answers of the greatest length."""

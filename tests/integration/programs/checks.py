@@ -12,7 +12,7 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId, RoundRecord
 from sentinel_market.protocol.waits import describe_wait
 from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.completions import Grade, grade_completions
+from sentinel_market.train.engine.episodes import EnvironmentResponder, MakeResponder
 from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.verification.claims import StepClaim
@@ -27,11 +27,14 @@ def build_stages(spec: JobSpec) -> list[StageModel]:
 
 
 def train_honestly(
-    spec: JobSpec, records: Sequence[RoundRecord], stages: Sequence[StageModel], grade: Grade = grade_completions
+    spec: JobSpec,
+    records: Sequence[RoundRecord],
+    stages: Sequence[StageModel],
+    make_responder: MakeResponder = EnvironmentResponder,
 ) -> list[Checkpoint]:
     """Return the state that honest workers reach with the rounds of these records."""
     corpus = {"dpo": pairs, "grpo": digits_corpus}.get(spec.training.objective, chats)()
-    return train_on_records(spec, corpus, records, stages, grade)
+    return train_on_records(spec, corpus, records, stages, make_responder)
 
 
 def compute_first_claims(spec: JobSpec) -> list[StepClaim]:

@@ -18,7 +18,7 @@ from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.progress import SampleReader
 from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.completions import grade_completions
+from sentinel_market.train.engine.episodes import EnvironmentResponder
 from sentinel_market.train.rewards.builtin import score_builtin
 from sentinel_market.train.rewards.grading import load_graders
 from sentinel_market.train.rewards.inputs import Completion
@@ -65,7 +65,7 @@ def test_a_python_reward_gives_the_bits_of_a_local_run_and_a_liar_is_dropped(
     cheat, records = run_with_cheat(market, spec, "false-reward")
     job_id, stages = records[0].job, build_stages(spec)
 
-    (local,) = train_honestly(spec, records, stages, partial(grade_completions, graders=graders))
+    (local,) = train_honestly(spec, records, stages, partial(EnvironmentResponder, graders=graders))
     assert market.checkpoint(records[-1], stages)[0].digest() == local.digest()
     (finding,) = market.messages(job_id, FindingMessage)
     assert finding.message.cursor == 1

@@ -15,6 +15,7 @@ from sentinel_market.node.job_process import RemoteStage
 from sentinel_market.protocol.messages import HeldOutLossMessage
 from sentinel_market.train.config.rewards import MAX_ROW_BYTES, MAX_SOURCE_BYTES, Reward
 from sentinel_market.train.data.texts import Texts
+from sentinel_market.train.engine.episodes import EnvironmentResponder
 from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.evaluation.progress import TrainProgress, describe_changes
 from sentinel_market.train.rewards import calls, sandbox
@@ -109,14 +110,15 @@ def test_the_time_of_a_step_includes_its_rewards(start_job: StartJob, monkeypatc
         spec=job.spec,
         rank_devices=["cpu"],
         memory_plan=SimpleNamespace(group=1),
-        call=lambda *_: [(torch.ones(4, 2), torch.ones(4, 2))],
+        call=lambda *_: [(torch.ones(4, 2).int(), torch.ones(4, 2))],
     )
     stage, prompts = (
         RemoteStage(process, 0, job.build_stages()[0].specs),
         train_batch(job.spec, job.corpus, 0, 0).prompts,
     )
     assert prompts is not None
-    stage.compute_completions(prompts, training_config(job.spec), grade=lambda *_: job.clock.advance(500))
+    monkeypatch.setattr(EnvironmentResponder, "score", lambda *_: job.clock.advance(500))
+    stage.compute_completions(prompts, training_config(job.spec))
 
     assert stage.compute_seconds == 500
 

@@ -17,7 +17,7 @@ from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import FindingMessage
 from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.data.texts import Texts
-from sentinel_market.train.engine.completions import grade_completions
+from sentinel_market.train.engine.episodes import EnvironmentResponder
 from sentinel_market.train.engine.inputs import train_batch
 from sentinel_market.train.engine.step import measure_batch
 from sentinel_market.train.rewards.inputs import RewardRow
@@ -69,9 +69,11 @@ def is_fined(job: ScriptedJob, worker: LeaseId = FIRST) -> bool:
 
 
 def grade_at_verifier(monkeypatch: pytest.MonkeyPatch, change: Callable[[Tensor], Tensor]) -> None:
-    monkeypatch.setattr(
-        "sentinel_market.verification.rules.grade_completions", lambda *args: change(grade_completions(*args))
-    )
+    class ChangedResponder(EnvironmentResponder):
+        def score(self, episodes: Any) -> Tensor:
+            return change(super().score(episodes))
+
+    monkeypatch.setattr("sentinel_market.verification.rules.EnvironmentResponder", ChangedResponder)
 
 
 @pytest.mark.parametrize("lies", [OTHER_SCORES, {0: ("gradient", overflow)}])

@@ -11,8 +11,9 @@ from sentinel_market.train.config.spec import ModelSection, TrainSpec
 from sentinel_market.train.data.corpus import Corpus, Sequences
 from sentinel_market.train.engine.batches import Batch, Microbatch, make_batch
 from sentinel_market.train.engine.codecs.gradients import QuantizedGradient
-from sentinel_market.train.engine.completions import Completions, Grade
+from sentinel_market.train.engine.completions import Completions
 from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.episodes import MakeResponder
 from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.objectives.losses import LanguageModel
 from sentinel_market.train.engine.stage import Stage
@@ -42,7 +43,7 @@ class TrainingObjective(ABC):
         return make_batch(part, rows, config.microbatch_size, objective=config.objective)
 
     def roll_out(
-        self, model: Stage, batch: Batch, config: TrainingConfig, grade: Grade
+        self, model: Stage, batch: Batch, config: TrainingConfig, make_responder: MakeResponder
     ) -> tuple[Batch, Completions | None]:
         """Return the batch whose passes the step runs, and the completions that were sampled for it, if any."""
         return batch, None

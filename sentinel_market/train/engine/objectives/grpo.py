@@ -20,8 +20,17 @@ from sentinel_market.train.data.corpus import IGNORED, Corpus, Sequences
 from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.engine.batches import Batch, Microbatch
 from sentinel_market.train.engine.codecs.gradients import QuantizedGradient
-from sentinel_market.train.engine.completions import Completions, Grade, Prompts, pad_rows
+from sentinel_market.train.engine.completions import (
+    GIVEN,
+    Completions,
+    Prompts,
+    join_parts,
+    pad_rows,
+    repeat_each,
+    unpad_rows,
+)
 from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.episodes import MakeResponder
 from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.objectives.base import TrainingObjective
 from sentinel_market.train.engine.objectives.losses import (
@@ -88,12 +97,15 @@ class Grpo(TrainingObjective):
             reward_rows=Texts.from_list(part.reward_rows.take(rows)),
             vocabulary=corpus.vocabulary,
             index=index,
+            tokenizer=corpus.tokenizer,
         )
         return Batch((), 0, prompts, reference_adapter=corpus.reference_adapter)
 
-    def roll_out(self, model: Stage, batch: Batch, config: TrainingConfig, grade: Grade) -> tuple[Batch, Completions]:
+    def roll_out(
+        self, model: Stage, batch: Batch, config: TrainingConfig, make_responder: MakeResponder
+    ) -> tuple[Batch, Completions]:
         assert batch.prompts is not None
-        completions = model.compute_completions(batch.prompts, config, grade=grade)
+        completions = model.compute_completions(batch.prompts, config, make_responder=make_responder)
         return make_policy_batch(batch.prompts, completions, config), completions
 
     def require_valid_batch(self, section: ModelSection, batch: Batch, config: TrainingConfig) -> None:
@@ -112,10 +124,13 @@ class Grpo(TrainingObjective):
         sampling = config.sampling
         assert sampling is not None
         assert completions is not None
-        for ids in completions.rows():
-            if any(token in sampling.stop_tokens for token in ids[:-1]):
+        for episode in completions.episodes():
+            turns = episode[1::2]
+            if any(token in sampling.stop_tokens for turn in turns for token in turn[:-1]):
                 return "a completion goes on after a stop token"
-            if ids[-1] not in sampling.stop_tokens and len(ids) < sampling.max_tokens:
+            if len(join_parts(episode)) == sampling.max_tokens:
+                turns.pop()  # The last turn may have been cut off.
+            if any(turn[-1] not in sampling.stop_tokens for turn in turns):
                 return "a completion ends without a stop token"
         has_advantage = any(compute_advantages(completions.rewards(sampling), sampling.group_size))
         if config.uses_reference_model and not has_advantage:
@@ -146,28 +161,31 @@ def make_policy_batch(prompts: Prompts, completions: Completions, config: Traini
     """Return the microbatches of prompts with their completions. Those that can have no gradient are left out."""
     assert config.sampling is not None
     group_size = config.sampling.group_size
-    prompt_ids, completion_ids = prompts.rows(), completions.rows()
+    prompt_ids, completion_ids = repeat_each(prompts.rows(), group_size), completions.rows()
+    target_ids = unpad_rows(completions.tokens.masked_fill(completions.probabilities == GIVEN, IGNORED))
     advantages = compute_advantages(completions.rewards(config.sampling), group_size)
     learned = [row for row, advantage in enumerate(advantages) if advantage or config.uses_reference_model]
     microbatches = []
     for start in range(0, len(learned), config.microbatch_size):
         rows = learned[start : start + config.microbatch_size]
-        pairs = [(prompt_ids[row // group_size], completion_ids[row]) for row in rows]
-        tokens = pad_rows([prompt + completion[:-1] for prompt, completion in pairs], 0)
-        targets = pad_rows([[IGNORED] * (len(prompt) - 1) + completion for prompt, completion in pairs], IGNORED)
+        tokens = pad_rows([prompt_ids[row] + completion_ids[row][:-1] for row in rows], 0)
+        targets = pad_rows([[IGNORED] * (len(prompt_ids[row]) - 1) + target_ids[row] for row in rows], IGNORED)
         row_advantages = torch.tensor([advantages[row] for row in rows])
         microbatches.append(Microbatch(tokens.long(), targets.long(), advantages=row_advantages))
     return Batch(tuple(microbatches), int(completions.lengths().sum()))
 
 
-def compute_greedy_rewards(model: Stage, prompts: Prompts, config: TrainingConfig, grade: Grade) -> Tensor:
+def compute_greedy_rewards(
+    model: Stage, prompts: Prompts, config: TrainingConfig, make_responder: MakeResponder
+) -> Tensor:
     """Return the rewards of greedy decoding with the model's loaded weights: fp64, shape [n], without skipped ones."""
     assert config.sampling is not None
     num_prompts = len(prompts.tokens)
     rewards = []
     for start in range(0, num_prompts, config.batch_size):
-        rows = range(start, min(start + config.batch_size, num_prompts))
-        reward_rows = Texts.from_list(prompts.reward_rows.take(rows))
-        part = replace(prompts, tokens=prompts.tokens[rows.start : rows.stop], reward_rows=reward_rows)
-        rewards += model.compute_completions(part, config, grade=grade, greedy=True).rewards(config.sampling)
+        rows = slice(start, start + config.batch_size)
+        reward_rows = Texts.from_list(prompts.reward_rows.take(range(num_prompts)[rows]))
+        part = replace(prompts, tokens=prompts.tokens[rows], reward_rows=reward_rows, seeds=prompts.seeds[rows])
+        completions = model.compute_completions(part, config, make_responder=make_responder, greedy=True)
+        rewards += completions.rewards(config.sampling)
     return torch.tensor([reward for reward in rewards if reward is not None], dtype=torch.float64)

@@ -16,7 +16,7 @@ from lab.attacks.completions import SAMPLING_ATTACKS
 from lab.bench.grpo_loss import compare_with_trl
 from lab.harness.machines import MACHINES
 from lab.harness.pipeline import train_step
-from lab.harness.prompts import DIGITS_SAMPLING, SEVEN, digits_corpus
+from lab.harness.prompts import DIGITS_SAMPLING, SEVEN, digits_corpus, grade_completions
 from sentinel_market.coordinator.services.blob_kinds import is_update
 from sentinel_market.node.estimates.machines import verifier_seconds, worker_seconds
 from sentinel_market.protocol.job import JobSpec
@@ -25,7 +25,7 @@ from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.data.corpus import Corpus, pack_prompts
 from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.completions import PADDING, Completions, Prompts, grade_completions
+from sentinel_market.train.engine.completions import PADDING, Completions, Prompts
 from sentinel_market.train.engine.inputs import held_out_batch, read_corpus, train_batch, training_config
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.objectives.grpo import compute_advantages, make_policy_batch
