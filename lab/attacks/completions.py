@@ -13,8 +13,8 @@ from lab.harness.prompts import grade_completions
 from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.engine.completions import PADDING, Completions, Prompts
 
-Sampler = Callable[[Prompts], Completions]
-"""The honest sampler, which also grades its completions."""
+Sampler = Callable[..., Completions]
+"""The honest `Stage.compute_completions`, with its config."""
 
 _PHRASE: Final = (42, 43, 44)
 

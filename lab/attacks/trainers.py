@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from lab.attacks.completions import SAMPLING_ATTACKS
+from lab.attacks.episodes import EPISODE_ATTACKS
 from sentinel_market.train.engine.batches import Microbatch
 from sentinel_market.train.engine.completions import Completions, Prompts
 from sentinel_market.train.engine.config import TrainingConfig
@@ -60,6 +61,9 @@ class _ScaledActivations(_CheatingTrainer):
         return replace(output, activation=_ACTIVATION_SCALE * output.activation)
 
 
+_COMPLETION_ATTACKS: Final = {**SAMPLING_ATTACKS, **EPISODE_ATTACKS}
+
+
 class _FalseCompletions(_CheatingTrainer):
     def compute_completions(
         self,
@@ -71,13 +75,13 @@ class _FalseCompletions(_CheatingTrainer):
     ) -> Completions:
         assert config.sampling is not None
         sample = partial(super().compute_completions, config=config, make_responder=make_responder, greedy=greedy)
-        return SAMPLING_ATTACKS[self.attack](sample, prompts, config.sampling) if self.is_lying else sample(prompts)
+        return _COMPLETION_ATTACKS[self.attack](sample, prompts, config.sampling) if self.is_lying else sample(prompts)
 
 
 CHEATING_TRAINERS: Final[dict[str, type[_CheatingTrainer]]] = {
     **dict.fromkeys(_GRADIENT_ATTACKS, _FalseGradient),
     "scale-activations": _ScaledActivations,
-    **dict.fromkeys(SAMPLING_ATTACKS, _FalseCompletions),
+    **dict.fromkeys(_COMPLETION_ATTACKS, _FalseCompletions),
 }
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import os
 import tempfile
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -18,7 +19,7 @@ from unittest import mock
 import torch
 
 from lab.bench.peft_loop import lora_config
-from sentinel_market.train.config.spec import TrainSpec
+from sentinel_market.train.config.spec import SamplingSection, TrainSpec
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.completions import Completions, Prompts
@@ -42,13 +43,52 @@ class Comparison:
     metrics: dict[str, tuple[float, float]]
 
 
-def compare_with_trl(spec: TrainSpec, corpus: Corpus, folder: Path) -> Comparison:
+def _make_trainer(
+    model: Any, arguments: Any, *, sampling: SamplingSection, prompts: Prompts, completions: Completions
+) -> Any:
+    """Return a trainer that takes these completions of a single turn, with their scores."""
+    from datasets import Dataset
+    from trl.trainer.grpo_trainer import GRPOTrainer
+
+    rollouts = {
+        "prompt_ids": [row for row in prompts.rows() for _ in range(sampling.group_size)],
+        "completion_ids": completions.rows(),
+        "logprobs": None,
+    }
+
+    def make_reward(index: int, scores: list[float]) -> Any:
+        def reward(**_: object) -> list[float | None]:
+            return [None if math.isnan(score) else score for score in scores]
+
+        reward.__name__ = str(index)
+        return reward
+
+    return GRPOTrainer(
+        model,
+        reward_funcs=[make_reward(*column) for column in enumerate(completions.scores.T.tolist())],
+        args=arguments,
+        train_dataset=Dataset.from_dict({"prompt": ["unused"] * len(prompts.tokens)}),
+        processing_class=byte_tokenizer(),
+        rollout_func=lambda *_: rollouts,
+    )
+
+
+def compare_with_trl(
+    spec: TrainSpec,
+    corpus: Corpus,
+    folder: Path,
+    *,
+    make_trainer: Callable[..., Any] = _make_trainer,
+    adapter_scale: float = 0.002,
+) -> Comparison:
     """Compute the job's first step both ways. The adapters are random, so that all their matrices have a gradient."""
     from peft import get_peft_model
     from transformers import AutoModelForCausalLM
 
     config, model = training_config(spec), StageModel(spec.model)
-    weights = model.initial_weights(0) + 0.002 * torch.randn(model.size, generator=torch.Generator().manual_seed(0))
+    weights = model.initial_weights(0) + adapter_scale * torch.randn(
+        model.size, generator=torch.Generator().manual_seed(0)
+    )
     model.load_weights(weights)
     prompts = train_batch(spec, corpus, 0, 0).prompts
     assert prompts is not None
@@ -66,7 +106,7 @@ def compare_with_trl(spec: TrainSpec, corpus: Corpus, folder: Path) -> Compariso
         parameter = reference.base_model.model.get_parameter(item.name)
         parameter.data.copy_(item.view(weights))
         parameter.register_hook(partial(_add_to, item.view(trl_gradient)))
-    trl_loss, logged = _run_trl(reference, spec, prompts, completions)
+    trl_loss, logged = _run_trl(reference, spec, partial(make_trainer, prompts=prompts, completions=completions))
     distance = float((gradient - trl_gradient).norm() / trl_gradient.norm())
     pairs = {name: (value, logged[name]) for name, value in metrics.items()}
     return Comparison(loss / batch.num_targets, trl_loss, distance, pairs)
@@ -76,27 +116,12 @@ def _add_to(total: torch.Tensor, part: torch.Tensor) -> None:
     total.add_(part)
 
 
-def _run_trl(model: Any, spec: TrainSpec, prompts: Prompts, completions: Completions) -> tuple[float, dict[str, float]]:
+def _run_trl(model: Any, spec: TrainSpec, make_trainer: Callable[..., Any]) -> tuple[float, dict[str, float]]:
     """Run one step of `GRPOTrainer`, and return its loss and its log."""
-    from datasets import Dataset
     from trl.trainer.grpo_config import GRPOConfig
-    from trl.trainer.grpo_trainer import GRPOTrainer
 
     sampling = spec.training.sampling
     assert sampling is not None
-    rollouts = {
-        "prompt_ids": [row for row in prompts.rows() for _ in range(sampling.group_size)],
-        "completion_ids": completions.rows(),
-        "logprobs": None,
-    }
-
-    def make_reward(index: int, scores: list[float]) -> Any:
-        def reward(**_: object) -> list[float | None]:
-            return [None if math.isnan(score) else score for score in scores]
-
-        reward.__name__ = str(index)
-        return reward
-
     with tempfile.TemporaryDirectory() as output, mock.patch.dict(os.environ, TRL_EXPERIMENTAL_SILENCE="1"):
         arguments = GRPOConfig(
             output_dir=output,
@@ -114,14 +139,7 @@ def _run_trl(model: Any, spec: TrainSpec, prompts: Prompts, completions: Complet
             report_to="none",
             disable_tqdm=True,
         )
-        trainer = GRPOTrainer(
-            model,
-            reward_funcs=[make_reward(*column) for column in enumerate(completions.scores.T.tolist())],
-            args=arguments,
-            train_dataset=Dataset.from_dict({"prompt": ["unused"] * len(prompts.tokens)}),
-            processing_class=byte_tokenizer(),
-            rollout_func=lambda *_: rollouts,
-        )
+        trainer = make_trainer(model, arguments, sampling=sampling)
         for name, parameter in model.named_parameters():
             if ".ref." in name:  # TRL's reference is a copy of the adapter, and ours is the base model.
                 parameter.data.zero_()

@@ -1,0 +1,96 @@
+"""Compares the gradient of episodes with tools, with a KL penalty, with that of TRL's `GRPOTrainer`.
+
+TRL gets only the sampled turns. It renders the prompts, parses the calls, runs its own instances of the environment,
+encodes the replies, masks them and computes the rewards. The control gives our replies a loss.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import random
+import tempfile
+from itertools import count
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+from lab.bench.grpo_loss import Comparison, compare_with_trl
+from sentinel_market.train.config.spec import SamplingSection
+from sentinel_market.train.engine.completions import Completions, Prompts, join_parts, repeat_each
+from sentinel_market.train.rewards.inputs import RewardRow
+from tests.support.agents import Guess, agent_tokenizer, guess_corpus, guess_settings, load_agent
+from tests.support.models import make_job_spec, with_corpus
+
+
+class _SeededGuess(Guess):
+    def reset(self, noise: int = 0, **columns: Any) -> str:
+        random.seed(columns["seed"])  # TRL has no seed for each group.
+        return super().reset(noise)
+
+
+def compare_episodes(folder: Path, beta: float = 0.5) -> Comparison:
+    """Compare one step of 32 episodes of up to three turns. The tiny model is written to the folder."""
+    corpus = guess_corpus(noise=0)
+    settings = guess_settings(temperature=0.9) | {"batch_size": 32, "microbatch_size": 5}
+    spec = with_corpus(make_job_spec(load_agent(folder), objective_args={"beta": beta}, **settings), corpus)
+    return compare_with_trl(spec, corpus, folder, make_trainer=_make_trainer, adapter_scale=0.05)
+
+
+def _make_trainer(
+    model: Any, arguments: Any, *, sampling: SamplingSection, prompts: Prompts, completions: Completions
+) -> Any:
+    from datasets import Dataset
+    from trl.chat_template_utils import qwen3_template
+    from trl.trainer.grpo_trainer import GRPOTrainer
+
+    episodes = completions.episodes()
+    prompt_ids = repeat_each(prompts.rows(), sampling.group_size)
+    turn_indices = count(1, 2)
+
+    def generate(contexts: list[list[int]], *_: object, **__: object) -> tuple[list[list[int]], None, None]:
+        """Return our next turn of each episode, if TRL has built the same tokens before it."""
+        index = next(turn_indices)
+        rows = [row for row, episode in enumerate(episodes) if len(episode) > index]
+        turns = []
+        for context in contexts:
+            is_same = rows and context == prompt_ids[rows[0]] + join_parts(episodes[rows[0]][:index])
+            # TRL also asks for a turn after a reply that has used up the budget.
+            turns.append(episodes[rows.pop(0)][index] if is_same else [])
+        assert not rows, f"TRL has other tokens before part {index} of the episodes {rows}"
+        return turns, None, None
+
+    tokenizer = agent_tokenizer()
+    template = json.loads(json.dumps(qwen3_template).replace("im_end", "end"))
+    tokenizer.response_template = template | {"start_anchor": "<|assistant|>"}
+    rows = [RewardRow.from_bytes(data) for data in prompts.reward_rows.take(range(len(prompts.tokens)))]
+    arguments.reward_weights = None
+    arguments.shuffle_dataset = False
+    arguments.max_tool_calling_iterations = sampling.max_tool_calling_iterations
+    arguments.max_completion_length = sampling.max_tokens - len(episodes[0][0])  # TRL counts the opening as prompt.
+    environment: Any = _SeededGuess
+    trainer: Any = GRPOTrainer(
+        model,
+        args=arguments,
+        train_dataset=Dataset.from_dict({"prompt": [row.prompt for row in rows], "seed": list(prompts.seeds)}),
+        processing_class=tokenizer,
+        environment_factory=environment,
+    )
+    trainer._generate_single_turn = generate
+    trainer.reward_func_names = ["0"]
+    return trainer
+
+
+def main() -> None:
+    argparse.ArgumentParser(description=__doc__).parse_args()
+    with tempfile.TemporaryDirectory() as folder:
+        results = {f"beta {beta}": compare_episodes(Path(folder), beta) for beta in (0.0, 0.04, 0.5)}
+        with mock.patch("sentinel_market.train.engine.objectives.grpo.GIVEN", -2.0):
+            results["control: beta 0.5, replies get a loss"] = compare_episodes(Path(folder))
+    for name, result in results.items():
+        losses = f"loss {result.loss:.6f}, in TRL {result.trl_loss:.6f}"
+        print(f"{name}: relative distance of the gradients {result.gradient_distance:.2g}; {losses}")
+
+
+if __name__ == "__main__":
+    main()
