@@ -58,8 +58,6 @@ ModuleName = Annotated[str, Field(pattern=r"^[a-z0-9_]{1,64}$")]
 MAX_TRAINABLE_TOKENS: Final = 64
 MAX_SAMPLED_TOKENS: Final = 1 << 20
 """The most tokens that one step may sample. It bounds the time to grade a step."""
-_SHORT_ITERATION_TOKENS: Final = 32
-"""A short tool call and its reply have about this many tokens together."""
 MAX_UPDATE_TOKENS: Final = 1 << 27
 """The most tokens in the local steps of one update. The evidence against a false update must include all of them."""
 GradientBits = Literal[2, 4, 8, 32]
@@ -267,10 +265,10 @@ class SamplingSection:
 
     @property
     def max_turns(self) -> int:
-        """The most turns of the model in an episode. By default `max_tokens` nearly always ends an episode first."""
+        """The most turns of the model in an episode."""
         if self.environment is None:
             return 1
-        return 1 + (self.max_tool_calling_iterations or math.ceil(self.max_tokens / _SHORT_ITERATION_TOKENS))
+        return 1 + (self.max_tool_calling_iterations or self.max_tokens)
 
     @property
     def has_code(self) -> bool:

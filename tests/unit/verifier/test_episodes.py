@@ -17,6 +17,7 @@ from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.engine.episodes import EnvironmentResponder
 from sentinel_market.train.rewards import calls, sandbox
 from tests.support.agents import CALLS, guess_corpus, guess_settings, load_agent
+from tests.support.hostile_tools import FAILING_TOKENIZERS, HARMLESS_TOKENIZERS, replacing
 from tests.support.scripted_job import FIRST, ScriptedJob, StartJob
 from tests.support.tool_templates import TOOL_FORMAT, write_call
 from tests.support.variants import soak_except
@@ -69,15 +70,8 @@ def with_call(text: str, tokens: Any = CALLS) -> dict[str, Any]:
     return {"corpus": replace(guess_corpus(), vocabulary=Texts.from_list(table))}
 
 
-def with_tokenizer(data: bytes | None = None, *, model: Any = (), **fields: Any) -> dict[str, Any]:
-    changed = json.loads(guess_corpus().tokenizer) | fields
-    changed["model"].update(model)
-    return {"corpus": replace(guess_corpus(), tokenizer=json.dumps(changed).encode() if data is None else data)}
-
-
-def with_normalizers(*replacements: tuple[str, str]) -> dict[str, Any]:
-    steps = [{"type": "Replace", "pattern": {"Regex": pattern}, "content": text} for pattern, text in replacements]
-    return with_tokenizer(normalizer={"type": "Sequence", "normalizers": steps})
+def with_tokenizer(data: bytes) -> dict[str, Any]:
+    return {"corpus": replace(guess_corpus(), tokenizer=data)}
 
 
 def start(start_job: StartJob, **options: Any) -> ScriptedJob:
@@ -196,10 +190,7 @@ FAILING = {
     "a syntax error": lambda: with_code(top="def ("),
     "a forged result of the driver": lambda: with_code(top="return '[[], 5]'"),
     "no tokenizer": lambda: with_tokenizer(b""),
-    "a deeply nested tokenizer": lambda: with_tokenizer(b"[" * 100_000),
-    "a tokenizer with dropout": lambda: with_tokenizer(model={"dropout": 0.5}),
-    "a token outside the model": lambda: with_tokenizer(model={"vocab": {str(n): 9000 + n for n in range(10)}}),
-    "a tokenizer that fills the memory": lambda: with_normalizers(*[(".", "a" * 1000)] * 4),
+    **{f"tokenizer: {name}": partial(with_tokenizer, data) for name, data in FAILING_TOKENIZERS.items()},
     "no format": lambda: guess_settings(tool_format=None),
     "a reward without its environment": lambda: guess_settings(environment=None),
 }
@@ -216,7 +207,8 @@ HARMLESS = {
     "a tool seeds from the system": lambda: with_code(guess="random.seed(); return random.randrange(999)"),
     "a tool shows addresses": lambda: with_code(guess="return (id(self) + hash('a')) % 997"),
     "episodes share a global": lambda: with_code(top="seen = []", guess="seen.append(1); return len(seen)"),
-    "a tokenizer that drops all text": lambda: with_normalizers((".", "")),
+    "a tokenizer that drops all text": lambda: with_tokenizer(replacing((".", ""))),
+    **{f"tokenizer: {name}": partial(with_tokenizer, data) for name, data in HARMLESS_TOKENIZERS.items()},
     "calls of reset": lambda: with_call(write_call("reset")),
     "calls of a private method": lambda: with_call(write_call("__init__")),
     "calls with a surrogate": lambda: with_call(write_call("\ud800", number="\udc00")),
