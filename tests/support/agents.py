@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any
 
 from safetensors.torch import load_file, save_file
-from sentinel_market.train.rewards.environments import load_environment
 from transformers import PreTrainedTokenizerFast
 
 from sentinel_market.train.config.spec import ModelSection, SamplingSection
 from sentinel_market.train.data.corpus import Corpus, pack_prompts
 from sentinel_market.train.data.vocabulary import make_vocabulary
+from sentinel_market.train.rewards.environments import load_environment
 from sentinel_market.train.rewards.inputs import RewardRow
 from tests.support.models import load_test_model, write_model
 from tests.support.tool_templates import TOOL_FORMAT, tokenizer_json, tool_tokenizer, write_call

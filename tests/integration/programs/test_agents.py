@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from functools import partial
 
 import pytest
-from sentinel_market.train.rewards.environments import load_environment
 
 from lab.attacks.trainers import make_cheating_trainer
 from lab.harness.honest import train_on_records
@@ -16,6 +15,7 @@ from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.protocol.messages import FindingMessage, HeldOutLossMessage
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.engine.episodes import EnvironmentResponder
+from sentinel_market.train.rewards.environments import load_environment
 from tests.integration.programs.checks import assert_slashed, build_stages, dropped_accounts
 from tests.support.agents import Guess, guess_corpus, guess_settings, load_agent
 from tests.support.market import STAKE, Market, make_spec

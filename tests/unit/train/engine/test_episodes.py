@@ -10,7 +10,6 @@ from unittest.mock import patch
 
 import pytest
 import torch
-from sentinel_market.train.rewards.environments import load_environment
 
 from lab.bench.agent_gradient import compare_episodes
 from lab.harness.machines import MACHINES
@@ -24,6 +23,7 @@ from sentinel_market.train.engine.inputs import held_out_batch, read_corpus, tra
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.step import compute_update, measure_batch
 from sentinel_market.train.estimates import memory
+from sentinel_market.train.rewards.environments import load_environment
 from sentinel_market.train.rewards.inputs import TrainerState
 from sentinel_market.train.rewards.sandbox import environment_seconds
 from sentinel_market.utils.errors import MalformedError, RewardError
