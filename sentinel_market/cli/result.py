@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -25,16 +27,30 @@ def model() -> None:
     """Verify, merge, export or upload a fine-tuned model, or add a base model."""
 
 
+def _parse_row(text: str) -> dict[str, Any]:
+    try:
+        return {**json.loads(text)}
+    except (ValueError, TypeError):
+        raise click.BadParameter(f"""{text!r:.80} is not a JSON object; write it like '{{"secret": 7}}'""") from None
+
+
 @command("generate", example='sentinel generate my-model "How much stake do I have?"')
 @_folder
 @click.argument("prompt")
 @click.option(
-    "--max-tokens", type=click.IntRange(1), default=200, show_default=True, help="Maximum number of tokens to generate."
+    "--max-tokens",
+    type=click.IntRange(1),
+    help="Maximum number of tokens to generate. Default: 200, or for an agent as in training.",
 )
 @click.option(
     "--temperature",
     type=click.FloatRange(0, 10),
     help="Sampling temperature, or 0 for greedy decoding. Default: 0 for chat models, otherwise 0.7.",
+)
+@click.option("--row", type=_parse_row, default="{}", metavar="JSON", help="Columns for the environment's reset.")
+@click.option("--environment", "factory", metavar="FILE.py:CLASS", help="Environment to use instead of the saved one.")
+@click.option(
+    "--tool", "tools", multiple=True, metavar="FILE.py:FUNCTION", help="Tool to use instead of the saved ones."
 )
 @click.option("--device", help=DEFAULT_DEVICE_HELP)
 def generate(
@@ -42,29 +58,45 @@ def generate(
     folder: Path,
     prompt: str,
     *,
-    max_tokens: int,
+    max_tokens: int | None,
     temperature: float | None,
+    row: dict[str, Any],
+    factory: str | None,
+    tools: tuple[str, ...],
     device: str | None,
 ) -> None:
     """Generate text with a fine-tuned model.
 
     A chat model answers PROMPT, and a model that was trained on plain text continues it. Reasoning goes to stderr.
+    An agent plays one episode. Its saved code runs in a sandbox, and files that you name run as ordinary Python.
     """
     from sentinel_market.train.compute.device import choose_device
     from sentinel_market.train.evaluation.generation import TextGenerator
+    from sentinel_market.train.rewards.environments import LoadedEnvironment, load_environment
 
+    environment = load_environment(factory, tools)
     generator = TextGenerator.from_result(folder, device=device or choose_device())
     if temperature is None:
         temperature = generator.default_temperature
-    (completion,) = generator.generate([generator.prompt(prompt)], max_tokens, temperature)
+    trained = generator.sampling
+    if trained and trained.environment:
+        environment = environment or LoadedEnvironment(trained.environment)
+        max_tokens = max_tokens or trained.max_tokens
+    max_tokens = max_tokens or 200
+    if environment:
+        sample = generator.open_prompt(prompt, row, environment)
+        (completion,), _ = generator.play([sample], environment, max_tokens, temperature=temperature)
+    else:
+        (completion,) = generator.generate([generator.prompt(prompt)], max_tokens, temperature)
     answer, reasoning = (completion.answer, completion.reasoning) if generator.source.chat else (completion.text, "")
     if reasoning:
         context.print_note(click.style(f"Reasoning: {_printable(reasoning)}\n", dim=True))
     if not answer and not completion.finished:
         context.print_note(f"The model has not answered within {max_tokens} tokens; raise --max-tokens.")
+    text = answer if generator.source.chat else prompt + answer
     context.print_result(
-        {"prompt": prompt, "reasoning": reasoning, "answer": answer},
-        _printable(answer if generator.source.chat else prompt + answer),
+        {"prompt": prompt, "reasoning": reasoning, "answer": answer, "messages": completion.messages},
+        _printable(completion.transcript or text),
     )
 
 

@@ -44,7 +44,7 @@ class JobPolicy:
         hourly_price: The minimum pay for an hour of work.
         max_stake: The maximum stake that a worker reserves for a slot. None means no limit.
         private_submitters: The accounts whose jobs may use added folders, and gated or private models.
-        no_code: Whether to refuse jobs with Python rewards.
+        no_code: Whether to refuse jobs with Python rewards or environments.
         max_disk_bytes: The disk quota of downloaded base models, and of a swarm's blobs at a verifier.
         max_bandwidth: The limit on blobs and model downloads in each direction, in bits per second.
         hours: The schedule in which a worker takes jobs.
@@ -120,11 +120,11 @@ class JobPolicy:
         return "" if self.no_code else SANDBOX_VERSION
 
     def require_sandbox(self, spec: JobSpec) -> None:
-        """Raise ConfigError if a job has Python rewards, and this machine may not or cannot run them."""
+        """Raise ConfigError if a job has Python code, and this machine may not or cannot run it."""
         if not spec.has_code:
             return
         if self.no_code:
-            raise ConfigError("it has Python rewards, and this machine runs with --no-code")
+            raise ConfigError("it has Python rewards or an environment, and this machine runs with --no-code")
         if spec.sandbox != self.sandbox:
             raise ConfigError(f"it needs the sandbox {spec.sandbox!r}, and this machine has {self.sandbox!r}")
         require_working_sandbox()

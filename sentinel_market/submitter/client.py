@@ -681,7 +681,11 @@ class Client:
             )
         if history is not None and history.failure:
             command = f"sentinel job continue {job.number} --reward FILE.py:FUNCTION"
-            way_out = f". To resume with a corrected function, run `{command}`" if history.spec.has_code else ""
+            way_out = (
+                f". To resume with corrected code, run `{command}`, or use --environment or --tool"
+                if history.spec.has_code
+                else ""
+            )
             raise FatalError(f"{ended}, because the verifiers could not continue: {history.failure}{way_out}")
         if job.closes_for_lack_of_workers:
             raise FatalError(f"{ended}, because it had no worker for a day; offer more with --highest-price")

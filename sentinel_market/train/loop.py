@@ -490,6 +490,8 @@ def _find_saved_run(plan: LocalPlan, runs_folder: Path) -> SavedRun:
 
     def locate(precision: Precision) -> SavedRun:
         request = [asdict(spec.model), spec.data.digest, spec.start.checkpoint, precision]
+        if plan.environment:  # Only its names count, so that the run resumes after a correction.
+            request.append(str(plan.environment.spec))
         key = digest_blob(json.dumps([*request, plan.request.options.result_values()], sort_keys=True).encode())
         return SavedRun(runs_folder / f"{spec.name}-{key[:16]}" / "checkpoint")
 

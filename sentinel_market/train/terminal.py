@@ -10,6 +10,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from itertools import zip_longest
 from pathlib import Path
 from typing import Final, Self
 
@@ -176,19 +177,22 @@ def _describe_outcome(record: RunRecord) -> list[str]:
 
 
 def _format_sample(title: str, prompt: str, answers: Mapping[str, str]) -> str:
-    """Return a prompt and its labelled answers as wrapped paragraphs."""
-    texts = {title: _shorten(prompt, _MAX_PROMPT_CHARACTERS)}
-    texts |= {f"  {label}": _shorten(text, _MAX_ANSWER_CHARACTERS) for label, text in answers.items()}
+    """Return a prompt and its labelled answers as wrapped paragraphs. An answer keeps its line breaks."""
+    paragraphs = [(title, _shorten(" ".join(prompt.split()), _MAX_PROMPT_CHARACTERS))]
+    for label, text in answers.items():
+        lines = filter(str.strip, _shorten(text, _MAX_ANSWER_CHARACTERS).split("\n"))
+        paragraphs += zip_longest([f"  {label}"], lines, fillvalue="")
     return "\n".join(
         textwrap.fill(
-            f"{label:{_ANSWER_LABEL_COLUMNS - 1}} {text}", _COLUMNS, subsequent_indent=" " * _ANSWER_LABEL_COLUMNS
+            f"{label:{_ANSWER_LABEL_COLUMNS - 1}} {escape_controls(text)}",
+            _COLUMNS,
+            subsequent_indent=" " * _ANSWER_LABEL_COLUMNS,
         )
-        for label, text in texts.items()
+        for label, text in paragraphs
     )
 
 
 def _shorten(text: str, max_characters: int) -> str:
-    """Return a text as one line. A long text loses its middle, because questions and results come at the end."""
-    line = escape_controls(" ".join(text.split()))
+    """Cut out the middle of a long text, because questions and results come at the end."""
     half = max_characters // 2
-    return line if len(line) <= max_characters else f"{line[:half]} [...] {line[-half:]}"
+    return text if len(text) <= max_characters else f"{text[:half]} [...] {text[-half:]}"

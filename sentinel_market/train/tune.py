@@ -179,7 +179,13 @@ def evaluate(plan: TrainPlan, folder: Path, terminal: Terminal) -> TuneResult:
     options = plan.request.options
     try:
         answers = evaluate_result(
-            folder, plan.samples, options, start_blobs=plan.start_blobs, graders=plan.graders, announce=terminal.print
+            folder,
+            plan.samples,
+            options,
+            start_blobs=plan.start_blobs,
+            graders=plan.graders,
+            environment=plan.environment,
+            announce=terminal.print,
         )
     except InsufficientMemoryError as error:
         terminal.print_paragraph(f"The metrics are skipped, because {error}.")

@@ -31,7 +31,7 @@ class RoleOptions:
     Attributes:
         min_pay: The least pay for an hour. With None it is the usual price of the machine.
         private_submitters: The accounts whose jobs may use added folders, and gated or private models.
-        no_code: Whether to refuse jobs with Python rewards.
+        no_code: Whether to refuse jobs with Python rewards or environments.
         max_disk_gb: The disk space for base models.
         num_devices, tensor_parallel: See `train.compute.device.Devices`.
         display_name: The name on the network's page, or "".

@@ -149,6 +149,8 @@ def _fingerprint(run: PreparedRun, earlier_job: Job | None) -> str:
     options = request.options
     settings = options.result_values() | {name: getattr(options, name) for name in _IN_FINGERPRINT}
     sources = [grader.reward.source for grader in run.graders]
+    if run.environment:
+        sources += [source.text for source in run.environment.spec.sources]
     content = [model.name, model.revision, model.architecture, request.data.digest, origin, settings, sources]
     return digest_blob(json.dumps(content, sort_keys=True).encode())
 

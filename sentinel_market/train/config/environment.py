@@ -53,6 +53,15 @@ class Environment:
         if not self.sources:
             raise ValueError("an environment needs a factory or a plain tool")
 
+    def __str__(self) -> str:
+        """Return the factory and the plain tools as they are written on the command line."""
+        return ", ".join(f"{source.file}:{source.function}" for source in self.sources)
+
+    @property
+    def schemas(self) -> tuple[dict[str, Any], ...]:
+        """The JSON schema of each tool, for the chat template."""
+        return tuple(_JSON_OBJECT.validate_json(tool.definition) for tool in self.tools)
+
     @property
     def sources(self) -> list[Source]:
         """The code of the factory, and then that of each plain tool."""

@@ -33,9 +33,12 @@ PORTABLE: Final = "portable"
 _NOT_IN_RESULT: Final = (
     # The digest of the tokenized data already covers these options.
     *("held_out", "map", "prompt", "completion", "chat_template"),
+    # These may hold Python objects, so callers add the spec's description of them.
+    *("environment_factory", "tools"),
     # These options concern only the machine or the metrics.
     *("microbatch_size", "wave_size", "compute_class", "compile", "device", "metrics", "metric_examples"),
 )
+_ONLY_FOR_GRPO: Final = ("rewards", "environment_factory", "tools", "group_size", "temperature", "wave_size")
 
 T = TypeVar("T")
 _Rewards = Annotated[
@@ -182,10 +185,35 @@ class TrainOptions(spec.Hyperparameters):
         flag="--reward",
         metavar="REWARD",
     )
+    environment_factory: Any = option(
+        None,
+        "Environment of an agent: a class whose public methods are the tools, with reset and optionally get_reward.",
+        group=GRPO,
+        inherit="never",
+        flag="--environment",
+        metavar="FILE.py:CLASS",
+    )
+    tools: Annotated[_Rewards, Field(description="a list of strings, or in Python also of functions")] = option(
+        (),
+        "Function that the model can call, described by its type hints and its docstring.",
+        group=GRPO,
+        inherit="never",
+        flag="--tool",
+        metavar="FILE.py:FUNCTION",
+    )
+    max_tool_calling_iterations: spec.MaxTokens | None = option(
+        None,
+        "Maximum number of turns whose tool calls are answered. Default: about one for every 32 of --max-tokens.",
+        group=GRPO,
+        inherit="fixed",
+    )
     group_size: spec.GroupSize = option(8, "Completions per prompt.", group=GRPO, inherit="fixed")
     temperature: spec.Temperature = option(1, "Sampling temperature.", group=GRPO, inherit="fixed")
     max_tokens: spec.MaxTokens | None = option(
-        None, "Maximum completion length. Default: 256, and for metrics based on the references.", group=GRPO
+        None,
+        "Maximum length of a completion, or of an episode with its replies. Default: 256, 1,024 for an episode, and "
+        "for metrics based on the references.",
+        group=GRPO,
     )
     wave_size: spec.BatchSize | None = option(
         None, "Maximum number of completions sampled together. Default: fits the memory.", group=GRPO, inherit="given"
@@ -316,11 +344,11 @@ class TrainOptions(spec.Hyperparameters):
             raise ConfigError(f"method is full, and the objective {self.objective} trains adapters; use --method lora")
         if objective.needs_whole_model and given_or(self.stages, 1) > 1:
             raise ConfigError(f"stages is {self.stages}; the objective {self.objective} needs --stages 1")
-        if objective.uses_sampling and not self.rewards:
+        if objective.uses_sampling and not (self.rewards or self.environment_factory):
             raise ConfigError(
                 f"the objective {self.objective} needs a reward; add --reward FILE.py:FUNCTION, or e.g. --reward number"
             )
-        grpo_options = self.non_defaults().keys() & {"rewards", "group_size", "temperature", "wave_size"}
+        grpo_options = self.non_defaults().keys() & _ONLY_FOR_GRPO
         if grpo_options and not objective.uses_sampling:
             flag = get_options(type(self))[min(grpo_options)].flag
             raise ConfigError(

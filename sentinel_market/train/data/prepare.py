@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 import torch
 
 from sentinel_market.train.config.spec import PPM
+from sentinel_market.train.config.tool_format import ToolFormat
 from sentinel_market.train.data.corpus import IGNORED, Corpus, Sequences
 from sentinel_market.train.data.errors import NoDataError
 from sentinel_market.train.data.loading.sources import Data, DataSource, get_data_name, open_source
@@ -42,6 +43,7 @@ from sentinel_market.train.data.tokenization.documents import Document, Document
 from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenization.rows import EncodedRow, encode_files
 from sentinel_market.train.data.tokenization.template_option import make_saved_template
+from sentinel_market.train.data.tokenization.tools import detect_tool_format
 from sentinel_market.train.data.truncation import choose_seq_len, cut_single_text, drop_long_pairs, truncate_examples
 from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.utils.errors import ConfigError
@@ -82,6 +84,7 @@ class PreparedData:
         held_out: At most 1,000 samples of the held-out part, in random order.
         chat: Whether the prompts are in the format of the chat template.
         saved_template: The result's chat template, which has the system message and the arguments of most chats.
+        tool_format: How the template writes calls, if the model will answer prompts with tools.
     """
 
     corpus: Corpus
@@ -89,6 +92,7 @@ class PreparedData:
     held_out: list[Sample]
     chat: bool
     saved_template: TemplateSource
+    tool_format: ToolFormat | None
 
 
 def prepare(
@@ -130,7 +134,8 @@ def prepare(
     encoder = Encoder(tokenizer)
     report = DataReport()
     column_map = ColumnMap.parse(mapping, prompt=prompt, completion=completion, pairs=pairs, prompts=task is not None)
-    column_map = replace(column_map, has_code=task is not None and task.sampling.has_code)
+    if task:
+        column_map = replace(column_map, has_code=task.sampling.has_code, environment=task.sampling.environment)
 
     # Steps 1 to 3: load, parse and tokenize.
     source = open_source(data)
@@ -146,6 +151,9 @@ def prepare(
     # Steps 4 and 5: truncate and split.
     name = get_data_name(data)
     rows = train_rows + held_out_rows
+    if column_map.has_reset:
+        rows = _tell_copies_apart(rows, report)
+        train_rows, held_out_rows = rows[: len(train_rows)], rows[len(train_rows) :]
     completion_len = task.sampling.max_tokens if task else 0
     if not seq_len:
         seq_len = min(choose_seq_len(rows, max_seq_len, pairs=pairs) + completion_len, max_seq_len)
@@ -221,8 +229,26 @@ def prepare(
         report=report,
         held_out=_make_samples(samples, encoder, pairs=pairs),
         chat=bool(chats),
+        tool_format=_find_tool_format(train + validation if task else validation, encoder, column_map),
         saved_template=make_saved_template(tokenizer, chats) if chats else tokenizer.chat_template or "",
     )
+
+
+def _find_tool_format(groups: list[DocumentGroup], encoder: Encoder, column_map: ColumnMap) -> ToolFormat | None:
+    """Return the format of the calls that can answer these prompts, if they have tools. Raises ConfigError."""
+    chats = [group.documents[0] for group in groups]
+    tools = {tool["function"]["name"]: tool for chat in chats for tool in chat.tools}
+    if not (tools or column_map.environment):
+        return None
+    arguments = dict(chats[0].template_kwargs)
+    if column_map.environment and any(chat.template_kwargs != arguments for chat in chats):
+        raise ConfigError("the rows differ in chat_template_kwargs, which all episodes share; make them equal")
+    try:
+        return detect_tool_format(encoder, list(tools.values()), arguments)
+    except ConfigError:
+        if column_map.prompts:
+            raise
+        return None  # SFT and DPO can learn any format. Their metrics then get the calls as text.
 
 
 def _read_train_files(
@@ -303,6 +329,14 @@ def _drop_other_splits(rows: list[EncodedRow], report: DataReport) -> list[Encod
             reason = f"the column split says {row.split}, but that split is not the held-out one"
             report.drop(reason, row.group.location)
     return [row for row in rows if row.split in (None, "train")]
+
+
+def _tell_copies_apart(rows: list[EncodedRow], report: DataReport) -> list[EncodedRow]:
+    """Give each row its own identity if most rows are copies. They are then placeholders for the tasks of `reset`."""
+    if 2 * len({row.group.fingerprints for row in rows}) > len(rows):
+        return rows
+    report.notes["copies may be both trained on and held out, because reset is assumed to draw the task"] = len(rows)
+    return [replace(row, group=row.group.with_identity(index.to_bytes(8))) for index, row in enumerate(rows)]
 
 
 def _drop_held_out(

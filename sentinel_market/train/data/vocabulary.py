@@ -6,7 +6,7 @@ The table is stored with the run's data, so that another machine grades completi
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from sentinel_market.train.config.rewards import MAX_TOKEN_BYTES, MEAN_TOKEN_BYTES
@@ -57,13 +57,20 @@ def read_completion(
     vocabulary: Texts, prompt: Sequence[int], tokens: Sequence[int], sampling: SamplingSection
 ) -> Completion:
     """Decode the token ids of a completion. Its text is bounded, so that long tokens cannot make grading slow."""
+    return decode_completion(vocabulary.decode, prompt, tokens, sampling)
+
+
+def decode_completion(
+    decode: Callable[..., str], prompt: Sequence[int], tokens: Sequence[int], sampling: SamplingSection
+) -> Completion:
+    """Like `read_completion`, with any function that has the signature of `Texts.decode`."""
     finished = tokens[-1] in sampling.stop_tokens
     ids = tokens[:-1] if finished else tokens
     max_length = MEAN_TOKEN_BYTES * sampling.max_tokens
-    with_markers = vocabulary.decode(ids, keep_special=True)[:max_length]
-    prompt_end = vocabulary.decode(prompt[-PROMPT_END_TOKENS:], keep_special=True)
+    with_markers = decode(ids, keep_special=True)[:max_length]
+    prompt_end = decode(prompt[-PROMPT_END_TOKENS:], keep_special=True)
     reasoning, answer = split_reasoning(with_markers, prompt_end)
-    text = vocabulary.decode(ids)[:max_length]
+    text = decode(ids)[:max_length]
     # Without tools, the content keeps its thoughts as in TRL, because many rewards look for their tags.
     message = {"role": "assistant", "content": text}
     if sampling.tool_format:

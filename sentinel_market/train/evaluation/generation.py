@@ -6,25 +6,35 @@ import gc
 import secrets
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from functools import partial
 from itertools import groupby
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import torch
 
 from sentinel_market.train.compute.device import find_backend, free_device_memory, is_cpu, require_device
 from sentinel_market.train.config.spec import ModelSection, Precision, SamplingSection, TrainSpec
+from sentinel_market.train.data.parsing.examples import ChatExample
+from sentinel_market.train.data.parsing.messages import Message
+from sentinel_market.train.data.parsing.reward_rows import chat_as_row
+from sentinel_market.train.data.prepare import Sample
+from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.data.tokenization.encoder import Encoder, prompt_tokens
+from sentinel_market.train.data.tokenization.tools import detect_tool_format, encode_open_prompt
 from sentinel_market.train.data.tokenizer import generation_config, load_tokenizer, saved_stop_ids
-from sentinel_market.train.engine.completions import unpad_rows
+from sentinel_market.train.data.vocabulary import decode_completion, make_vocabulary
+from sentinel_market.train.engine.completions import Prompts, pad_rows, unpad_rows
 from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.episodes import EnvironmentResponder
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.estimates import memory
+from sentinel_market.train.evaluation.transcripts import make_transcript
 from sentinel_market.train.models.architecture import max_seq_len
 from sentinel_market.train.models.base_model import require_base_model
 from sentinel_market.train.output.record import RunSources, read_record
 from sentinel_market.train.output.weights import ADAPTER_FILE, FULL_MODEL_FILES, flatten_tensors, read_tensors
+from sentinel_market.train.rewards.batches import EnvironmentBatch
+from sentinel_market.train.rewards.environments import LoadedEnvironment
 from sentinel_market.train.rewards.inputs import Completion
 from sentinel_market.utils.errors import ConfigError, InsufficientMemoryError
 from sentinel_market.utils.memory import free_memory
@@ -101,6 +111,7 @@ class TextGenerator:
     Args:
         weights: All trained parameters as one flat vector, with the whole model as a single pipeline stage.
         source: The run's sources, which tell whether its data were chats.
+        sampling: The settings of a GRPO run, with its environment and its limit on the turns.
         stop_ids: More tokens that end an answer, besides the tokenizer's own.
         precision: See `choose_precision`.
     """
@@ -112,15 +123,18 @@ class TextGenerator:
         weights: torch.Tensor,
         *,
         source: RunSources,
+        sampling: SamplingSection | None = None,
         stop_ids: Sequence[int] = (),
         device: str = "cpu",
         precision: Precision = "fp32",
     ) -> None:
         self.tokenizer = tokenizer
         self.source = source
-        ends = generation_config(tokenizer, stop_ids, chat=source.chat)["eos_token_id"]
-        self._stop_tokens = tuple(token for token in ends if token < model.vocab_size)
+        self.sampling = sampling
+        self._tool_format = source.tool_format
         self._encoder = Encoder(tokenizer)
+        ends = generation_config(tokenizer, stop_ids, chat=source.chat)["eos_token_id"] + self._encoder.call_end_ids
+        self._stop_tokens = tuple(token for token in ends if token < model.vocab_size)
         self._strips_answers = source.chat and not self._encoder.template.is_raw
         self._max_length = max_seq_len(model)
         self._section = replace(model, seq_len=memory.PREFILL_TOKENS)  # The decoder prefills one microbatch at a time.
@@ -146,6 +160,7 @@ class TextGenerator:
             load_tokenizer(folder),
             weights,
             source=record.source,
+            sampling=record.spec.training.sampling,
             stop_ids=stop_ids,
             device=device,
             precision=precision,
@@ -168,31 +183,18 @@ class TextGenerator:
         Raises:
             ConfigError: A prompt or the temperature is out of range, the model overflows, or see `plan_generation`.
         """
-        if not (temperature == 0 or temperature >= _MIN_TEMPERATURE):
-            raise ConfigError(f"the temperature is {temperature:g}; give 0, or at least {_MIN_TEMPERATURE:g}")
         for prompt in prompts:
             if not 0 < len(prompt) < self._max_length:
                 raise ConfigError(f"the prompt has {len(prompt)} tokens; give one of 1 to {self._max_length - 1}")
-        lengths = list(map(len, prompts))
-        batches = list(plan_batches(lengths, max_tokens, self._max_length))
+        batches = list(plan_batches(list(map(len, prompts)), max_tokens, self._max_length))
         # Each batch has its own wave size. The plans count the model, so they are made before it is loaded.
-        make_plan = partial(plan_generation, self._section, device=self._device, precision=self._precision)
-        plans = [make_plan([lengths[index] for index in batch], limit) for limit, batch in batches]
-        model = StageModel(self._section, device=self._device, precision=self._precision)
-        model.load_weights(self._weights)
+        plans = [
+            self._plan_sampling([prompts[index] for index in batch], limit, temperature) for limit, batch in batches
+        ]
+        model = self._load_model()
         answers: dict[int, Completion] = {}
-        for (limit, batch), plan in zip(batches, plans, strict=True):
-            sampling = SamplingSection(
-                group_size=1,
-                wave_size=plan.wave_size,
-                temperature=temperature or 1,
-                max_tokens=limit,
-                stop_tokens=self._stop_tokens,
-                rewards=(),
-            )
-            config = TrainingConfig(
-                steps=1, learning_rate=1, microbatch_size=1, precision=self._precision, sampling=sampling
-            )
+        for (_, batch), sampling in zip(batches, plans, strict=True):
+            config = self._make_config(sampling)
             # The batch's index selects the random numbers, and None is greedy.
             batch_index = secrets.randbits(64) if temperature else None
             tokens, probabilities = model.sample([prompts[index] for index in batch], config, batch_index)
@@ -202,15 +204,84 @@ class TextGenerator:
                     "check its files with `sentinel model verify`, or train it with a lower --learning-rate"
                 )
             for index, row in zip(batch, unpad_rows(tokens), strict=True):
-                answers[index] = self._read_answer(prompts[index], row)
+                answer = decode_completion(self._encoder.decode_answer, prompts[index], row, sampling)
+                answers[index] = replace(answer, answer=answer.answer.strip()) if self._strips_answers else answer
         del model
         gc.collect()  # The model's modules form reference cycles, so only a collection frees its memory.
         return [answers[index] for index in range(len(prompts))]
 
-    def _read_answer(self, prompt: Sequence[int], tokens: Sequence[int]) -> Completion:
-        finished = tokens[-1] in self._stop_tokens
-        ids = tokens[:-1] if finished else tokens
-        text = self._encoder.decode(ids, skip_special_tokens=True)
-        reasoning, answer = self._encoder.read_response(prompt, ids)
-        answer = answer.strip() if self._strips_answers else answer
-        return Completion(text=text, answer=answer, reasoning=reasoning, finished=finished, tokens=tuple(tokens))
+    def play(
+        self, samples: Sequence[Sample], environment: LoadedEnvironment, max_tokens: int, *, temperature: float = 0.0
+    ) -> tuple[list[Completion], EnvironmentBatch | None]:
+        """Play one episode for each sample with the turn loop of training, and return them with their environments.
+
+        At temperature 0, a sample's position is the seed of its environment, so every model gets the same tasks.
+
+        Raises:
+            ConfigError: See `generate`.
+            RewardError: The environment has failed.
+        """
+        tokens = [sample.prompt_tokens for sample in samples]
+        if max(map(len, tokens)) + max_tokens > self._max_length:
+            raise ConfigError(
+                f"the model reads only {self._max_length} tokens; shorten the prompt, or lower --max-tokens"
+            )
+        sampling = replace(
+            self._plan_sampling(tokens, max_tokens, temperature),
+            environment=environment.spec,
+            max_tool_calling_iterations=self.sampling.max_tool_calling_iterations if self.sampling else None,
+        )
+        seed = secrets.randbits(32) if temperature else 0
+        prompts = Prompts(
+            pad_rows(tokens),
+            Texts.from_list([sample.row.to_bytes() for sample in samples]),
+            make_vocabulary(self.tokenizer, self._section.vocab_size),
+            index=seed,
+            tokenizer=self.tokenizer.backend_tokenizer.to_str().encode(),
+            seeds=range(seed, seed + len(samples)),
+        )
+        responder = EnvironmentResponder(prompts, sampling, 1, environment=environment)
+        sampled = self._load_model().compute_completions(
+            prompts, self._make_config(sampling), make_responder=lambda *_: responder, greedy=not temperature
+        )
+        gc.collect()  # This frees the model, as in `generate`.
+        episodes = sampled.episodes()
+        completions = [
+            replace(completion, transcript=make_transcript(prompts.vocabulary, [], episode, sampling))
+            for completion, episode in zip(responder.read(episodes), episodes, strict=True)
+        ]
+        return completions, responder.environments
+
+    def open_prompt(self, text: str, columns: dict[str, Any], environment: LoadedEnvironment) -> Sample:
+        """Return a user's message for `play`, with the columns for `reset`. It adopts the format of these tools.
+
+        Raises:
+            ConfigError: The chat template cannot show the tools.
+        """
+        chat = ChatExample((Message("user", text),), environment.spec.schemas)
+        self._tool_format = detect_tool_format(self._encoder, chat.tools, {})
+        row = replace(chat_as_row(chat.messages, None), columns=columns, location="the columns of --row")
+        return Sample(encode_open_prompt(self._encoder, chat), text, answer="", num_answer_tokens=0, row=row)
+
+    def _plan_sampling(self, prompts: Sequence[Sequence[int]], max_tokens: int, temperature: float) -> SamplingSection:
+        if not (temperature == 0 or temperature >= _MIN_TEMPERATURE):
+            raise ConfigError(f"the temperature is {temperature:g}; give 0, or at least {_MIN_TEMPERATURE:g}")
+        lengths = list(map(len, prompts))
+        plan = plan_generation(self._section, lengths, max_tokens, device=self._device, precision=self._precision)
+        return SamplingSection(
+            group_size=1,
+            wave_size=plan.wave_size,
+            temperature=temperature or 1,
+            max_tokens=max_tokens,
+            stop_tokens=self._stop_tokens,
+            rewards=(),
+            tool_format=self._tool_format,
+        )
+
+    def _make_config(self, sampling: SamplingSection) -> TrainingConfig:
+        return TrainingConfig(steps=1, learning_rate=1, microbatch_size=1, precision=self._precision, sampling=sampling)
+
+    def _load_model(self) -> StageModel:
+        model = StageModel(self._section, device=self._device, precision=self._precision)
+        model.load_weights(self._weights)
+        return model

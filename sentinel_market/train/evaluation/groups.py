@@ -9,8 +9,8 @@ from typing import Final
 
 from sentinel_market.train.config.metrics import StepMetrics
 from sentinel_market.train.config.spec import SamplingSection, TrainSpec
-from sentinel_market.train.data.vocabulary import read_completion
 from sentinel_market.train.engine.completions import Completions, Prompts
+from sentinel_market.train.evaluation.transcripts import make_transcript
 from sentinel_market.train.rewards.inputs import RewardRow
 
 _NUM_SAMPLES: Final = 5
@@ -25,7 +25,7 @@ class SampledGroup:
     """The best and the worst completion of one prompt in a step, each with its reward, or None if it has none.
 
     Attributes:
-        prompt: The data's own text if the run keeps it, or else the prompt in its template, without special tokens.
+        prompt: The data's own text or last message if the run keeps it, or else the prompt in its template.
         flat_groups: How many of the step's `num_groups` have equal rewards, and so no advantage.
     """
 
@@ -59,12 +59,14 @@ def choose_group(prompts: Prompts, completions: Completions, sampling: SamplingS
     prompt = prompts.rows()[group]
     own = RewardRow.from_bytes(*prompts.reward_rows.take([group]))
 
+    question = own.prompt[-1].get("content") if own.prompt and isinstance(own.prompt, list) else own.prompt
+
     def describe(row: int) -> tuple[str, float | None]:
-        return read_completion(prompts.vocabulary, prompt, completions.rows()[row], sampling).text, rewards[row]
+        return make_transcript(prompts.vocabulary, prompt, completions.episodes()[row], sampling), rewards[row]
 
     return SampledGroup(
         step=step,
-        prompt=own.prompt if own.prompt and isinstance(own.prompt, str) else prompts.vocabulary.decode(prompt),
+        prompt=str(question) if own.prompt else prompts.vocabulary.decode(prompt),
         reference=" | ".join(own.references),
         best=describe(ranked[group][-1]),
         worst=describe(ranked[group][0]),

@@ -86,8 +86,14 @@ def can_score(grader: Grader, sample: Sample) -> bool:
     return not all(problems)
 
 
-def check_metrics(model: ModelSection, samples: Sequence[Sample], options: TrainOptions) -> list[str]:
-    """Return the warnings about the metrics. Raises ConfigError if one of them cannot be measured."""
+def check_metrics(
+    model: ModelSection, samples: Sequence[Sample], options: TrainOptions, *, may_call: bool
+) -> list[str]:
+    """Return the warnings about the metrics. Raises ConfigError if one of them cannot be measured.
+
+    Args:
+        may_call: Whether to try Python functions on reference answers, which finds a wrong column name early.
+    """
     if not options.metrics:
         return []
     measured = measured_samples(model, samples, options)
@@ -100,7 +106,7 @@ def check_metrics(model: ModelSection, samples: Sequence[Sample], options: Train
     warnings = []
     for grader in graders:
         metric = grader.reward
-        if metric.is_python:  # A trial on reference answers finds a wrong column name before the training.
+        if metric.is_python and may_call:
             trial = measured[:SAMPLES_SHOWN]
             answers = [Completion(text=sample.answer, answer=sample.answer) for sample in trial]
             grader.score([sample.row for sample in trial], answers)

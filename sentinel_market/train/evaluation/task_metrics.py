@@ -33,8 +33,10 @@ from sentinel_market.train.output.blobs import decode_checkpoints
 from sentinel_market.train.output.folder import add_evaluation
 from sentinel_market.train.output.record import RunRecord, TaskMetric, read_record
 from sentinel_market.train.output.weights import flatten_tensors, trained_tensors
+from sentinel_market.train.rewards.batches import EnvironmentBatch
+from sentinel_market.train.rewards.environments import LoadedEnvironment
 from sentinel_market.train.rewards.grading import Grader, load_graders
-from sentinel_market.train.rewards.inputs import Completion
+from sentinel_market.train.rewards.inputs import Completion, Message, TrainerState
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import format_count
 
@@ -45,7 +47,10 @@ log = logging.getLogger(__name__)
 class AnswerComparison:
     """A held-out prompt with its reference answer, and the model's final answers before and after the run.
 
+    With an environment, `before` and `after` are the transcripts of whole episodes.
+
     Attributes:
+        chats: The messages that follow the prompt, before and after.
         reasoning: The thoughts that precede the two answers.
         cut_off: Which of "before" and "after" reached the limit on their tokens.
         scores: For each metric and reward that scores both answers, its scores before and after.
@@ -55,6 +60,7 @@ class AnswerComparison:
     expected: str
     before: str
     after: str
+    chats: tuple[Sequence[Message], Sequence[Message]] = ((), ())
     reasoning: tuple[str, str] = ("", "")
     cut_off: tuple[str, ...] = ()
     scores: dict[str, tuple[float, float]] = field(default_factory=dict)
@@ -67,6 +73,7 @@ def evaluate_result(
     *,
     start_blobs: Sequence[bytes] = (),
     graders: Sequence[Grader] = (),
+    environment: LoadedEnvironment | None = None,
     announce: Callable[[str], None] = log.info,
 ) -> list[AnswerComparison]:
     """Answer held-out prompts with the model before and after a run, and score the answers with `options.metrics`.
@@ -78,6 +85,7 @@ def evaluate_result(
         samples: The held-out examples of its plan.
         start_blobs: The checkpoint from which it started, if that is not the base model.
         graders: Its rewards, which score the answers too.
+        environment: Its environment, in which each answer is then a whole episode.
         announce: It gets a line for the user before the answers are generated, which can take minutes.
 
     Returns:
@@ -105,9 +113,15 @@ def evaluate_result(
     announce(f"Answering {format_count(len(samples), 'held-out prompt')} before and after training ...")
 
     device, max_tokens = answer_device(options), max_answer_tokens(record.spec, samples, options)
-    prompts = [sample.prompt_tokens for sample in samples]
-    before = _starting_model(record, start_blobs, device, saved_stop_ids(folder)).generate(prompts, max_tokens)
-    after = TextGenerator.from_result(folder, device=device).generate(prompts, max_tokens)
+
+    def answer(generator: TextGenerator) -> tuple[list[Completion], EnvironmentBatch | None]:
+        if environment:
+            return generator.play(samples, environment, max_tokens)
+        return generator.generate([sample.prompt_tokens for sample in samples], max_tokens), None
+
+    before, environments_before = answer(_starting_model(record, start_blobs, device, saved_stop_ids(folder)))
+    after, environments_after = answer(TextGenerator.from_result(folder, device=device))
+    state = TrainerState(record.end.steps, record.end.steps)  # Both models are scored by the same rule.
     comparisons = list(map(_compare, samples, before, after))
     metric_graders = _by_name(load_graders(options.metrics))
     metrics: tuple[TaskMetric, ...] = ()
@@ -117,8 +131,12 @@ def evaluate_result(
             if not indices:
                 continue
             rows = [samples[index].row for index in indices]
-            scores_before = grader.score(rows, [before[index] for index in indices])
-            scores_after = grader.score(rows, [after[index] for index in indices])
+            scores_before = grader.score(
+                rows, [before[index] for index in indices], environments=environments_before, trainer_state=state
+            )
+            scores_after = grader.score(
+                rows, [after[index] for index in indices], environments=environments_after, trainer_state=state
+            )
             for index, first, second in zip(indices, scores_before, scores_after, strict=True):
                 if first is not None and second is not None:
                     comparisons[index].scores[name] = first, second
@@ -148,7 +166,14 @@ def _starting_model(record: RunRecord, start_blobs: Sequence[bytes], device: str
         weights = make_initial_weights(model, 0, 1, record.spec.seed)
     precision = choose_precision(record.spec, device)
     return TextGenerator(
-        model, tokenizer, weights, source=record.source, stop_ids=stop_ids, device=device, precision=precision
+        model,
+        tokenizer,
+        weights,
+        source=record.source,
+        sampling=record.spec.training.sampling,
+        stop_ids=stop_ids,
+        device=device,
+        precision=precision,
     )
 
 
@@ -167,8 +192,9 @@ def _compare(sample: Sample, before: Completion, after: Completion) -> AnswerCom
     return AnswerComparison(
         prompt=sample.prompt,
         expected=sample.answer,
-        before=before.answer,
-        after=after.answer,
+        before=before.transcript or before.answer,
+        after=after.transcript or after.answer,
+        chats=(before.messages, after.messages),
         reasoning=(before.reasoning, after.reasoning),
         cut_off=tuple(name for name, answer in (("before", before), ("after", after)) if not answer.finished),
     )

@@ -99,6 +99,7 @@ def _open_wandb(spec: TrainSpec, run_name: str) -> _Tracker:
     sampling = spec.training.sampling
     if sampling:  # A function's source can hold a secret.
         config["sampling"]["rewards"] = list(map(str, sampling.rewards))
+        config["sampling"]["environment"] = str(sampling.environment)
     run = wandb.init(name=run_name, config=config, settings=settings)
     run.define_metric("*", step_metric="step")  # Held-out losses arrive late, and wandb's own step cannot go back.
     return _Tracker(lambda curve, value, step: run.log({curve: value, "step": step}), run.finish)

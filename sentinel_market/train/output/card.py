@@ -145,6 +145,8 @@ def _settings(record: RunRecord) -> dict[str, object]:
     sampling = spec.training.sampling
     if sampling:
         rows["rewards"] = ", ".join(_as_code(str(reward)) for reward in sampling.rewards)
+        if sampling.environment:
+            rows["environment"] = _as_code(str(sampling.environment))
         rows["sampling"] = (
             f"groups of {sampling.group_size}, at most {sampling.max_tokens} tokens, "
             f"temperature {sampling.temperature:g}"

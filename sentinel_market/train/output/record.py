@@ -13,6 +13,7 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 
 from sentinel_market.train.config.metrics import HeldOutPoint
 from sentinel_market.train.config.spec import Digest, ModelSection, StartSection, TrainSpec
+from sentinel_market.train.config.tool_format import ToolFormat
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
 
@@ -40,6 +41,7 @@ class RunSources:
         chat: Whether the examples went through the chat template.
         chat_template: The template that has replaced the model's while the data was tokenized, if any.
         saved_template: The template to write into a result's `chat_template.jinja`, from which prompts are formatted.
+        tool_format: How the template writes calls, if the prompts have tools.
         adapter: The adapter from which the training started.
         options: The options that a continued run needs in the form in which they were given.
     """
@@ -53,6 +55,7 @@ class RunSources:
     chat: bool = False
     chat_template: str | dict[str, str] = ""
     saved_template: str | dict[str, str] = ""
+    tool_format: ToolFormat | None = None
     adapter: str = ""
     options: dict[str, Any] = field(default_factory=dict)
 

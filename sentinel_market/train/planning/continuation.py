@@ -25,13 +25,15 @@ from sentinel_market.train.output.store import RunStore
 from sentinel_market.train.planning.data import measure_shape, prepare_again, rebuild_data
 from sentinel_market.train.planning.plan import DataShape, PreparedRun
 from sentinel_market.train.planning.prepare import get_inheritable, make_request
+from sentinel_market.train.planning.sampling import load_rewards
+from sentinel_market.train.rewards.environments import LoadedEnvironment, load_environment
 from sentinel_market.train.rewards.grading import load_graders
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
 
 _SAVED_CODE: Final = (
-    "The reward functions are the saved copies from the earlier run. They have none of your later edits, and run in "
-    "the sandbox, which lacks most libraries. To use your files, name all rewards again with --reward."
+    "The run uses saved copies of the earlier run's Python code. They have none of your later edits, and run in the "
+    "sandbox, which lacks most libraries. To use your files, repeat each --reward, --environment and --tool."
 )
 
 
@@ -108,14 +110,18 @@ def prepare_continuation(
             "beta cannot change from or to 0 in a run that began with an adapter; start a new run with --adapter"
         )
 
-    graders = load_graders(options.rewards)
+    environment = _choose_environment(sampling, options) if sampling else None
+    graders = load_rewards(options, environment)
     if sampling is not None:
+        sampling = replace(sampling, environment=environment.spec if environment else None)
         sampling = _with_rewards(sampling, [grader.reward for grader in graders])
     samples = []
     if options.metrics or not has_local_shards(corpus):
         samples = prepare_again(spec, earlier.source, reference_adapter=corpus.reference_adapter).held_out
     request = make_request(spec.model, corpus, earlier.data, options=options, sampling=sampling)
-    uses_saved_code = any(grader.reward.is_python and not grader.function for grader in graders)
+    uses_saved_code = any(grader.reward.source and not grader.function for grader in graders)
+    if environment and environment.functions is None:
+        uses_saved_code = True
     return PreparedRun(
         request=replace(request, start=earlier.start),
         source=replace(earlier.source, options=get_inheritable(options) | _fixed_values(earlier, options_class)),
@@ -123,8 +129,24 @@ def prepare_continuation(
         start_blobs=earlier.blobs,
         samples=tuple(samples),
         graders=graders,
+        environment=environment,
         warnings=(_SAVED_CODE,) if uses_saved_code else (),
     )
+
+
+def _choose_environment(sampling: SamplingSection, options: TrainOptions) -> LoadedEnvironment | None:
+    """Return the environment that the user has named again, or else the saved one, which runs in the sandbox."""
+    saved = sampling.environment
+    given = load_environment(options.environment_factory, options.tools)
+    if given is None:
+        graders = load_graders(reward for reward in sampling.rewards if reward.is_get_reward)
+        return LoadedEnvironment(saved, graders=graders) if saved else None
+    if saved is None or given.spec.schemas != saved.schemas:
+        raise ConfigError(
+            f"the tools of {given.spec} differ from those in the earlier run's prompts; pass all of those, with the "
+            "same type hints and docstrings, or start a new run with --adapter"
+        )
+    return given
 
 
 def _with_rewards(sampling: SamplingSection, rewards: Sequence[Reward]) -> SamplingSection:

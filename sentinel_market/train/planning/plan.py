@@ -25,6 +25,7 @@ from sentinel_market.train.data.report import DataReport
 from sentinel_market.train.output.adapter import Adapter
 from sentinel_market.train.output.record import RunSources
 from sentinel_market.train.planning.lengths import measure_lengths
+from sentinel_market.train.rewards.environments import LoadedEnvironment
 from sentinel_market.train.rewards.grading import Grader
 
 PENDING_DIGEST: Final = "0" * 64
@@ -104,6 +105,7 @@ class PreparedRun:
         report: The report on the data. It is None if the data comes from an earlier run.
         samples: Held-out prompts with their answers. A continued run has them only for its metrics.
         graders: The rewards with the user's own functions, which a local run calls.
+        environment: The environment and the tools of an agent, if the run has any.
     """
 
     request: TrainRequest
@@ -114,6 +116,7 @@ class PreparedRun:
     report: DataReport | None = field(default=None, repr=False)
     samples: tuple[Sample, ...] = field(default=(), repr=False)
     graders: tuple[Grader, ...] = field(default=(), repr=False)
+    environment: LoadedEnvironment | None = field(default=None, repr=False)
     warnings: tuple[str, ...] = ()
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -26,9 +27,10 @@ from sentinel_market.train.output.store import RunStore
 from sentinel_market.train.planning import adapter as adapters
 from sentinel_market.train.planning.data import absolute_name, held_out_name, measure_shape, prepare_data
 from sentinel_market.train.planning.plan import PENDING_DIGEST, PreparedRun, TrainPlan, TrainRequest
-from sentinel_market.train.planning.sampling import plan_sampling
+from sentinel_market.train.planning.sampling import load_rewards, plan_sampling
 from sentinel_market.train.planning.tokens import choose_trainable_tokens
 from sentinel_market.train.rewards.calls import require_parameters
+from sentinel_market.train.rewards.environments import load_environment
 from sentinel_market.train.rewards.functions import read_source
 from sentinel_market.train.rewards.grading import load_graders
 from sentinel_market.train.rewards.inputs import RewardRow
@@ -51,7 +53,8 @@ def prepare_run(
         UserError: The model or the data cannot be used. `HubUnreachableError` is among these errors.
     """
     parse_share(options.held_out)  # A wrong fraction or function is reported before the first download.
-    graders = load_graders(options.rewards)
+    environment = load_environment(options.environment_factory, options.tools)
+    graders = load_rewards(options, environment)
     load_graders(options.metrics)
     if adapter is None and options.adapter:
         adapter = read_adapter(options.adapter)
@@ -71,7 +74,9 @@ def prepare_run(
         chat_template = inherited
         require_template(chat_template, tokenizer, name=f"the template of {adapter.name}")
     tokenizer.chat_template = chat_template or tokenizer.chat_template
-    sampling = plan_sampling(model, tokenizer, options, folder=folder, graders=graders)
+    make_sampling = partial(
+        plan_sampling, model, tokenizer, options, folder=folder, graders=graders, environment=environment
+    )
     prepared = prepare_data(
         model,
         tokenizer,
@@ -82,8 +87,9 @@ def prepare_run(
         completion=options.completion,
         seed=options.seed,
         objective=options.objective,
-        sampling=sampling,
+        sampling=make_sampling(),
     )
+    sampling = make_sampling(tool_format=prepared.tool_format)
     corpus = prepared.corpus
     tokens = choose_trainable_tokens(model, tokenizer, corpus, options.trainable_tokens)
     model = replace(model, trainable_tokens=tokens)
@@ -105,6 +111,7 @@ def prepare_run(
         chat=prepared.chat,
         chat_template=chat_template,
         saved_template=prepared.saved_template,
+        tool_format=prepared.tool_format,
         adapter=adapter.name if adapter else "",
         options=get_inheritable(options),
     )
@@ -118,6 +125,7 @@ def prepare_run(
         report=prepared.report,
         samples=tuple(prepared.held_out),
         graders=graders,
+        environment=environment,
         warnings=tuple(warnings),
     )
 
@@ -155,7 +163,7 @@ def complete_plan(run: PreparedRun, spec: TrainSpec) -> TrainPlan:
     if run.adapter is not None:  # The first checkpoint is made only now, because it depends on the number of stages.
         run = replace(run, start_blobs=adapters.make_start_blobs(spec, run.adapter))
         spec = replace(spec, start=StartSection(checkpoint=digest_blob(run.start_blobs[-1])))
-    warnings = [*run.warnings, *check_metrics(spec.model, run.samples, options)]
+    warnings = [*run.warnings, *check_metrics(spec.model, run.samples, options, may_call=not run.environment)]
     try:
         answer_bytes = require_answer_memory(spec, choose_answered(spec.model, run.samples, options), options)
     except InsufficientMemoryError as error:
@@ -197,11 +205,16 @@ def _apply_model_options(model: ModelSection, options: TrainOptions, *, name: st
 
 
 def _require_callable_rewards(run: PreparedRun, spec: TrainSpec) -> None:
-    functions = [grader.function for grader in run.graders if grader.function is not None]
+    graders = run.graders
+    if run.environment:  # `check_metrics` cannot try the metrics without playing episodes.
+        graders += load_graders(run.request.options.metrics)
+    functions = [grader.function for grader in graders if grader.function is not None]
     if not functions:
         return
     rows = read_corpus(spec, run.data).train.reward_rows
     if rows is not None:
         row = RewardRow.from_bytes(*rows.take([0]))  # Each row has all columns.
+        if run.environment and run.environment.factory:
+            row = row.with_columns(["environments"])
         for function in functions:
             require_parameters(function, row, description=read_source(function).describe())

@@ -91,6 +91,11 @@ def _describe_training(spec: TrainSpec, shape: DataShape) -> list[str]:
         sentences.append(f"The objective is {training.describe_objective()}.")
     if sampling:
         sentences.append(f"Rewards: {'; '.join(map(str, sampling.rewards))}.")
+        if sampling.environment:
+            tools = ", ".join(tool.name for tool in sampling.environment.tools) or "none"
+            sentences.append(f"Episodes of up to {sampling.max_turns} turns in {sampling.environment}. Tools: {tools}.")
+        if sampling.tool_format:
+            sentences.append(f"Tool calls have the format {sampling.tool_format.name}.")
         sentences.append(
             f"It samples in waves of up to {sampling.wave_size}. "
             f"Estimates assume that every completion reaches --max-tokens ({sampling.max_tokens})."

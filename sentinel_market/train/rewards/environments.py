@@ -40,11 +40,6 @@ class LoadedEnvironment:
     functions: Mapping[str, Callable[..., Any]] | None = None
     graders: tuple[Grader, ...] = ()
 
-    @property
-    def schemas(self) -> list[dict[str, Any]]:
-        """The JSON schema of each tool, for the chat template."""
-        return [json.loads(tool.definition) for tool in self.spec.tools]
-
     def start(self, rows: Sequence[RewardRow], seeds: Sequence[int]) -> EnvironmentBatch:
         """Return one episode for each row, with its seed for `random`. Call `reset` on them first.
 

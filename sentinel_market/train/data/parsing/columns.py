@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal, cast
 
+from sentinel_market.train.config.environment import Environment
 from sentinel_market.train.data.loading.files import Row
 from sentinel_market.train.data.parsing.cells import (
     LOSS_FLAGS,
@@ -141,6 +142,7 @@ class ColumnMap:
         pairs: Whether each row is a preference pair.
         prompts: Whether each row is a prompt. Its completion is then a reference answer, which may be missing.
         has_code: Whether a Python function grades the prompts. It may read any column.
+        environment: The environment whose tools each prompt shows, if the run has one.
     """
 
     main: Layout = field(default_factory=dict)
@@ -150,6 +152,12 @@ class ColumnMap:
     pairs: bool = False
     prompts: bool = False
     has_code: bool = False
+    environment: Environment | None = None
+
+    @property
+    def has_reset(self) -> bool:
+        """Whether each row goes to an environment's `reset`, which may write the prompt and draw the task."""
+        return bool(self.environment and self.environment.factory)
 
     @classmethod
     def parse(
@@ -197,7 +205,10 @@ class ColumnMap:
         """
         consumed = {column for template in self.templates for column in template.get_columns(row)}
         hidden = self.ignored | (consumed - self.main.keys() - self.companions.keys())
-        built = {template.flag: template.fill(row) for template in self.templates}
+        built: Row = {template.flag: template.fill(row) for template in self.templates}
+        if self.has_reset and all(is_empty(row.get(column)) for column in ("prompt", *CHAT_COLUMNS)):
+            # As in TRL, a column such as `question` is then only an argument of `reset`.
+            built["prompt"] = [{"role": "user", "content": ""}]
         return {column: cell for column, cell in row.items() if column not in hidden} | built
 
     def get_layout(self, row: Row) -> Layout:

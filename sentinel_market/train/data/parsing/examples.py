@@ -135,6 +135,9 @@ class RowReader:
             if messages and messages[-1].role == "assistant":
                 answer = messages.pop()
         messages = as_context(self._with_system_and_history(messages))
+        if self._column_map.has_reset and all(message.role == "system" for message in messages):
+            self.notes.add("the user's message is only the text that reset returns; --prompt can add columns to it")
+            messages.append(Message("user", ""))
         if all(message.role == "assistant" for message in messages):
             raise DropRowError("the conversation has no prompt")
         return self._make_chat(messages), answer

@@ -36,6 +36,8 @@ class Document:
     """The chat's system message, if it has one."""
     template_kwargs: Mapping[str, Any] = field(default_factory=dict)
     """The chat's arguments of the template."""
+    tools: tuple[dict[str, Any], ...] = ()
+    """The JSON schemas of the tools that the chat shows."""
     question: str = ""
     """The message before the first answer."""
     row: RewardRow = field(default_factory=RewardRow)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Final
 
@@ -102,12 +103,15 @@ class Encoder:
         options = {"skip_special_tokens": skip_special_tokens, "clean_up_tokenization_spaces": False}
         return str(self._tokenizer.decode(list(ids), **options))
 
+    def decode_answer(self, ids: Sequence[int], *, keep_special: bool = False) -> str:
+        """Decode without special tokens, like `Texts.decode`. `keep_special` keeps those of thoughts and calls."""
+        return self.decode(
+            [token for token in ids if token not in self._hidden_ids], skip_special_tokens=not keep_special
+        )
+
     def read_response(self, prompt: Sequence[int], completion: Sequence[int]) -> Response:
         """Decode the completion of a prompt into its reasoning and its final answer."""
-
-        def decode(ids: Sequence[int]) -> str:
-            return self.decode([token for token in ids if token not in self._hidden_ids])
-
+        decode = partial(self.decode_answer, keep_special=True)
         return split_reasoning(decode(completion), decode(prompt[-PROMPT_END_TOKENS:]))
 
     def encode(self, example: Example) -> EncodedExample:
@@ -194,7 +198,7 @@ class Encoder:
             row = chat_as_row(messages[: answers[0]], messages[answers[0]])
             del answers[: len(text.answers)]
             document = Document(ids, learned, is_chat=True, system=system, question=text.question, row=row)
-            documents.append(replace(document, template_kwargs=chat.template_kwargs))
+            documents.append(replace(document, template_kwargs=chat.template_kwargs, tools=chat.tools))
         return EncodedExample(documents, notes)
 
     def _require_single_turn(self, answer: Message) -> None:

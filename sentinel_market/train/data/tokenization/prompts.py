@@ -11,6 +11,7 @@ from typing import Final
 
 import numpy as np
 
+from sentinel_market.train.config.environment import Environment
 from sentinel_market.train.data.loading.files import Row
 from sentinel_market.train.data.parsing.cells import as_message_list, by_lower_name, is_empty
 from sentinel_market.train.data.parsing.columns import CHAT_COLUMNS, PROMPT_COLUMNS, ColumnMap, Layout
@@ -18,6 +19,7 @@ from sentinel_market.train.data.parsing.examples import RowReader
 from sentinel_market.train.data.parsing.reward_rows import chat_as_row
 from sentinel_market.train.data.tokenization.documents import Document, EncodedExample
 from sentinel_market.train.data.tokenization.encoder import Encoder
+from sentinel_market.train.data.tokenization.tools import encode_open_prompt
 
 _REFERENCE_COLUMNS: Final = ("completion", "reference", "ground_truth", "answer", "solution", "output", "response")
 
@@ -43,13 +45,17 @@ def prompt_layout(row: Row, column_map: ColumnMap) -> Layout:
     if column_map.has_code:  # A column such as `label` is then an input of the function.
         unread |= {"label", "unsupported"}
         if prompt == "prompt":  # This is TRL's format, in which the prompt is complete.
-            unread |= {"context", "history", "tools"}
+            unread |= {"context", "history"}
+    if column_map.environment:  # It has its own tools, and they may be what reveals the context.
+        unread |= {"context", "tools"}
     layout = column_map.with_companions(main, row)
     return {column: meaning for column, meaning in layout.items() if meaning not in unread or column in named}
 
 
-def encode_prompt(reader: RowReader, encoder: Encoder) -> EncodedExample:
+def encode_prompt(reader: RowReader, encoder: Encoder, environment: Environment | None) -> EncodedExample:
     """Return one document: the prompt's tokens and an end token. Its `row` holds the reference answers.
+
+    With an environment, the prompt shows its tools, and the user's message stays open for the text of `reset`.
 
     Raises:
         DropRowError: The row is faulty, or the chat template refuses it.
@@ -60,13 +66,19 @@ def encode_prompt(reader: RowReader, encoder: Encoder) -> EncodedExample:
     if not references and answer and answer.content and not answer.tool_calls:
         references = (answer.content,)
     first, last = chat.messages[0], chat.messages[-1]
-    ids = np.array([*encoder.encode_prompt(chat), encoder.end_id], np.int32)
+    if environment:
+        chat = replace(chat, tools=environment.schemas)
+        tokens = encode_open_prompt(encoder, chat)
+    else:
+        tokens = encoder.encode_prompt(chat)
+    ids = np.array([*tokens, encoder.end_id], np.int32)
     document = Document(
         ids,
         learned=np.arange(len(ids)) == len(ids) - 1,
         is_chat=True,
         system=first.content if first.role == "system" else "",
         template_kwargs=chat.template_kwargs,
+        tools=chat.tools,
         question=next(message.content for message in reversed(chat.messages) if message.role != "assistant"),
         row=replace(chat_as_row(chat.messages, answer), references=references),
     )

@@ -162,7 +162,7 @@ def _encode_row(
         group = DocumentGroup.from_pair(encoded.documents, location)
     elif column_map.prompts:
         readers = [RowReader(row, layout, column_map)]
-        encoded = encode_prompt(readers[0], encoder)
+        encoded = encode_prompt(readers[0], encoder, column_map.environment)
         group = DocumentGroup.from_pair(encoded.documents, location)
     else:
         readers = [RowReader(row, layout, column_map)]
@@ -192,6 +192,9 @@ def _with_reward_rows(
     documents = []
     for document in group.documents:
         reward_row = replace(with_own_cells(document.row, row, layout, stored=stored), location=source.location)
+        if document.tools and isinstance(reward_row.prompt, str):
+            # A function gets completions in the form of their prompts, and only messages can hold calls.
+            reward_row = replace(reward_row, prompt=document.row.prompt)
         if column_map.has_code:
             columns = as_json(reward_row.columns)
             lost = reward_row.columns.keys() - columns.keys()

@@ -1,0 +1,43 @@
+"""Shows an episode to people. It needs only the tokens, so it also works for the steps of a worker."""
+
+from __future__ import annotations
+
+import re
+
+from sentinel_market.train.config.spec import SamplingSection
+from sentinel_market.train.config.tool_format import TOOL_NAME
+from sentinel_market.train.data.texts import Texts
+from sentinel_market.train.data.vocabulary import read_completion
+from sentinel_market.train.engine.completions import Episode
+
+
+def make_transcript(vocabulary: Texts, prompt: list[int], episode: Episode, sampling: SamplingSection) -> str:
+    """Return an episode with its calls as `name(argument=value)`, and the environment's texts after `->`.
+
+    Thoughts are left out, unless the run has no tools. The caller must escape control characters.
+    """
+    tool_format = sampling.tool_format
+    if tool_format is None:
+        return read_completion(vocabulary, prompt, episode[-1], sampling).text
+    lines = []
+    prefix, suffix = "", tool_format.after_user
+    for given, turn in zip(episode[::2], episode[1::2], strict=True):
+        text = vocabulary.decode(given).removeprefix(_as_decoded(prefix)).removesuffix(_as_decoded(suffix))
+        separator = _as_decoded(tool_format.between_replies)
+        replies = text.split(separator) if separator.strip() else [text]
+        lines += [f"-> {reply.strip()}" for reply in replies if reply]
+
+        (message,) = read_completion(vocabulary, given or prompt, turn, sampling).messages
+        lines.append(message["content"])
+        for call in message.get("tool_calls", ()):
+            name, arguments = call["function"]["name"], call["function"]["arguments"]
+            if isinstance(arguments, dict):
+                arguments = ", ".join(f"{key}={value!r}" for key, value in arguments.items())
+            lines.append(f"{name}({arguments})")
+            prefix, suffix = tool_format.before_replies.replace(TOOL_NAME, name), tool_format.after_replies
+    return "\n".join(filter(None, lines))
+
+
+def _as_decoded(text: str) -> str:
+    """Return a text of the chat template without its special tokens, which decoding drops."""
+    return re.sub(r"<\|\w+\|>", "", text)

@@ -1,0 +1,195 @@
+"""Agents as a user meets them: their data, plan, metrics, transcripts, and recovery from a failure."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+import sentinel_market
+from sentinel_market.train import tune
+from sentinel_market.train.config.options import TrainOptions
+from sentinel_market.train.engine.completions import PADDING, LiveEpisodes, pad_rows
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.output.record import read_record
+from sentinel_market.train.planning.local import LocalPlan
+from sentinel_market.utils.errors import ConfigError, RewardError
+from sentinel_market.utils.settings import load_settings
+from tests.support.command_line import CommandLine
+from tests.support.models import write_model
+from tests.support.tool_templates import tool_tokenizer, write_call
+
+SOURCE = '''\
+import random
+
+class Guess:
+    def reset(self, secret, **columns):
+        self.secret = secret
+        self.task = random.random()
+        self.won = False
+        return " Go."
+
+    def guess(self, number: int) -> str:
+        """Guess the number.
+
+        Args:
+            number: The guess.
+        """
+        self.won = number == self.secret
+        return "right" if self.won else "wrong\\x1b"
+
+    def get_reward(self):
+        return float(self.won)
+
+def task(environments, **kwargs):
+    return [game.task for game in environments]
+'''
+TOKENIZER = tool_tokenizer()
+ROWS = [{"prompt": "Guess.", "secret": number} for number in range(8)]
+TOOLS = [{"type": "function", "function": {"name": "guess", "parameters": {}}}]
+GRPO: dict[str, Any] = {"objective": "grpo", "steps": 1, "group_size": 2, "batch_size": 2, "max_tokens": 100}
+AGENT: dict[str, Any] = GRPO | {"environment_factory": "env.py:Guess"}
+
+
+def call_and_answer(
+    _model: StageModel,
+    prompts: Sequence[Sequence[int]],
+    config: TrainingConfig,
+    _index: int | None,
+    _claimed: object = None,
+    live: LiveEpisodes | None = None,
+) -> tuple[torch.Tensor, torch.Tensor]:
+    """Stand in for sampling: guess 3 in the first turn, and answer in the second."""
+    assert config.sampling is not None
+    is_first = not live or len(next(iter(live.values()))) == 1
+    text = write_call("guess", number=3) if is_first else "Done."
+    turn = TOKENIZER.encode(text + "<|end|>", add_special_tokens=False)
+    tokens = pad_rows([turn] * len(live or prompts), length=config.sampling.max_tokens)
+    return tokens, (tokens != PADDING) / 2
+
+
+@pytest.fixture(scope="module")
+def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = write_model(tmp_path_factory.mktemp("base"))
+    config = json.loads((folder / "config.json").read_text())
+    (folder / "config.json").write_text(json.dumps(config | {"max_position_embeddings": 512}))
+    TOKENIZER.save_pretrained(folder)
+    return folder
+
+
+@pytest.fixture(autouse=True)
+def sentinel(base: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> CommandLine:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("SENTINEL_HOME", str(tmp_path / "home"))
+    monkeypatch.setattr(StageModel, "sample", call_and_answer)
+    shutil.copytree(base, "base")
+    Path("env.py").write_text(SOURCE)
+    return CommandLine(tmp_path / "home")
+
+
+def plan(rows: list[Any], **changes: Any) -> LocalPlan:
+    return tune.plan_run("base", rows, TrainOptions(**AGENT | changes), load_settings())
+
+
+def edit_source(old: str, new: str) -> None:
+    Path("env.py").write_text(SOURCE.replace(old, new))
+
+
+def calls_tool(completions: list[Any], **_: Any) -> list[float]:
+    return [float("tool_calls" in chat[0]) for chat in completions]
+
+
+@pytest.mark.parametrize(
+    "row", [{}, {"prompt": ""}, {"prompt": [{"role": "user", "content": ""}]}, {"question": "Why?"}]
+)
+def test_copies_of_a_row_without_a_prompt_are_separate_tasks(row: dict[str, Any]) -> None:
+    planned = plan([row] * 20)
+    assert planned.request.shape.sequences == 19
+    assert TOKENIZER.decode(planned.samples[0].prompt_tokens) == "<|system|>guess<|end|><|user|>"
+
+
+def test_only_placeholders_are_both_trained_on_and_held_out() -> None:
+    assert plan(ROWS[:1] * 8, held_out=ROWS[:1]).request.shape.sequences == 8
+    assert plan(ROWS, held_out=ROWS[:1]).request.shape.sequences == 7
+
+
+def test_columns_are_kept_for_reset_and_hidden_from_the_model() -> None:
+    story = "A long text that only a tool reveals. " * 20
+    cells = [{"label": 0, "context": f"{n} {story}", "tale": f"{story} {n}", "tools": ["saw"]} for n in range(20)]
+    rows = [{"messages": [{"role": "user", "content": "Guess."}], **row} for row in cells]
+    (sample,) = plan(rows).samples
+    assert sample.row.columns in rows
+    assert TOKENIZER.decode(sample.prompt_tokens) == "<|system|>guess<|end|><|user|>Guess."
+
+
+def test_the_plan_shows_the_tools_their_format_and_the_turns() -> None:
+    text = str(plan(ROWS, max_tool_calling_iterations=2))
+    assert "3 turns in env.py:Guess. Tools: guess." in text
+    assert "qwen_json" in text
+
+
+def test_an_environment_without_any_reward_is_refused() -> None:
+    edit_source("get_reward", "_unused")
+    with pytest.raises(ConfigError, match="get_reward"):
+        plan(ROWS)
+
+
+def test_rows_cannot_differ_in_the_arguments_of_the_template() -> None:
+    with pytest.raises(ConfigError, match="chat_template_kwargs"):
+        plan([*ROWS, {"prompt": "Think.", "chat_template_kwargs": {"enable_thinking": True}}])
+
+
+@pytest.mark.parametrize("objective", ["grpo", "sft"])
+def test_a_single_turn_shows_the_tools_of_its_row_and_parses_the_call(objective: str) -> None:
+    rows = [{"prompt": f"Guess {number}.", "completion": "No.", "tools": TOOLS} for number in range(8)]
+    options = GRPO | {"rewards": [calls_tool]} if objective == "grpo" else {"steps": 1, "max_tokens": 100}
+    record = sentinel_market.tune("base", rows, metrics=[calls_tool], **options).record
+    assert record.metrics[0].after == 1
+    assert record.last_reward == (1 if objective == "grpo" else None)
+
+
+def test_metrics_play_the_same_tasks_before_and_after(capsys: pytest.CaptureFixture[str]) -> None:
+    result = sentinel_market.tune("base", ROWS, held_out=ROWS[2:4], metrics=["env.py:task"], **AGENT)
+    before, after = zip(*(answer.scores["task"] for answer in result.answers), strict=True)
+    assert before == after
+    assert len(set(before)) == 2
+    assert {answer.scores["Guess.get_reward"] for answer in result.answers} == {(0, 0), (1, 1)}
+    saved = json.loads((result.folder / "samples.jsonl").read_text().splitlines()[0])
+    assert [message["role"] for message in saved["chats"][1]] == ["assistant", "tool", "assistant"]
+    episode = f"\n{'':12}".join(["-> Go.", "guess(number=3)", r"-> wrong\x1b", "Done."])
+    output = capsys.readouterr().out
+    assert f"  got 0     {episode}" in output
+    assert f"  after     {episode}" in output
+
+
+def test_a_result_runs_its_saved_source_unless_a_file_is_named(sentinel: CommandLine) -> None:
+    sentinel_market.tune("base", ROWS, out="model", held_out=0, **AGENT)
+    edit_source('"right"', '"edited"')
+    generate = ("generate", "model", "Guess.", "--row", '{"secret": 3}')
+    assert sentinel(*generate).stdout == "-> Go.\nguess(number=3)\n-> right\nDone.\n"
+    assert "-> edited" in sentinel(*generate, "--environment", "env.py:Guess").stdout
+
+    edit_source("float(self.won)", "7")
+    assert sentinel_market.resume("model", steps=1).record.last_reward in (0, 1)
+    assert sentinel_market.resume("model", steps=1, environment_factory="env.py:Guess").record.last_reward == 7
+    edit_source("The guess.", "Any number.")
+    with pytest.raises(ConfigError, match="--adapter"):
+        sentinel_market.resume("model", steps=1, environment_factory="env.py:Guess")
+
+
+def test_a_corrected_environment_resumes_after_the_finished_steps() -> None:
+    options = AGENT | {"steps": 3, "held_out": 0}
+    edit_source("float(self.won)", "SCORES.pop()\n\nSCORES = [5] * 4")
+    with pytest.raises(RewardError, match=r"env\.py, line 20"):
+        sentinel_market.tune("base", ROWS, out="failed", **options)
+    assert read_record(Path("failed")).steps == 2
+    edit_source("float(self.won)", "7")
+    record = sentinel_market.tune("base", ROWS, **options).record
+    assert record.first_reward == 5
+    assert record.last_reward == 7
