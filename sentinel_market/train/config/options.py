@@ -201,11 +201,8 @@ class TrainOptions(spec.Hyperparameters):
         flag="--tool",
         metavar="FILE.py:FUNCTION",
     )
-    max_tool_calling_iterations: spec.MaxTokens | None = option(
-        None,
-        "Maximum number of turns whose tool calls are answered. Default: about one for every 32 of --max-tokens.",
-        group=GRPO,
-        inherit="fixed",
+    max_tool_calling_iterations: Annotated[int, Field(ge=1, le=131_072)] = option(
+        10, "Maximum number of turns in an episode whose tool calls are answered.", group=GRPO, inherit="fixed"
     )
     group_size: spec.GroupSize = option(8, "Completions per prompt.", group=GRPO, inherit="fixed")
     temperature: spec.Temperature = option(1, "Sampling temperature.", group=GRPO, inherit="fixed")

@@ -186,10 +186,11 @@ class TextGenerator:
         for prompt in prompts:
             if not 0 < len(prompt) < self._max_length:
                 raise ConfigError(f"the prompt has {len(prompt)} tokens; give one of 1 to {self._max_length - 1}")
-        batches = list(plan_batches(list(map(len, prompts)), max_tokens, self._max_length))
+        lengths = list(map(len, prompts))
+        batches = list(plan_batches(lengths, max_tokens, self._max_length))
         # Each batch has its own wave size. The plans count the model, so they are made before it is loaded.
         plans = [
-            self._plan_sampling([prompts[index] for index in batch], limit, temperature) for limit, batch in batches
+            self._plan_sampling([lengths[index] for index in batch], limit, temperature) for limit, batch in batches
         ]
         model = self._load_model()
         answers: dict[int, Completion] = {}
@@ -222,12 +223,13 @@ class TextGenerator:
             RewardError: The environment has failed.
         """
         tokens = [sample.prompt_tokens for sample in samples]
-        if max(map(len, tokens)) + max_tokens > self._max_length:
+        lengths = [len(prompt) + max_tokens for prompt in tokens]  # A later turn's prompt is the episode so far.
+        if max(lengths) > self._max_length:
             raise ConfigError(
                 f"the model reads only {self._max_length} tokens; shorten the prompt, or lower --max-tokens"
             )
         sampling = replace(
-            self._plan_sampling(tokens, max_tokens, temperature),
+            self._plan_sampling(lengths, max_tokens, temperature),
             environment=environment.spec,
             max_tool_calling_iterations=self.sampling.max_tool_calling_iterations if self.sampling else None,
         )
@@ -263,10 +265,9 @@ class TextGenerator:
         row = replace(chat_as_row(chat.messages, None), columns=columns, location="the columns of --row")
         return Sample(encode_open_prompt(self._encoder, chat), text, answer="", num_answer_tokens=0, row=row)
 
-    def _plan_sampling(self, prompts: Sequence[Sequence[int]], max_tokens: int, temperature: float) -> SamplingSection:
+    def _plan_sampling(self, lengths: Sequence[int], max_tokens: int, temperature: float) -> SamplingSection:
         if not (temperature == 0 or temperature >= _MIN_TEMPERATURE):
             raise ConfigError(f"the temperature is {temperature:g}; give 0, or at least {_MIN_TEMPERATURE:g}")
-        lengths = list(map(len, prompts))
         plan = plan_generation(self._section, lengths, max_tokens, device=self._device, precision=self._precision)
         return SamplingSection(
             group_size=1,

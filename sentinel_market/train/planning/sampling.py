@@ -67,6 +67,6 @@ def plan_sampling(
         stop_tokens=tuple(sorted([token for token in ends if token < model.vocab_size][:_MAX_STOP_TOKENS])),
         rewards=tuple(grader.reward for grader in graders),
         environment=environment.spec if environment else None,
-        max_tool_calling_iterations=options.max_tool_calling_iterations,
+        max_tool_calling_iterations=options.max_tool_calling_iterations if environment else None,
         tool_format=tool_format,
     )
