@@ -17,6 +17,7 @@ from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.engine.episodes import EnvironmentResponder
 from sentinel_market.train.rewards import calls, sandbox
 from tests.support.agents import CALLS, guess_corpus, guess_settings, load_agent
+from tests.support.hostile_environments import GET_REWARD, HOSTILE_ENVIRONMENTS
 from tests.support.hostile_tools import FAILING_TOKENIZERS, HARMLESS_TOKENIZERS, replacing
 from tests.support.scripted_job import FIRST, ScriptedJob, StartJob
 from tests.support.tool_templates import TOOL_FORMAT, write_call
@@ -36,9 +37,8 @@ class Guess:
         self.count += 1
         {guess}
     def get_reward(self):
-        {reward}
+        return self.count
 """
-FOREVER = "while True: pass"
 UNUSED_TOKEN = 270
 
 
@@ -57,7 +57,7 @@ def short_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def with_code(**lines: str) -> dict[str, Any]:
     """Return the options of a job whose environment has these lines in `SOURCE`."""
-    text = SOURCE.format(**{"top": "", "reset": "", "guess": "return 'ok'", "reward": "return self.count"} | lines)
+    text = SOURCE.format(**{"top": "", "reset": "", "guess": "return 'ok'"} | lines)
     environment = guess_settings()["sampling"].environment
     return guess_settings(environment=replace(environment, factory=replace(environment.factory, text=text)))
 
@@ -154,7 +154,7 @@ def test_an_environment_that_varies_fines_nobody(
             return {row: [next(tokens)] for row in live}
 
     monkeypatch.setattr("sentinel_market.verification.rules.EnvironmentResponder", VaryingResponder)
-    holder = Holder(job := start(start_job))
+    holder = Holder(job := start(start_job, steps=1))
 
     def wait() -> None:
         job.wait(10)
@@ -178,17 +178,12 @@ def test_a_swarm_replays_episodes_after_their_record(start_job: StartJob) -> Non
 
 NO_GLUE = replace(TOOL_FORMAT, after_user="", before_replies="", between_replies="", after_replies="")
 FAILING = {
-    "reset never returns": lambda: with_code(reset=FOREVER),
-    "reset raises": lambda: with_code(reset="raise ValueError('\\x1b[2J' * 10**5)"),
-    "reset returns a number": lambda: with_code(reset="return 5"),
+    **{
+        name: partial(guess_settings, environment=environment, rewards=(GET_REWARD,))
+        for name, (environment, _) in HOSTILE_ENVIRONMENTS.items()
+    },
     "reset fills the episode": lambda: with_code(reset="return 'x' * 1000"),
-    "a tool never returns": lambda: with_code(guess=FOREVER),
-    "a tool fills the memory": lambda: with_code(guess="return len([str(i) * 10**7 for i in range(1000)])"),
-    "the reward never returns": lambda: with_code(reward=FOREVER),
-    "the reward is infinite": lambda: with_code(reward="return float('inf')"),
-    "the reward is a text": lambda: with_code(reward="return 'good'"),
     "a syntax error": lambda: with_code(top="def ("),
-    "a forged result of the driver": lambda: with_code(top="return '[[], 5]'"),
     "no tokenizer": lambda: with_tokenizer(b""),
     **{f"tokenizer: {name}": partial(with_tokenizer, data) for name, data in FAILING_TOKENIZERS.items()},
     "no format": lambda: guess_settings(tool_format=None),

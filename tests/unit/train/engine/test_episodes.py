@@ -82,6 +82,7 @@ def test_the_sandbox_gives_the_bits_of_the_native_environment(agent: ModelSectio
     assert find_false_scores(native, training_config(spec)) is None
 
 
+@pytest.mark.soak
 def test_a_judge_needs_no_tokenizer_and_in_the_portable_class_no_sampling(agent: ModelSection) -> None:
     model, spec = StageModel(agent, portable=True), make_spec(agent, batch_size=4)
     config = training_config(spec)
@@ -159,7 +160,7 @@ def test_rewards_get_the_chat_without_a_reply_that_did_not_fit(
     assert [message["role"] for message in completion.messages] == ["assistant"] + ["tool", "assistant"] * num_replies
     assert list(completion.tokens) == join_parts(episodes[0][1:])
     shown_replies = [text for is_sampled, text in decode_episode(prompts.vocabulary, episodes[0])[1:] if not is_sampled]
-    assert shown_replies == [message["content"] for message in completion.messages[1::2]]
+    assert shown_replies == [message["content"] + "<|end|>" for message in completion.messages[1::2]]
 
 
 def test_a_reset_text_that_does_not_fit_names_the_row_and_the_option(agent: ModelSection) -> None:

@@ -45,7 +45,7 @@ def test_skipped_completions_give_no_reward(lora: ModelSection) -> None:
     assert summarize_measurements(torch.zeros(0), config).reward is None
 
 
-@pytest.mark.parametrize("probability", [-1.0, 0.0, 3e38])
+@pytest.mark.parametrize("probability", [-2.0, 0.0, 3e38])
 def test_the_largest_rewards_and_false_probabilities_fit_a_message(lora: ModelSection, probability: float) -> None:
     loss, metrics = encode_metrics(measure(lora, [-3e38, -3e38, -3e38, 3e38], probability))
     changes = {"loss": loss, "metrics": metrics, "grad_norm": encode_metric(1e19)}
