@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 import shlex
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal, cast
@@ -77,11 +78,17 @@ PROMPT_COLUMNS: Final = ("prompt", *CHAT_COLUMNS, "instruction", "question", "pr
 COMPLETION_COLUMNS: Final = ("completion", "output", "response")
 CHOICE_COLUMN: Final = re.compile(r"[A-E]|(?i:op[a-e]|(option|choice|answer|ending|sol)[ _]?[a-e\d])")
 """This matches the columns of a multiple-choice question. The last character is the choice's label."""
+_CHOICE_LISTS: Final = ("choices", "options", "endings")
 CONTEXT_COLUMNS: Final = (
     *("input", "context", "contexts", "sql_context", "passage", "passages", "paragraph"),
-    *("document", "documents", "article", "story", "choices", "options", "endings"),
+    *("document", "documents", "article", "story", *_CHOICE_LISTS),
 )
 """An answer usually depends on these columns, so the data is refused if the model would not see them."""
+_SENTENCE_WORDS: Final = 5
+_ANSWER_NAME: Final = re.compile(
+    "answer|solution|output|response|completion|reference|truth|target|expla|reason|equation|chosen|rejected|preferred"
+)
+"""A column with such a name would give the answer away, so it is never proposed for the prompt."""
 CHOSEN_COLUMNS: Final = (
     *("chosen", "chosen_response", "chosen_messages", "response_chosen", "preferred", "accepted"),
     *("preferred_output", "preferred_completion", "response_j"),
@@ -143,6 +150,7 @@ class ColumnMap:
         prompts: Whether each row is a prompt. Its completion is then a reference answer, which may be missing.
         has_code: Whether a Python function grades the prompts. It may read any column.
         environment: The environment whose tools each prompt shows, if the run has one.
+        text_columns: The result of `find_text_columns` for the file that is being read.
     """
 
     main: Layout = field(default_factory=dict)
@@ -153,6 +161,7 @@ class ColumnMap:
     prompts: bool = False
     has_code: bool = False
     environment: Environment | None = None
+    text_columns: Sequence[str] = ()
 
     @property
     def has_reset(self) -> bool:
@@ -228,6 +237,8 @@ class ColumnMap:
         allowed_companions = next(_COMPANIONS[meaning] for meaning in main.values() if meaning in _COMPANIONS)
         if any((column.lower(), meaning) == ("instruction", "prompt") for column, meaning in main.items()):
             allowed_companions = allowed_companions | _ALPACA_INPUTS
+        if "prompt" in main.values():
+            allowed_companions = dict.fromkeys(self.text_columns, "context") | allowed_companions
         # A column in `--map` replaces the column with the usual name, unless the field takes several columns.
         replaced = set(self.companions.values()).difference(_TAKE_SEVERAL_COLUMNS)
         if "--prompt" in main:
@@ -244,6 +255,21 @@ class ColumnMap:
             if column in row and meaning in allowed_companions.values():
                 layout[column] = meaning
         return layout | main
+
+
+def find_text_columns(rows: Sequence[Row]) -> list[str]:
+    """Return the lower-case names of the columns in which most of these rows, and at least 3, have their own sentence.
+
+    Whatever its name, such a column may be the story of a question, so it counts as context.
+    """
+    texts = {
+        (column.lower(), cell)
+        for row in rows
+        for column, cell in row.items()
+        if isinstance(cell, str) and len(cell.split()) >= _SENTENCE_WORDS
+    }
+    counts = Counter(column for column, _ in texts if not _ANSWER_NAME.search(column))
+    return [column for column in counts if counts[column] > max(2, len(rows) / 2)]
 
 
 def find_unseen_context(row: Row, layout: Layout, chat: str) -> list[str]:
@@ -264,10 +290,17 @@ def find_unseen_context(row: Row, layout: Layout, chat: str) -> list[str]:
     return unseen
 
 
-def propose_prompt(layout: Layout, unseen: Sequence[str]) -> str:
-    """Return the `--prompt` option that appends unseen context to the prompt of a layout."""
+def propose_prompt(layout: Layout, unseen: Sequence[str], answer: object) -> str:
+    """Return the `--prompt` option that appends unseen context to the prompt of a layout.
+
+    If the row's `answer` is one digit or capital letter, a list of choices gets labels of that kind.
+    """
     lines = [f"{{{column}}}" for name in ("prompt", "input") for column in layout if layout[column] == name]
     for column in unseen:
+        if column.lower() in _CHOICE_LISTS and re.fullmatch("[0-9A-Z]", str(answer)):
+            first_label = "0" if str(answer).isdigit() else "A"
+            lines.append(rf"{{{column}:{first_label}}}\nAnswer with only the label of the right choice.")
+            continue
         label = f"{column[-1].upper()}. " if CHOICE_COLUMN.fullmatch(column) else ""
         lines.append(f"{label}{{{column}}}")
     return "--prompt " + shlex.quote(r"\n".join(lines))

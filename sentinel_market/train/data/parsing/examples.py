@@ -362,7 +362,8 @@ class RowReader:
         unseen = find_unseen_context(self._row, self._layout, "\n".join(message.content for message in messages))
         if unseen:
             is_plain = isinstance(self._first_cell("prompt")[1], str)
-            way_out = f"add {propose_prompt(self._layout, unseen)}" if is_plain else "put it in a message"
+            _, answer = self._first_cell("completion")
+            way_out = f"add {propose_prompt(self._layout, unseen, answer)}" if is_plain else "put it in a message"
             raise RefuseDataError(
                 f"has text in {', '.join(unseen)} that the model would not see; {way_out}, or if the answers do not "
                 f"depend on it, add --map ignore={'+'.join(unseen)}"

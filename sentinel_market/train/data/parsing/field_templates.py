@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import count
 from string import Formatter
 from typing import Any
 
@@ -24,27 +25,27 @@ class FieldTemplate:
 
     Attributes:
         flag: `--prompt` or `--completion`. The filled template is added to the row as a column with this name.
-        pieces: Tuples of (literal text, name of the placeholder after it or "", whether to write its value as JSON).
+        pieces: Tuples of (literal text, name of the placeholder after it or "", its format, such as "json").
     """
 
     flag: str
-    pieces: tuple[tuple[str, str, bool], ...]
+    pieces: tuple[tuple[str, str, str | None], ...]
 
     @classmethod
     def parse(cls, flag: str, text: str) -> FieldTemplate:
         r"""Read a template such as `{story}\n{choices.0}`. Raises ConfigError."""
         error = ConfigError(
             escape_controls(f"{flag} '{text[:200]}' is not valid; ")
-            + "write {COLUMN} or {COLUMN:json} for a column, and {{ or }} for a literal brace"
+            + "write {COLUMN} or {COLUMN:json} for a column, {COLUMN:A} for choices, and {{ or }} for a literal brace"
         )
         pieces = []
         try:
             for literal, name, form, conversion in Formatter().parse(text):
-                if name == "" or conversion or form not in (None, "", "json"):
+                if name == "" or conversion or form not in (None, "", "json", "0", "1", "A"):
                     raise error
                 # A shell passes \n on as two characters. Other backslashes stay, because LaTeX is common.
                 unescaped = r"\n".join(part.replace(r"\n", "\n") for part in literal.split(r"\\n"))
-                pieces.append((unescaped, re.sub(r"\[([^]]+)]", r".\1", name or ""), form == "json"))
+                pieces.append((unescaped, re.sub(r"\[([^]]+)]", r".\1", name or ""), form))
         except ValueError:
             raise error from None
         if not any(name for _, name, _ in pieces):
@@ -65,16 +66,15 @@ class FieldTemplate:
         Raises:
             DropRowError: The row lacks a name, or a value cannot be written as text.
         """
-        (literal, name, as_json), *others = self.pieces
-        if not (literal or as_json or others):
+        (literal, name, form), *others = self.pieces
+        if not (literal or form or others):
             return self._look_up(name, row)
         values = [self._look_up(name, row) if name else None for _, name, _ in self.pieces]
         if all(map(_is_blank, values)):
             return ""
         text = ""
-        for (literal, _, as_json), value in zip(self.pieces, values, strict=True):
-            format_value = read_any_as_text if as_json else read_lines
-            text += literal + format_value(value)
+        for (literal, _, form), value in zip(self.pieces, values, strict=True):
+            text += literal + _format_value(value, form)
         return text
 
     def _look_up(self, name: str, row: Row) -> Any:
@@ -93,6 +93,17 @@ class FieldTemplate:
             parent = ".".join(path[:depth]) or "the row"
             raise DropRowError(f"{self.flag} finds no {{{name}}} ({parent} has: {content})")
         return value
+
+
+def _format_value(value: Any, form: str | None) -> str:
+    """Return a placeholder's text. The formats 0, 1 and A label the items of a list, starting with that label."""
+    if not form:
+        return read_lines(value)
+    items = parse_stored(value)
+    if form == "json" or not isinstance(items, list):
+        return read_any_as_text(value)
+    labels = map(chr, count(ord("A"))) if form == "A" else count(int(form))
+    return read_lines([f"{next(labels)}. {item}" for item in items])
 
 
 def _split_name(name: str, row: Row) -> list[str]:

@@ -10,12 +10,14 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain, islice
 from pathlib import Path
+from typing import Final
 
 from sentinel_market.train.data.errors import ColumnsError, DropRowError, NoDataError, RefuseDataError
 from sentinel_market.train.data.loading.files import ArrowRow, Row
 from sentinel_market.train.data.loading.sources import DataFile, Split
-from sentinel_market.train.data.parsing.columns import ColumnMap, Layout, flatten_openai_input
+from sentinel_market.train.data.parsing.columns import ColumnMap, Layout, find_text_columns, flatten_openai_input
 from sentinel_market.train.data.parsing.examples import RowReader, TextExample
 from sentinel_market.train.data.parsing.map_hints import explain_ambiguous_row, make_columns_error
 from sentinel_market.train.data.parsing.reward_rows import as_json, with_own_cells
@@ -27,6 +29,8 @@ from sentinel_market.train.data.tokenization.prompts import encode_prompt, promp
 from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
+
+_INSPECTED_ROWS: Final = 20
 
 
 @dataclass(frozen=True)
@@ -101,7 +105,11 @@ def _encode_file(
     # Row locations are uploaded with the data. Leave out the folder, which is private and would change the digest.
     public_name = Path(file.name).name if Path(file.name).is_file() else file.name
     may_be_ambiguous = not (column_map.main or column_map.pairs or column_map.prompts)
-    for number, file_row in enumerate(file.rows, 1):
+    file_rows = iter(file.rows)
+    first_rows = list(islice(file_rows, _INSPECTED_ROWS))
+    if not column_map.has_code:  # A Python reward or an environment gets all columns, so none is unused.
+        column_map = replace(column_map, text_columns=find_text_columns(first_rows))
+    for number, file_row in enumerate(chain(first_rows, file_rows), 1):
         report.rows += 1
         full_row = flatten_openai_input(file_row)
         location = file.name if file.is_plain_file else f"row {number} of {file.name}"
