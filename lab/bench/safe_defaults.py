@@ -17,6 +17,8 @@ import sentinel_market
 from lab.harness.tables import print_table
 
 _MODEL: Final = "HuggingFaceTB/SmolLM2-135M-Instruct"
+_PROMPT: Final = "<|im_start|>user\nWrite one sentence with these words: {}.<|im_end|>\n<|im_start|>assistant\n"
+"""The model's chat format without its default system message, which would be a third of all tokens."""
 _FUNCTION_WORD: Final = re.compile(
     "a|an|the|and|or|but|of|to|in|on|at|for|with|from|by|as|that|this|is|are|was|were|be|"
     "i|you|he|she|it|we|they|my|your|his|her|its|our|their"
@@ -46,7 +48,7 @@ def read_rows(path: Path) -> list[dict[str, Any]]:
     rows = []
     for line in path.read_text().splitlines():
         concepts = [concept.split("_")[0] for concept in json.loads(line)["concept_set"].split("#")]
-        rows.append({"prompt": f"Write one sentence with these words: {', '.join(concepts)}.", "concepts": concepts})
+        rows.append({"prompt": _PROMPT.format(", ".join(concepts)), "concepts": concepts})
     random.Random(0).shuffle(rows)
     return rows
 
@@ -73,7 +75,10 @@ def main() -> None:
         steps=arguments.steps,
         learning_rate=arguments.learning_rate,
         max_tokens=24,
-        eval_steps=20,
+        # These only save time. The metrics still use all held-out rows.
+        microbatch_size=4,
+        eval_steps=arguments.steps,
+        eval_sequences=1,
     )
     rows = [(metric.name, f"{metric.before:.1%}", f"{metric.after:.1%}") for metric in result.record.metrics]
     print_table(("100 held-out answers", "before", "after"), rows)
