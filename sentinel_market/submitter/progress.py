@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 from time import monotonic
 from typing import Final
 
@@ -18,7 +19,7 @@ from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.incidents import describe_incidents
 from sentinel_market.submitter.pull import download_completions
 from sentinel_market.train.engine.inputs import read_corpus, train_batch
-from sentinel_market.train.evaluation.groups import SampledGroup, choose_group, is_sample_due
+from sentinel_market.train.evaluation.groups import SampledGroup, is_sample_due, take_sample
 from sentinel_market.train.evaluation.progress import TrainProgress, add_metrics
 from sentinel_market.utils.errors import MalformedError, RecoverableError, RewardError
 from sentinel_market.utils.text import short_address
@@ -145,10 +146,12 @@ class SampleReader:
 
     Args:
         read_data: Returns the job's data by its digest, or None if this machine lacks it. Then there are no samples.
+        folder: Where it saves the rollouts.
     """
 
-    def __init__(self, read_data: Callable[[str], bytes | None]) -> None:
+    def __init__(self, read_data: Callable[[str], bytes | None], folder: Path) -> None:
         self._read_data = read_data
+        self._folder = folder
         self._sample: SampledGroup | None = None
         self._tried_step = 0
 
@@ -174,5 +177,7 @@ class SampleReader:
             if completions:
                 prompts = train_batch(spec, read_corpus(spec, data), update.replica, update.cursor).prompts
                 assert prompts is not None
-                self._sample = choose_group(prompts, completions, spec.training.sampling, step=spec.start.steps + step)
+                self._sample = take_sample(
+                    prompts, completions, spec.training.sampling, step=spec.start.steps + step, folder=self._folder
+                )
         return self._sample

@@ -33,6 +33,7 @@ from sentinel_market.train.models.layout import get_parameter_specs
 from sentinel_market.train.output.blobs import write_blob
 from sentinel_market.train.output.folder import prepare_base, require_empty_folder, staging_folder, write_result
 from sentinel_market.train.output.record import BEST_FOLDER, RunRecord, RunSources, read_record
+from sentinel_market.train.output.rollouts import copy_rollouts
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError
 
@@ -45,6 +46,7 @@ def pull_result(
     merge: bool = False,
     record: int | None = None,
     chat_template: str = "",
+    rollouts: Path | None = None,
 ) -> RunRecord:
     """Write a checkpoint of a job as a result. No file appears before all are written.
 
@@ -55,6 +57,7 @@ def pull_result(
         merge: Write the full model in place of an adapter.
         record: The number of the record whose checkpoint is written. The default is the newest.
         chat_template: A value of `--chat-template`, which replaces the template of `source`.
+        rollouts: The folder in which a `SampleReader` has saved episodes of the job.
 
     Raises:
         ConfigError: There is no such record, the base is not the job's, or the folder cannot be written.
@@ -77,6 +80,7 @@ def pull_result(
         best_steps = _write_best(history, staging / BEST_FOLDER, run, base_folder=base_folder)
         run = run.model_copy(update={"best_steps": best_steps, "merged": merge and run.model.is_lora})
         receipt.write(staging)
+        copy_rollouts(rollouts, staging)
         write_result(staging, run, history.metrics_until(number), base_folder=base_folder)
     return read_record(folder)
 

@@ -16,6 +16,7 @@ class JobStore(RunStore):
     """A `RunStore` that also has job files.
 
     An empty file named `FINGERPRINT.DIGEST.request` links a `Quote.fingerprint` to the digest of its job file.
+    The folder `JOB_ID.rollouts` has the episodes that were downloaded while a job was followed.
     """
 
     def save_job(self, spec: JobSpec, source: RunSources, data: bytes, *, fingerprint: str) -> None:

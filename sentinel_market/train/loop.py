@@ -37,12 +37,13 @@ from sentinel_market.train.engine.step import evaluate, train_pipeline_step
 from sentinel_market.train.engine.swarm import train_round
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.train.estimates.memory import MemoryPlan, with_device_optimizer
-from sentinel_market.train.evaluation.groups import SampledGroup, choose_group, is_sample_due
+from sentinel_market.train.evaluation.groups import SampledGroup, is_sample_due, take_sample
 from sentinel_market.train.evaluation.progress import PaceEstimator, TrainProgress, add_metrics
 from sentinel_market.train.models.base_model import require_base_model
 from sentinel_market.train.output.blobs import write_blob
 from sentinel_market.train.output.folder import prepare_base, staging_folder, write_result
 from sentinel_market.train.output.record import BEST_FOLDER, RunRecord, RunSources, read_record
+from sentinel_market.train.output.rollouts import copy_rollouts
 from sentinel_market.train.output.store import read_verified_file
 from sentinel_market.train.planning.local import LocalPlan, list_local_plans, plan_locally
 from sentinel_market.train.planning.plan import PreparedRun
@@ -156,6 +157,7 @@ class LocalRun:
         self, plan: LocalPlan, runs_folder: Path, show: Callable[[TrainProgress], None] = lambda _: None
     ) -> None:
         self._saved = _find_saved_run(plan, runs_folder)
+        self._rollouts = self._saved.folder.with_name("rollouts")
         with ExitStack() as cleanup:
             _lock_folder(self._saved.folder.parent, cleanup)
             self.spec = spec = with_base_digest(plan.spec, plan.source)
@@ -245,6 +247,7 @@ class LocalRun:
         state = self._make_state(blobs)
         source, base_folder = prepare_base(self.spec, self._source, merge=merge)
         with staging_folder(folder) as staging:
+            copy_rollouts(self._rollouts, staging)
             best_steps = self._write_best(staging / BEST_FOLDER, state, source=source, base_folder=base_folder)
             changes = {"best_steps": best_steps, "merged": merge and self.spec.model.is_lora}
             record = _make_record(state, self.steps, state.checkpoint, source=source).model_copy(update=changes)
@@ -285,6 +288,7 @@ class LocalRun:
                 "The checkpoint in %s is damaged or belongs to other base weights, so the run starts at step 0.",
                 self._saved.folder,
             )
+        shutil.rmtree(self._rollouts, ignore_errors=True)  # An earlier run of the same command may have left some.
         return self._load_trained(start_blobs, ()), ()
 
     def _load_trained(self, blobs: Sequence[bytes], metrics: tuple[StepMetrics, ...]) -> _Trained:
@@ -354,13 +358,15 @@ class LocalRun:
         self._update_sample(batches[0].prompts, updates[0].completions)
 
     def _update_sample(self, prompts: Prompts | None, completions: Completions | None) -> None:
-        """In GRPO, choose a group of the newest step's completions to show, if a sample is due."""
+        """In GRPO, save the newest step's rollouts and choose a group to show, if a sample is due."""
         sampling, steps_before = self._config.sampling, self._config.steps_before
         if not (sampling and prompts and completions):
             return
         last_step = self._sample.step - steps_before if self._sample else 0
         if is_sample_due(self.spec, self.steps, last_step):
-            self._sample = choose_group(prompts, completions, sampling, step=steps_before + self.steps)
+            self._sample = take_sample(
+                prompts, completions, sampling, step=steps_before + self.steps, folder=self._rollouts
+            )
 
     def _show_local_step(self, numbers: Iterator[int], loss: float) -> None:
         self._show(self._pace.add_time_left(replace(self._read_progress(), step=next(numbers), loss=loss)))

@@ -155,7 +155,7 @@ def _describe_group(group: SampledGroup) -> str:
     text = _format_sample(f"Step {group.step}", group.prompt, answers)
     if group.flat_groups:
         text += f"\n  {group.flat_groups} of {group.num_groups} groups had equal rewards, and so no advantage."
-    return text
+    return f"{text}\n  More rollouts: {group.file}"
 
 
 def _describe_outcome(record: RunRecord) -> list[str]:

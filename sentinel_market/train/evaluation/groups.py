@@ -1,20 +1,25 @@
-"""Sample completions of a GRPO run, and a warning when its rewards give no learning signal."""
+"""Sample completions of a GRPO run, and warnings when its rewards give no signal or its entropy collapses."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import groupby
+from pathlib import Path
+from statistics import fmean
 from typing import Final
 
 from sentinel_market.train.config.metrics import StepMetrics
 from sentinel_market.train.config.spec import SamplingSection, TrainSpec
 from sentinel_market.train.engine.completions import Completions, Prompts
 from sentinel_market.train.evaluation.transcripts import make_transcript
+from sentinel_market.train.output.rollouts import save_rollouts
 from sentinel_market.train.rewards.inputs import RewardRow
 
 _NUM_SAMPLES: Final = 5
-"""A run shows about this many samples."""
+"""A run shows and saves about this many samples, and one of its last step."""
+_ENTROPY_STEPS: Final = 3
+"""The entropy of one step is noisy, so it is averaged over this many."""
 _FLAT_STEPS: Final = 5
 _FLAT_SHARE: Final = 0.9
 """A run gets a warning if this share of the groups has equal rewards in each of `_FLAT_STEPS` consecutive steps."""
@@ -27,6 +32,7 @@ class SampledGroup:
     Attributes:
         prompt: The data's own text or last message if the run keeps it, or else the prompt in its template.
         flat_groups: How many of the step's `num_groups` have equal rewards, and so no advantage.
+        file: Where more episodes of the step are saved.
     """
 
     step: int
@@ -36,17 +42,27 @@ class SampledGroup:
     worst: tuple[str, float | None]
     flat_groups: int
     num_groups: int
+    file: Path
 
 
 def is_sample_due(spec: TrainSpec, step: int, last_step: int) -> bool:
     """Return whether to show a sample at this step of the run. `last_step` is the previous sample's step, or 0."""
-    if last_step == 0:
-        return step > 0
+    if last_step == 0 or step == spec.training.steps:
+        return step > last_step
     return (step - last_step) * _NUM_SAMPLES >= spec.training.steps
 
 
-def choose_group(prompts: Prompts, completions: Completions, sampling: SamplingSection, *, step: int) -> SampledGroup:
-    """Return the group of a step whose rewards differ most. Raises RewardError if its row is malformed."""
+def take_sample(
+    prompts: Prompts, completions: Completions, sampling: SamplingSection, *, step: int, folder: Path
+) -> SampledGroup:
+    """Save a step's rollouts in a folder, and return the group whose rewards differ most.
+
+    Raises:
+        RewardError: The group's row is malformed.
+    """
+    file = folder / f"step-{step}.jsonl"
+    save_rollouts(file, prompts, completions, sampling=sampling, step=step)
+
     rewards, size = completions.rewards(sampling), sampling.group_size
     scored = {row: reward for row, reward in enumerate(rewards) if reward is not None}
     # Each group's rows are ranked from worst to best. A group without any reward is represented by its first row.
@@ -72,6 +88,7 @@ def choose_group(prompts: Prompts, completions: Completions, sampling: SamplingS
         worst=describe(ranked[group][0]),
         flat_groups=spreads.count(0),
         num_groups=len(spreads),
+        file=file,
     )
 
 
@@ -91,6 +108,19 @@ def warn_of_flat_rewards(metrics: Mapping[int, StepMetrics], *, steps_before: in
                 + _advise(metrics[positions[-1]])
             ]
     return []
+
+
+def warn_of_entropy_collapse(metrics: Mapping[int, StepMetrics]) -> list[str]:
+    """Return a warning if the entropy has at any time been less than half of that in the run's first steps."""
+    entropies = [metrics[position]["entropy"] for position in sorted(metrics) if "entropy" in metrics[position]]
+    means = [fmean(entropies[end - _ENTROPY_STEPS : end]) for end in range(_ENTROPY_STEPS, len(entropies) + 1)]
+    if not means or min(means) >= means[0] / 2:
+        return []
+    return [
+        "The entropy has fallen by more than half, so the completions have become much more alike. That is expected "
+        "if each prompt has one right answer, but can also mean reward hacking. Read the saved rollouts. If they have "
+        "become worse, start again with a lower --learning-rate, or with --objective-arg beta=0.04."
+    ]
 
 
 def _advise(metrics: StepMetrics) -> str:

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from sentinel_market.train.config.metrics import HeldOutPoint, StepMetrics
 from sentinel_market.train.config.spec import TrainSpec
-from sentinel_market.train.evaluation.groups import SampledGroup, warn_of_flat_rewards
+from sentinel_market.train.evaluation.groups import SampledGroup, warn_of_entropy_collapse, warn_of_flat_rewards
 from sentinel_market.utils.text import escape_controls, format_duration
 
 P = TypeVar("P", bound="TrainProgress")
@@ -29,7 +29,7 @@ class TrainProgress:
         held_out: The evaluations, oldest first. Each has `steps`, and a `loss` or a `reward`, and in DPO an `accuracy`.
         sample: In GRPO, completions of a recent step.
         seconds_left: An estimate from the pace that was observed, or None during a wait and until two steps are seen.
-        notes: Sentences about incidents, and warnings about rewards.
+        notes: Sentences about incidents, and warnings about rewards or entropy.
         wait: The reason for a wait or a stall. It is None while training advances.
         is_stalled: Whether the next progress is overdue.
     """
@@ -66,7 +66,7 @@ class TrainProgress:
 def add_metrics(
     progress: P, spec: TrainSpec, metrics: Mapping[int, StepMetrics], held_out: Iterable[HeldOutPoint]
 ) -> P:
-    """Return the progress with the newest step's loss or reward, the evaluations, and any warning about rewards.
+    """Return the progress with the newest step's loss or reward, the evaluations, and any warning about rewards or entropy.
 
     Args:
         metrics: The metrics of each step, by the number of this run's steps before it.
@@ -77,7 +77,7 @@ def add_metrics(
     progress = replace(progress, held_out=tuple(replace(point, steps=before + point.steps) for point in points))
     if spec.training.sampling is None:
         return replace(progress, loss=newest.get("loss"))
-    notes = (*progress.notes, *warn_of_flat_rewards(metrics, steps_before=before))
+    notes = (*progress.notes, *warn_of_flat_rewards(metrics, steps_before=before), *warn_of_entropy_collapse(metrics))
     return replace(progress, reward=newest.get("reward"), notes=notes)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 
 import pytest
 
@@ -118,17 +119,20 @@ def test_replicas_that_sample_are_merged(market: Market, model: ModelSection) ->
 
 
 @pytest.mark.soak
-def test_the_submitter_reads_sample_completions(market: Market, model: ModelSection) -> None:
+def test_the_submitter_reads_sample_completions(market: Market, model: ModelSection, tmp_path: Path) -> None:
     corpus = digits_corpus()
     job_id = market.post(make_spec(model, corpus, **SETTINGS), [market.start_verifier().party], corpus=corpus)
     market.start_worker()
-    history, reader = JobHistory(market.chain, market.client, job_id), SampleReader(lambda _: corpus.to_bytes())
+    history = JobHistory(market.chain, market.client, job_id)
+    reader = SampleReader(lambda _: corpus.to_bytes(), tmp_path / "saved")
     market.wait_for_end(job_id)
     history.refresh()
 
     sample = reader.read(history)
     assert sample is not None
     assert sample.step == 4
+    assert len(sample.file.read_text().splitlines()) == 16
+    assert all(metrics["entropy"] > 0 for metrics in history.metrics.values())
     for text, reward in (sample.best, sample.worst):
         completion = Completion(text=text, answer=text)
         assert reward == sum(score_builtin(item, completion, [sample.reference]) for item in DIGITS_SAMPLING.rewards)

@@ -42,6 +42,10 @@ def quote(base: Path, data: Any = ROWS, **options: Any) -> Quote:
     return make_quote(prepare_run(str(base), data, Options(**defaults | options)), NETWORK)
 
 
+def test_the_quote_shows_a_tenth_of_the_rate_of_sft(base: Path) -> None:
+    assert "learning rate is 0.0003." in summary_text(quote(base))
+
+
 def test_the_data_has_each_prompt_with_its_reference_answer(base: Path) -> None:
     quoted = quote(base, epochs=2, group_size=4)
     corpus, tokenizer = read_corpus(quoted.spec, quoted.data), byte_tokenizer()

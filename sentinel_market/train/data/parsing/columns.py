@@ -290,14 +290,15 @@ def find_unseen_context(row: Row, layout: Layout, chat: str) -> list[str]:
     return unseen
 
 
-def propose_prompt(layout: Layout, unseen: Sequence[str], answer: object) -> str:
+def propose_prompt(row: Row, layout: Layout, unseen: Sequence[str], *, answer: object) -> str:
     """Return the `--prompt` option that appends unseen context to the prompt of a layout.
 
-    If the row's `answer` is one digit or capital letter, a list of choices gets labels of that kind.
+    If the row's `answer` is one digit or capital letter, and not itself a choice, a list of choices gets such labels.
     """
     lines = [f"{{{column}}}" for name in ("prompt", "input") for column in layout if layout[column] == name]
     for column in unseen:
-        if column.lower() in _CHOICE_LISTS and re.fullmatch("[0-9A-Z]", str(answer)):
+        is_label = re.fullmatch("[0-9A-Z]", str(answer)) and answer not in leaves(parse_stored(row[column]))
+        if is_label and column.lower() in _CHOICE_LISTS:
             first_label = "0" if str(answer).isdigit() else "A"
             lines.append(rf"{{{column}:{first_label}}}\nAnswer with only the label of the right choice.")
             continue

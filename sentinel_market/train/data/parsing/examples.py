@@ -363,7 +363,8 @@ class RowReader:
         if unseen:
             is_plain = isinstance(self._first_cell("prompt")[1], str)
             _, answer = self._first_cell("completion")
-            way_out = f"add {propose_prompt(self._layout, unseen, answer)}" if is_plain else "put it in a message"
+            proposal = propose_prompt(self._row, self._layout, unseen, answer=answer)
+            way_out = f"add {proposal}" if is_plain else "put it in a message"
             raise RefuseDataError(
                 f"has text in {', '.join(unseen)} that the model would not see; {way_out}, or if the answers do not "
                 f"depend on it, add --map ignore={'+'.join(unseen)}"

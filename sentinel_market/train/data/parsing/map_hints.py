@@ -159,7 +159,7 @@ def _prompt_completion_map(row: Row, answer: str) -> str:
         layout = ColumnMap().with_companions({prompt: "prompt", answer: "completion"}, row)
         context = find_unseen_context(row, layout, f"{row[prompt]}\n{row[answer]}")
         if context:
-            return f"{_map(f'completion={answer}{ignored}')} {propose_prompt(layout, context, row[answer])}"
+            return f"{_map(f'completion={answer}{ignored}')} {propose_prompt(row, layout, context, answer=row[answer])}"
     return _map(f"prompt={prompt},completion={answer}{ignored}")
 
 

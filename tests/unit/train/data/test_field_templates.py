@@ -47,6 +47,7 @@ def follow_advice(row: dict[str, Any], **settings: Any) -> list[str]:
         ("{meta.gold.1} {meta.gold[0]} {chat[-1].content} {meta.level}", "b a c 0"),
         ("{meta.flat} {stored.key}", "f k"),
         ("{question} {choices}", "q x\ny"),
+        ("{choices:1}", "1. x\n2. y"),
         ("{choices:json}", '["x", "y"]'),
         ("{question} {meta}", 'q {"gold": ["a", "b"], "level": 0}'),
         ("{question}{none}", "q"),
@@ -115,7 +116,7 @@ def test_rows_that_lack_a_value_are_counted() -> None:
     [
         ({"A": "x", "B": "y"}, "A. x\nB. y"),
         ({"option_a": "x", "option_b": 2}, "A. x\nB. 2"),
-        ({"choices": ["x", "y"]}, "x\ny"),
+        ({"choices": ["x", "y"]}, "A. x\nB. y\nAnswer with only the label of the right choice."),
         ({"passage": "p", "id": 1}, "p"),
         ({"input": "i"}, "i"),
     ],

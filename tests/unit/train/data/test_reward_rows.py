@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime
 import json
 import math
+import re
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,9 @@ from tests.unit.train.data.templates import get_tokenizer
 EXACT = Reward(kind="exact")
 PYTHON = Reward(kind="python", function="f", file="f.py", source="def f(**kwargs): ...")
 CHAT = "<|im_start|>user\nq<|im_end|>\n<|im_start|>assistant\n"
+STORIES = [
+    {"Body": f"Ada has {pens} pens and finds 4.", "Question": "How many?", "Answer": pens + 4} for pens in range(6)
+]
 
 
 def prepare_prompts(rows: Any, reward: Reward, **settings: Any) -> PreparedData:
@@ -171,3 +175,51 @@ def test_an_input_is_not_appended_to_a_formatted_prompt() -> None:
 def test_a_deeply_nested_column_is_readable_or_left_out() -> None:
     columns = {str(depth): json.loads("[" * depth + "1" + "]" * depth) for depth in range(195, 205)}
     assert "195" in read_first([{"prompt": "q", **columns}], PYTHON)[1].columns
+
+
+def follow_advice(rows: Any) -> tuple[str, RewardRow]:
+    with pytest.raises(ConfigError) as refusal:
+        prepare_prompts(rows, EXACT)
+    (template,) = re.findall("--prompt '(.*?)'", str(refusal.value))
+    return read_first(rows, EXACT, prompt=template)
+
+
+def test_the_advice_adds_a_story_whatever_its_column_is_called() -> None:
+    text, row = follow_advice(STORIES)
+    assert f"How many?\nAda has {int(row.references[0]) - 4} pens" in text
+
+
+@pytest.mark.parametrize("pairs", [False, True])
+def test_an_unseen_story_stops_sft_and_dpo_too(pairs: bool) -> None:
+    answers = {"chosen": "a", "rejected": "b"} if pairs else {"completion": "a"}
+    rows = [{"prompt": "q", "Body": row["Body"], **answers} for row in STORIES]
+    with pytest.raises(ConfigError, match="ignore=Body"):
+        prepare_prompts(rows, EXACT, task=None, pairs=pairs)
+
+
+@pytest.mark.parametrize(
+    ("rows", "reward", "settings"),
+    [
+        (STORIES, PYTHON, {}),
+        (STORIES, EXACT, {"mapping": "ignore=Body"}),
+        (STORIES, EXACT, {"prompt": "{Question}"}),
+        ([row | {"Body": "The same licence is in each row."} for row in STORIES], EXACT, {}),
+        ([row | {"Body": f"id {row['Answer']}", "worked_solution": row["Body"]} for row in STORIES], EXACT, {}),
+    ],
+)
+def test_other_columns_stay_out_of_the_prompt(rows: Any, reward: Reward, settings: dict[str, str]) -> None:
+    text, _ = read_first(rows, reward, **settings)
+    assert "user\nHow many?<|im_end|>" in text
+
+
+@pytest.mark.parametrize("choices", [["9", "3", "11"], [9, 3], "['9', '3']"])
+@pytest.mark.parametrize("answer", [1, "1", "B"])
+def test_the_advice_labels_the_right_choice_with_the_reference(choices: Any, answer: Any) -> None:
+    text, row = follow_advice([{"question": "Which is 2 + 1?", "choices": choices, "answer": answer}])
+    assert f"\n{row.references[0]}. 3\n" in text
+
+
+@pytest.mark.parametrize("answer", ["3", "11"])
+def test_choices_get_no_labels_if_the_reference_is_one_of_them(answer: str) -> None:
+    text, _ = follow_advice([{"question": "q", "choices": ["9", "3", "11"], "answer": answer}])
+    assert "q\n9\n3\n11<|im_end|>" in text

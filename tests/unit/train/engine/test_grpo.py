@@ -311,6 +311,33 @@ def test_equal_rewards_give_no_gradient_and_qualify_nobody(job: Job, lora: Model
         assert find_broken_rule(owner.model, swapped, owner.config)
 
 
+@pytest.mark.parametrize("portable", [False, True])
+def test_the_kl_penalty_has_a_gradient_without_advantages_unless_the_model_is_its_reference(
+    lora: ModelSection, portable: bool
+) -> None:
+    job = Job(lora, portable=portable, sampling=NEVER_REWARDED, batch_size=4, objective_args={"beta": 0.04})
+    weights = job.weights + 0.02 * torch.randn(job.model.size, generator=torch.Generator().manual_seed(0))
+    claims = []
+    for reference in (weights, weights / 2):
+        batch = train_batch(job.spec, replace(CORPUS, reference_adapter=reference), 0, 0)
+        update = compute_update(job.model, weights, batch, config=job.config, with_secret=True)
+        claims.append(StepClaim(weights, batch, update))
+        assert find_broken_rule(job.model, claims[-1], job.config) is None
+    at_start, moved = claims
+    assert at_start.update.gradient.is_zero()
+    assert can_qualify(moved)
+    assert moved.update.secret
+    assert audit_claim(job.model, decode_evidence(encode_evidence(moved), job.model, job.config), job.config).passed
+    assert not audit_claim(job.model, replace(moved, update=at_start.update), job.config).passed
+
+
+def test_the_kl_penalty_costs_time_and_memory(lora: ModelSection) -> None:
+    plain, penalized = (grpo_spec(lora, objective_args={"beta": beta}) for beta in (0, 0.04))
+    assert worker_seconds(penalized, MACHINES["24gb"]) > worker_seconds(plain, MACHINES["24gb"])
+    assert verifier_seconds(penalized, MACHINES["24gb"]) > verifier_seconds(plain, MACHINES["24gb"])
+    assert memory.stage_bytes(penalized) > memory.stage_bytes(plain)
+
+
 def test_the_screen_watches_rewards_and_lengths_and_passes_a_step_without_a_gradient(job: Job) -> None:
     baselines: Any = {}
     for cursor in range(10):

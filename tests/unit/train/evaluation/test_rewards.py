@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import json
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,7 +16,7 @@ from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.engine.completions import Completions, Prompts, pad_rows
-from sentinel_market.train.evaluation.groups import choose_group, warn_of_flat_rewards
+from sentinel_market.train.evaluation.groups import take_sample, warn_of_flat_rewards
 from sentinel_market.train.evaluation.progress import TrainProgress
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.output.verify import find_changes
@@ -38,7 +39,7 @@ def test_groups_without_a_gradient_are_warned_of_once_whatever_their_reward() ->
     assert warn([0.5, *[1] * 7, 0.5, *[1] * 5], rewards) == [warning]
 
 
-def test_progress_shows_rewards_and_the_most_varied_group(capsys: pytest.CaptureFixture[str]) -> None:
+def test_progress_shows_rewards_and_the_most_varied_group(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     prompts = Prompts(
         tokens=pad_rows([[0], [1]]),
         reward_rows=Texts.from_list([RewardRow(references=(text,)).to_bytes() for text in ("one", "two")]),
@@ -48,13 +49,20 @@ def test_progress_shows_rewards_and_the_most_varied_group(capsys: pytest.Capture
     tokens = pad_rows([[2], [2], [3], [2, 2, 0]])
     scores = torch.tensor([[0.5], [torch.nan], [0], [0.75]])
     sampling = SamplingSection(group_size=2, max_tokens=3, stop_tokens=(0,), rewards=(Reward(kind="exact"),))
-    group = choose_group(
-        prompts, Completions(tokens=tokens, probabilities=torch.ones(4, 3), scores=scores), sampling, step=3
+    group = take_sample(
+        prompts,
+        Completions(tokens=tokens, probabilities=torch.ones(4, 3), scores=scores),
+        sampling,
+        step=3,
+        folder=tmp_path,
     )
     assert group.prompt == "second?"
     assert group.reference == "two"
     assert group.best == ("goodgood", 0.75)
     assert group.flat_groups == 1
+    _, skipped, bad, _ = map(json.loads, group.file.read_text().splitlines())
+    assert skipped["scores"] == [None]
+    assert bad == {"step": 3, "prompt": "second?", "episode": [[True, "bad\x1b[2J"]], "scores": [0], "reward": 0}
 
     held_out = (HeldOutPoint(0, "", reward=-12.5), HeldOutPoint(2, ""))
     progress = TrainProgress(steps=9, step=3, reward=0.75, held_out=held_out, sample=group)
@@ -65,6 +73,7 @@ def test_progress_shows_rewards_and_the_most_varied_group(capsys: pytest.Capture
     assert "reward 0.750" in output
     assert "reward -12.500" in output
     assert "loss" not in output
+    assert str(group.file) in output
     assert output.count("goodgood") == 1
     assert "\x1b" not in output
 
@@ -95,5 +104,5 @@ def test_a_run_logs_rewards_of_any_sign_and_size_and_warns_without_a_gradient(
     assert record.held_out_reward == -300
     assert record.last_loss is None
     assert "| held-out reward after | -300.0000 |" in Path("out/README.md").read_text()
-    assert {"reward.csv", "samples.jsonl"} <= record.files.keys()
+    assert {"reward.csv", "samples.jsonl", "rollouts/step-5.jsonl"} <= record.files.keys()
     assert find_changes(Path("out")) == []

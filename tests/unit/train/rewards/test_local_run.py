@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shlex
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -14,7 +15,11 @@ from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedTokenizerFa
 import sentinel_market
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.vocabulary import make_vocabulary
+from sentinel_market.train.engine.inputs import read_corpus
 from sentinel_market.train.output.record import TaskMetric, read_record
+from sentinel_market.train.output.store import RunStore
+from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.settings import load_settings
 from tests.support.command_line import CommandLine
 from tests.support.models import CONFIGS
 from tests.unit.submitter.support import write_rows
@@ -121,3 +126,26 @@ def test_a_template_cannot_steer_the_terminal(sentinel: CommandLine) -> None:
     sentinel(*TUNE, "--reward", "length", "--held-out", "0", "--out", "result")
     Path("result/chat_template.jinja").write_text("{{ raise_exception('\x07') }}")
     assert "\x07" not in sentinel("generate", "result", "a", code=2).output
+
+
+def test_rollouts_survive_a_resume_and_not_a_new_start(sentinel: CommandLine) -> None:
+    write_function(4)
+    sentinel(*TUNE, "--reward", "r.py:f", "--out", "first", code=2)
+    write_function(99)
+    sentinel(*TUNE, "--reward", "r.py:f", "--out", "resumed")
+    assert {path.name for path in Path("resumed/rollouts").iterdir()} == {"step-1.jsonl", "step-2.jsonl"}
+    write_function(4)
+    sentinel(*TUNE, "--reward", "r.py:f", "--out", "again", code=2)
+    assert {path.name for path in Path("again/rollouts").iterdir()} == {"step-1.jsonl"}
+
+
+def test_beta_is_a_keyword_and_its_reference_is_the_starting_adapter() -> None:
+    sizes = {"group_size": 2, "batch_size": 2, "max_tokens": 3, "steps": 1, "held_out": 0}
+    tune = partial(sentinel_market.tune, "base", "rows.jsonl", objective="grpo", rewards=["length"], **sizes)
+    tune(out="first")
+    tune(out="second", adapter="first", beta=0.04)
+    spec = sentinel_market.resume("second", steps=1, beta=0.1).record.spec
+    assert spec.training.objective_args == {"beta": 0.1}
+    assert read_corpus(spec, RunStore(load_settings().data_dir).read(spec.data.digest)).reference_adapter is not None
+    with pytest.raises(ConfigError, match="beta"):
+        sentinel_market.resume("second", steps=1, beta=0)
