@@ -184,6 +184,7 @@ def test_a_python_reward_on_a_network(tmp_path: Path, monkeypatch: pytest.Monkey
         sentinel(*tune, *market, "--reward", "good.py:f", "--out", "remote")
         sentinel(*tune, "--local", "--reward", "good.py:f", "--out", "alone")
         assert Path("alone", ADAPTER_FILE).read_bytes() == Path("remote", ADAPTER_FILE).read_bytes()
+        assert Path("alone/rollouts/step-4.jsonl").read_text() == Path("remote/rollouts/step-4.jsonl").read_text()
 
         options = TrainOptions(objective="grpo", rewards=["good.py:f"], max_tokens=4, batch_size=8)
         plan = plan_run("base", "rows.jsonl", options, load_settings())

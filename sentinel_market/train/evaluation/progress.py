@@ -66,7 +66,7 @@ class TrainProgress:
 def add_metrics(
     progress: P, spec: TrainSpec, metrics: Mapping[int, StepMetrics], held_out: Iterable[HeldOutPoint]
 ) -> P:
-    """Return the progress with the newest step's loss or reward, the evaluations, and any warning about rewards or entropy.
+    """Return the progress with the newest step's loss or reward, the evaluations, and GRPO's warnings.
 
     Args:
         metrics: The metrics of each step, by the number of this run's steps before it.

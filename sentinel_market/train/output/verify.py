@@ -27,7 +27,7 @@ from sentinel_market.utils.errors import MalformedError, UserError
 
 _NOT_IN_CHECKPOINT: Final = re.compile(
     r"README\.md|(loss|reward)\.csv|generation_config\.json|tokenizer(_config)?\.json|tokenizer\.model"
-    rf"|(\w+/)?[\w-]+\.jinja|\w+\.jsonl|receipt\.json|{BLOBS_FOLDER}/[0-9a-f]{{64}}"
+    rf"|(\w+/)?[\w-]+\.jinja|\w+\.jsonl|rollouts/step-\d+\.jsonl|receipt\.json|{BLOBS_FOLDER}/[0-9a-f]{{64}}"
 )
 """The files that a result may have besides its weights. Any other could change what `transformers` loads."""
 

@@ -311,7 +311,7 @@ def test_equal_rewards_give_no_gradient_and_qualify_nobody(job: Job, lora: Model
         assert find_broken_rule(owner.model, swapped, owner.config)
 
 
-@pytest.mark.parametrize("portable", [False, True])
+@pytest.mark.parametrize("portable", [False, pytest.param(True, marks=pytest.mark.soak)])
 def test_the_kl_penalty_has_a_gradient_without_advantages_unless_the_model_is_its_reference(
     lora: ModelSection, portable: bool
 ) -> None:
@@ -332,7 +332,7 @@ def test_the_kl_penalty_has_a_gradient_without_advantages_unless_the_model_is_it
 
 
 def test_the_kl_penalty_costs_time_and_memory(lora: ModelSection) -> None:
-    plain, penalized = (grpo_spec(lora, objective_args={"beta": beta}) for beta in (0, 0.04))
+    plain, penalized = (grpo_spec(lora, steps=4, objective_args={"beta": beta}) for beta in (0, 0.04))
     assert worker_seconds(penalized, MACHINES["24gb"]) > worker_seconds(plain, MACHINES["24gb"])
     assert verifier_seconds(penalized, MACHINES["24gb"]) > verifier_seconds(plain, MACHINES["24gb"])
     assert memory.stage_bytes(penalized) > memory.stage_bytes(plain)

@@ -134,7 +134,7 @@ def test_rollouts_survive_a_resume_and_not_a_new_start(sentinel: CommandLine) ->
     write_function(99)
     sentinel(*TUNE, "--reward", "r.py:f", "--out", "resumed")
     assert {path.name for path in Path("resumed/rollouts").iterdir()} == {"step-1.jsonl", "step-2.jsonl"}
-    write_function(4)
+    write_function(4, "KeyError")
     sentinel(*TUNE, "--reward", "r.py:f", "--out", "again", code=2)
     assert {path.name for path in Path("again/rollouts").iterdir()} == {"step-1.jsonl"}
 
