@@ -75,14 +75,16 @@ def take_sample(
     prompt = prompts.rows()[group]
     own = RewardRow.from_bytes(*prompts.reward_rows.take([group]))
 
-    question = own.prompt[-1].get("content") if own.prompt and isinstance(own.prompt, list) else own.prompt
+    question = own.prompt
+    if sampling.tool_format and question and isinstance(question, list):  # The tools would hide the question.
+        question = str(question[-1].get("content"))
 
     def describe(row: int) -> tuple[str, float | None]:
         return make_transcript(prompts.vocabulary, prompt, completions.episodes()[row], sampling), rewards[row]
 
     return SampledGroup(
         step=step,
-        prompt=str(question) if own.prompt else prompts.vocabulary.decode(prompt),
+        prompt=question if own.prompt and isinstance(question, str) else prompts.vocabulary.decode(prompt),
         reference=" | ".join(own.references),
         best=describe(ranked[group][-1]),
         worst=describe(ranked[group][0]),

@@ -17,13 +17,16 @@ from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.engine.completions import PADDING, LiveEpisodes, pad_rows
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.sampling import sample_tokens
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.planning.local import LocalPlan
 from sentinel_market.utils.errors import ConfigError, RewardError
 from sentinel_market.utils.settings import load_settings
+from tests.support.agents import write_agent
 from tests.support.command_line import CommandLine
 from tests.support.models import write_model
 from tests.support.tool_templates import tool_tokenizer, write_call
+from tests.unit.submitter.support import write_rows
 
 SOURCE = '''\
 import random
@@ -49,6 +52,15 @@ class Guess:
 
 def task(environments, **kwargs):
     return [game.task for game in environments]
+'''
+PLAIN_TOOL = '''\
+def guess(number: int) -> str:
+    """Guess the number.
+
+    Args:
+        number: The guess.
+    """
+    return "@"
 '''
 TOKENIZER = tool_tokenizer()
 ROWS = [{"prompt": "Guess.", "secret": number} for number in range(8)]
@@ -193,3 +205,14 @@ def test_a_corrected_environment_resumes_after_the_finished_steps() -> None:
     record = sentinel_market.tune("base", ROWS, **options).record
     assert record.first_reward == 5
     assert record.last_reward == 7
+
+
+def test_plain_tools_answer_a_model_that_really_samples(sentinel: CommandLine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(StageModel, "sample", sample_tokens)
+    write_agent(Path("agent"))
+    write_rows(Path("rows.jsonl"), ROWS)
+    Path("tools.py").write_text(PLAIN_TOOL)
+    flags = "--objective grpo --tool tools.py:guess --reward length --steps 1 --batch-size 8 --max-tokens 32"
+    sentinel("tune", "agent", "rows.jsonl", "--yes", "--out", "model", *flags.split())
+    assert "@" in Path("model/rollouts.jsonl").read_text()
+    assert sentinel.json("generate", "model", "Guess.")["messages"][-1]["role"] == "assistant"

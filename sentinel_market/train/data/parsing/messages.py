@@ -244,6 +244,11 @@ def with_reasoning(answer: Message, reasoning: str, key: str) -> Message:
     return replace(answer, reasoning=reasoning, reasoning_key=key)
 
 
+def holds_tools(cell: Any) -> bool:
+    """Return whether a cell has the description of at least one tool."""
+    return any(map(_find_function, _as_list(cell)))
+
+
 def read_tools(cell: Any) -> tuple[dict[str, Any], ...]:
     """Return the descriptions of tools in the form that chat templates take.
 

@@ -16,6 +16,7 @@ from sentinel_market.train.data.loading.files import Row
 from sentinel_market.train.data.parsing.cells import as_message_list, by_lower_name, is_empty
 from sentinel_market.train.data.parsing.columns import CHAT_COLUMNS, PROMPT_COLUMNS, ColumnMap, Layout
 from sentinel_market.train.data.parsing.examples import RowReader
+from sentinel_market.train.data.parsing.messages import holds_tools
 from sentinel_market.train.data.parsing.reward_rows import chat_as_row
 from sentinel_market.train.data.tokenization.documents import Document, EncodedExample
 from sentinel_market.train.data.tokenization.encoder import Encoder
@@ -46,6 +47,8 @@ def prompt_layout(row: Row, column_map: ColumnMap) -> Layout:
         unread |= {"label", "unsupported"}
         if prompt == "prompt":  # This is TRL's format, in which the prompt is complete.
             unread |= {"context", "history"}
+            if not holds_tools(row.get("tools")):  # A list of names, for example, is only for the function.
+                unread.add("tools")
     if column_map.environment:  # It has its own tools, and they may be what reveals the context.
         unread |= {"context", "tools"}
     layout = column_map.with_companions(main, row)

@@ -97,6 +97,7 @@ def test_an_exam_is_not_taken_without_its_choices(reward: Reward) -> None:
             "mask": [1],
             "history": "long",
             "functions": ["f"],
+            "tools": ["saw"],
             "limit": math.inf,
         },
         {"context": "c", "choices": ["x"], "reasoning": "r", "answer": "<think>1</think>" + "2" * 5000},
