@@ -99,6 +99,7 @@ class ReplyEncoder:
                 raise
 
     def _ask(self, texts: list[list[tuple[str, str]]]) -> list[list[int]]:
+        """Send one batch to the process, and return its answer. OSError means that the machine has failed."""
         if not self._process:
             self._process = subprocess.Popen(
                 [sys.executable, "-P", "-m", "sentinel_market.train.rewards.reply_tokenizer"],

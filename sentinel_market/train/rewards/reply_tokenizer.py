@@ -15,7 +15,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import islice
-from typing import Final
+from typing import Any, Final
 
 from tokenizers import Tokenizer
 
@@ -29,7 +29,7 @@ class ReplyTokenizer:
     """A tokenizer that makes added tokens, such as `<|im_end|>` and `<think>`, only from the template's text."""
 
     def __init__(self, tokenizer_json: bytes) -> None:
-        original = Tokenizer.from_buffer(tokenizer_json)
+        original: Any = Tokenizer.from_buffer(tokenizer_json)
         if getattr(original.model, "dropout", None):
             raise ValueError("it has dropout, so its tokens are random")
         self._added = {index: token.content for index, token in original.get_added_tokens_decoder().items()}
@@ -37,7 +37,7 @@ class ReplyTokenizer:
         self._added_pattern = re.compile(f"({'|'.join(map(re.escape, longest_first))})")
         self._token_to_id = original.token_to_id
         # This copy has no added tokens, no padding, no truncation and no post-processor.
-        self._plain = Tokenizer(original.model)
+        self._plain: Any = Tokenizer(original.model)
         self._plain.normalizer = original.normalizer
         self._plain.pre_tokenizer = original.pre_tokenizer
         # SentencePiece puts a space before the first word of a chat, but these texts continue one.
