@@ -11,6 +11,7 @@ import signal
 import subprocess
 import sys
 import threading
+import weakref
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import lru_cache
@@ -79,11 +80,8 @@ class ReplyEncoder:
     def close(self) -> None:
         """End the process. A later call starts another."""
         if self._process:
-            with suppress(OSError), self._process:  # Leaving the block closes its pipes, and waits for it.
-                self._process.kill()
+            _kill(self._process)
             self._process = None
-
-    __del__ = close
 
     def _encode(self, texts: list[list[tuple[str, str]]]) -> list[list[int]]:
         # A tokenizer needs over 100 bytes of memory per character, so a text that cannot fit is cut first.
@@ -109,6 +107,7 @@ class ReplyEncoder:
                 env=environment_without_settings(),
                 start_new_session=True,  # After Ctrl-C, the program may still finish its step.
             )
+            weakref.finalize(self, _kill, self._process)
             pickle.dump(self._settings, self._process.stdin)
         pickle.dump(texts, self._process.stdin)
         self._process.stdin.flush()
@@ -124,6 +123,11 @@ class ReplyEncoder:
                 f"tokenizer.json cannot encode a reply ({shorten(answer)}); use the model's original file"
             )
         return answer
+
+
+def _kill(process: subprocess.Popen[bytes]) -> None:
+    with suppress(OSError), process:  # Leaving the block closes its pipes, and waits for it.
+        process.kill()
 
 
 get_reply_encoder = lru_cache(maxsize=4)(ReplyEncoder)
