@@ -35,7 +35,7 @@ _ATTACKS = {
     "start a process": ({"top": "import subprocess"}, "ModuleNotFoundError"),
     "huge text": ({"reset": "return 'a' * (17 << 20)"}, f"much more|{MEMORY}"),
     "text of another type": ({"reset": "return {'a': 1}"}, "not a text"),
-    "deep reply": ({"guess": "x = []\nfor _ in range(300): x = [x]\nreturn x"}, "much more"),
+    "deep reply": ({"top": "return '[' * 900 + ']' * 900"}, "much more"),
     "score that is no number": ({"reward": "return float('nan')"}, "nan"),
     "forged number of results": ({"top": "return '[[]]'"}, "one result"),
     "forged type of results": ({"top": "return '[1]'"}, "one result"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import json
+import weakref
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -17,9 +18,11 @@ from sentinel_market.train.rewards.batches import (
     NativeEpisode,
     SandboxedBatch,
 )
+from sentinel_market.train.rewards.calls import CallError
 from sentinel_market.train.rewards.functions import describe_function, load_function, read_source
 from sentinel_market.train.rewards.grading import Grader
 from sentinel_market.train.rewards.inputs import RewardRow
+from sentinel_market.train.rewards.sandbox import Sandbox
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.files import expand_path
 
@@ -33,12 +36,14 @@ class LoadedEnvironment:
         functions: The user's own plain tools by name. With None, the spec's source is untrusted, and runs in the
             sandbox.
         graders: The grader of `get_reward`, which a new run adds to its rewards. An earlier run's rewards have it.
+        idle: The instances that no batch is using, or None if each episode gets a new one.
     """
 
     spec: Environment
     factory: Callable[[], object] | None = None
     functions: Mapping[str, Callable[..., Any]] | None = None
     graders: tuple[Grader, ...] = ()
+    idle: list[object] | None = None
 
     def start(self, rows: Sequence[RewardRow], seeds: Sequence[int]) -> EnvironmentBatch:
         """Return one episode for each row, with its seed for `random`. Call `reset` on them first.
@@ -48,9 +53,17 @@ class LoadedEnvironment:
         """
         if self.functions is None:
             return SandboxedBatch(self.spec, rows, seeds)
+        factory = self.factory
+        if self.idle is not None:
+            while len(self.idle) < len(rows):
+                self.idle.append(_make_instance(self.factory, seed=len(self.idle)))
+            factory = self.idle.pop
         pairs = zip(rows, seeds, strict=True)
-        episodes = [NativeEpisode(self.factory, self.functions, row, seed=seed) for row, seed in pairs]
-        return NativeBatch(self.spec, rows, episodes)
+        episodes = [NativeEpisode(factory, self.functions, row, seed=seed) for row, seed in pairs]
+        batch = NativeBatch(self.spec, rows, episodes)
+        if self.idle is not None:
+            weakref.finalize(batch, self.idle.extend, batch.instances)
+        return batch
 
 
 def load_environment(entry: object, tools: Sequence[object] = ()) -> LoadedEnvironment | None:
@@ -77,7 +90,7 @@ def load_environment(entry: object, tools: Sequence[object] = ()) -> LoadedEnvir
 
     factory = _load_callable(entry)
     source = read_source(factory)
-    instance = NativeEpisode(factory, functions, RewardRow(), seed=0).instance
+    instance = _make_instance(factory, seed=0)
     # Listing the members of the instance itself would evaluate its properties.
     methods = dict(inspect.getmembers(type(instance), inspect.isfunction))
     if "reset" not in methods:
@@ -87,7 +100,23 @@ def load_environment(entry: object, tools: Sequence[object] = ()) -> LoadedEnvir
             described.append(_describe_tool(getattr(instance, name), None))
     reward = Reward(kind="python", file=source.file, function=f"{type(instance).__name__:.80}.get_reward")
     graders = (Grader(reward),) if "get_reward" in methods else ()
-    return LoadedEnvironment(Environment(factory=source, tools=tuple(described)), factory, functions, graders=graders)
+    spec = Environment(factory=source, tools=tuple(described))
+    # TRL reuses instances, so its environments open connections that they never close. Code that can run on a network
+    # has none, and needs new instances to match the sandbox.
+    idle = None if _starts_in_sandbox(spec) else [instance]
+    return LoadedEnvironment(spec, factory, functions, graders=graders, idle=idle)
+
+
+def _make_instance(factory: Callable[[], object] | None, *, seed: int) -> object:
+    return NativeEpisode(factory, {}, RewardRow(), seed=seed).instance
+
+
+def _starts_in_sandbox(spec: Environment) -> bool:
+    try:
+        Sandbox(spec.sources[0], 1, spec).replay([{"seed": 0, "turns": [[]]}])
+    except CallError:
+        return False
+    return True
 
 
 def _load_callable(entry: object) -> Callable[..., Any]:

@@ -256,6 +256,30 @@ def test_the_search_for_a_failing_row_runs_no_environment_again():
     assert len(runs) == 2
 
 
+def test_instances_that_only_run_locally_are_reused_when_their_batch_is_over():
+    loaded = load_environment(lambda: Local(None))
+    first = set(loaded.start(ROWS, SEEDS).instances)
+    second = loaded.start(ROWS, SEEDS)
+    assert set(second.instances) == first
+    assert first.isdisjoint(loaded.start(ROWS, SEEDS).instances)
+
+
+def test_rewards_get_the_prompt_with_the_text_of_reset_and_the_whole_chat():
+    class Talking:
+        def reset(self, **columns):
+            return " Go."
+
+    rows = [RewardRow(prompt=[{"role": "user", "content": "Hi."}])]
+    chat = [{"role": "assistant", "content": "", "tool_calls": [call("act")]}, {"role": "tool", "content": "1"}]
+    batch = load_environment(Talking).start(rows, [0])
+    batch.reset()
+    seen = {}
+    (grader,) = load_graders([lambda **keywords: [seen.update(keywords)]])
+    grader.score(rows, [Completion(text="", answer="", messages=tuple(chat))], environments=batch)
+    assert seen["prompts"] == [[{"role": "user", "content": "Hi. Go."}]]
+    assert seen["completions"] == [chat]
+
+
 def test_a_class_of_a_notebook_runs_in_the_sandbox(monkeypatch):
     cells = ["TEXT = 'a'", "class Game:\n    def reset(self, **columns):\n        return TEXT"]
     notebook = type(sys)("__main__")
