@@ -61,6 +61,9 @@ def guess(number: int) -> str:
         number: The guess.
     """
     return "@"
+
+def turns(completions, **kwargs):
+    return [len(chat) for chat in completions]
 '''
 TOKENIZER = tool_tokenizer()
 ROWS = [{"prompt": "Guess.", "secret": number} for number in range(8)]
@@ -212,7 +215,7 @@ def test_plain_tools_answer_a_model_that_really_samples(sentinel: CommandLine, m
     write_agent(Path("agent"))
     write_rows(Path("rows.jsonl"), ROWS)
     Path("tools.py").write_text(PLAIN_TOOL)
-    flags = "--objective grpo --tool tools.py:guess --reward length --steps 1 --batch-size 8 --max-tokens 32"
-    sentinel("tune", "agent", "rows.jsonl", "--yes", "--out", "model", *flags.split())
-    assert "@" in Path("model/rollouts.jsonl").read_text()
+    flags = "--objective grpo --tool tools.py:guess --reward tools.py:turns --steps 1 --batch-size 8 --max-tokens 32"
+    result = sentinel("tune", "agent", "rows.jsonl", "--yes", "--out", "model", *flags.split())
+    assert "-> @" in result.stdout
     assert sentinel.json("generate", "model", "Guess.")["messages"][-1]["role"] == "assistant"

@@ -51,7 +51,8 @@ def detect_tool_format(
         ConfigError: No format fits the template.
     """
     for name in get_args(FormatName):
-        with suppress(DropRowError, RefuseDataError, ValueError):
+        # The last two errors come from a malformed schema, which a stranger's result can hold.
+        with suppress(DropRowError, RefuseDataError, ValueError, KeyError, TypeError):
             return _probe(name, encoder, ChatExample((), tuple(tools), template_kwargs))
     raise ConfigError(
         "the chat template does not write these tools, their calls and their replies as Qwen3, Qwen3.5, Llama 3.1 or "
