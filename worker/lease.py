@@ -34,7 +34,7 @@ from worker.pay_tracker import JobNotWorthwhileError, PayTracker
 
 log = logging.getLogger(__name__)
 
-OTHER_REWARDS: Final = "a reward function gives its verifiers another result than this machine"
+OTHER_REWARDS: Final = "a reward or the environment gives its verifiers another result than this machine"
 ASKED_TO_LEAVE: Final = f"this worker is asked to leave, because {SENTENCES[Cause.LAGGARD]}"
 
 

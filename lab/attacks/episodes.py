@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -47,7 +48,7 @@ def _forge_token(
     return replace(played, tokens=tokens)
 
 
-EPISODE_ATTACKS: Final = {
+EPISODE_ATTACKS: Final[Mapping[str, Callable[[Sampler, Prompts, SamplingSection], Completions]]] = {
     "false-token": partial(_forge_token, EnvironmentResponder),
     "false-token-and-reply": partial(_forge_token, _FalseReplies),
     "false-opening": partial(_play_with, _FalseOpening),

@@ -60,7 +60,7 @@ SENTENCES: Final = {
     Cause.STAYED: "it has not left its slot although it was asked to",
     Cause.FAULT: "its step is false or malformed",
     Cause.QUALIFYING_STEP: "its qualifying step differs from the replay",
-    Cause.REWARD_MISMATCH: "a reward function gave it another result than the verifiers",
+    Cause.REWARD_MISMATCH: "a reward or the environment gave it another result than the verifiers",
     Cause.LAGGARD: "it has added no steps, or under a tenth of the median, in three rounds in a row",
     Cause.DIVERGED: "training has diverged: the next step gives NaN or Inf",
     Cause.JOB_ERROR: "the next step cannot be computed",

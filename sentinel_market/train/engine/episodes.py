@@ -16,6 +16,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
 from typing import Protocol
 
 import torch
@@ -135,8 +136,8 @@ class EnvironmentResponder:
         rows = map(RewardRow.from_bytes, prompts.reward_rows.take(range(len(prompts.tokens))))
         self._rows = repeat_each(rows, group_size)
         self._prompt_ids = repeat_each(prompts.rows(), group_size)
-        # The messages before each later turn, by the episode's row and the index of their tokens among its parts.
-        self._earlier_messages: dict[tuple[int, int], tuple[Message, ...]] = {}
+        # An exchange is a turn's message and its replies. The last one of an episode may have been left out of it.
+        self._exchanges: list[list[list[Message]]] = [[] for _ in self._rows]
         self.environments = None
         if sampling.environment and sampling.tool_format:
             self._encoder = get_reply_encoder(
@@ -160,12 +161,12 @@ class EnvironmentResponder:
     def reply(self, live: LiveEpisodes) -> NextParts:
         if self.environments is None:
             return {}
-        chats = {row: self._read(row, episode).messages for row, episode in live.items()}
-        calls = {row: chat[-1]["tool_calls"] for row, chat in chats.items() if "tool_calls" in chat[-1]}
+        messages = {row: self._read(row, episode).messages[-1] for row, episode in live.items()}
+        calls = {row: message["tool_calls"] for row, message in messages.items() if "tool_calls" in message}
         replies = self.environments.call(calls)
-        for row in calls:
-            self._earlier_messages[row, len(live[row])] = (*chats[row], *replies[row])
-        return dict(zip(calls, self._encoder.encode_replies([replies[row] for row in calls]), strict=True))
+        for row in replies:
+            self._exchanges[row].append([messages[row], *replies[row]])
+        return dict(zip(replies, self._encoder.encode_replies(list(replies.values())), strict=True))
 
     def read(self, episodes: Sequence[Episode]) -> list[Completion]:
         """Return the finished episodes as rewards get them. The text and the answer are those of the last turn."""
@@ -187,7 +188,8 @@ class EnvironmentResponder:
         *earlier_parts, given, turn = episode
         # The generation prompt tells whether the turn begins inside a thought. With tools it ends the given tokens.
         last = read_completion(self._prompts.vocabulary, given or self._prompt_ids[row], turn, self._sampling)
-        messages = self._earlier_messages.get((row, len(earlier_parts)), ()) + last.messages
+        exchanges = self._exchanges[row][: len(earlier_parts) // 2]
+        messages = tuple(chain(*exchanges, last.messages))
         return replace(last, messages=messages, tokens=tuple(join_parts(episode[1:])))
 
 

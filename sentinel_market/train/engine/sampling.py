@@ -75,7 +75,8 @@ def sample_tokens(
     if index is not None:
         prompts = repeat_each(prompts, sampling.group_size)
         numbers = _random_numbers(config.seed, index, (len(prompts), sampling.max_tokens))
-    histories = {row: join_parts(live[row]) if live else [] for row in live or range(len(prompts))}
+    live = live or {row: [] for row in range(len(prompts))}
+    histories = {row: join_parts(episode) for row, episode in live.items()}
 
     def run_wave(rows: list[int]) -> tuple[Tensor, Tensor]:
         left_padded = pad_rows([[*prompts[row], *histories[row]][::-1] for row in rows]).flip(1)

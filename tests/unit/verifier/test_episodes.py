@@ -48,8 +48,7 @@ def lora(tmp_path_factory: pytest.TempPathFactory) -> ModelSection:
     return load_agent(tmp_path_factory.mktemp("agent"))
 
 
-@pytest.fixture
-def short_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+def shorten_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     for constant, value in {"_BASE_SECONDS": 0.3, "_GRACE_SECONDS": 0.1, "_WALL_FACTOR": 100}.items():
         monkeypatch.setattr(sandbox, constant, value)
     monkeypatch.setattr(calls, "SEARCH_SECONDS", 0)
@@ -131,8 +130,10 @@ def test_a_verifier_runs_no_code_after_a_forged_reply(start_job: StartJob, monke
 
 
 @pytest.mark.soak
-@pytest.mark.usefixtures("short_limits")
-def test_a_forged_call_that_never_returns_is_reported_and_ends_no_job(start_job: StartJob) -> None:
+def test_a_forged_call_that_never_returns_is_reported_and_ends_no_job(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(calls, "SEARCH_SECONDS", 0)
     slow_call = with_call(write_call("guess", number=9), [UNUSED_TOKEN])
     job = start(start_job, **with_code(guess="while number == 9: pass"), **slow_call)
     job.train()
@@ -215,9 +216,12 @@ HARMLESS = {
 }
 
 
-@pytest.mark.usefixtures("short_limits")
 @pytest.mark.parametrize("name", soak_except(FAILING | HARMLESS, "empty replies", "no tokenizer"))
-def test_a_hostile_job_ends_no_program_and_fines_no_worker(start_job: StartJob, name: str) -> None:
+def test_a_hostile_job_ends_no_program_and_fines_no_worker(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    if name in HOSTILE_ENVIRONMENTS:
+        shorten_limits(monkeypatch)
     job = start(start_job, steps=1, audit="all", **(FAILING | HARMLESS)[name]())
     Holder(job).train(job.settle)
 
