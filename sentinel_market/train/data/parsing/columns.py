@@ -238,7 +238,8 @@ class ColumnMap:
         if any((column.lower(), meaning) == ("instruction", "prompt") for column, meaning in main.items()):
             allowed_companions = allowed_companions | _ALPACA_INPUTS
         if "prompt" in main.values():
-            allowed_companions = dict.fromkeys(self.text_columns, "context") | allowed_companions
+            stories: Layout = dict.fromkeys(self.text_columns, "context")
+            allowed_companions = stories | allowed_companions
         # A column in `--map` replaces the column with the usual name, unless the field takes several columns.
         replaced = set(self.companions.values()).difference(_TAKE_SEVERAL_COLUMNS)
         if "--prompt" in main:

@@ -10,20 +10,21 @@ from pathlib import Path
 import pytest
 import torch
 
+from lab.harness.prompts import DIGITS_SAMPLING
 from sentinel_market.train.config.metrics import HeldOutPoint
 from sentinel_market.train.config.rewards import Reward
-from sentinel_market.train.config.spec import SamplingSection
+from sentinel_market.train.config.spec import ModelSection, SamplingSection
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.engine.completions import Completions, Prompts, pad_rows
 from sentinel_market.train.evaluation.groups import take_sample, warn_of_flat_rewards
-from sentinel_market.train.evaluation.progress import TrainProgress
+from sentinel_market.train.evaluation.progress import TrainProgress, add_metrics
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.output.verify import find_changes
 from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.train.terminal import ProgressPrinter, Terminal
 from tests.support.command_line import CommandLine
-from tests.support.models import write_model
+from tests.support.models import make_job_spec, write_model
 from tests.unit.submitter.support import chat_rows, write_rows
 
 
@@ -37,6 +38,26 @@ def test_groups_without_a_gradient_are_warned_of_once_whatever_their_reward() ->
     (warning,) = warn([0.5, 1, 1, 0.9, 1, 1], rewards)
     assert "12 to 16" in warning
     assert warn([0.5, *[1] * 7, 0.5, *[1] * 5], rewards) == [warning]
+
+
+def list_notes(model: ModelSection, entropies: list[float]) -> tuple[str, ...]:
+    """Return the warnings that a local run and a followed job both get."""
+    spec = make_job_spec(model, objective="grpo", sampling=DIGITS_SAMPLING)
+    metrics = {position: {"entropy": entropy} for position, entropy in enumerate(entropies)}
+    return add_metrics(TrainProgress(steps=40), spec, metrics, ()).notes
+
+
+def test_a_collapse_of_the_entropy_is_warned_of_once(lora: ModelSection) -> None:
+    # `lab.bench.safe_defaults` measured these at SFT's learning rate.
+    entropies = [2.95, 2.83, 2.80, 2.12, 1.86, 1.41, 1.49, 1.17, 1.36, 1.00, 1.11, 0.91]
+    assert not list_notes(lora, entropies[:7])
+    (warning,) = list_notes(lora, entropies[:8])
+    assert list_notes(lora, [*entropies, 3, 3, 3]) == (warning,)
+
+
+@pytest.mark.parametrize("entropies", [[], [3, 0], [0] * 9, [3, 3, 3, 0.1, 3]])
+def test_noise_in_the_entropy_is_no_collapse(lora: ModelSection, entropies: list[float]) -> None:
+    assert not list_notes(lora, entropies)
 
 
 def test_progress_shows_rewards_and_the_most_varied_group(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
