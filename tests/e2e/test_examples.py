@@ -90,6 +90,14 @@ def test_extraction() -> None:
     assert [(metric.name, metric.examples) for metric in record.metrics] == [("fields_match", 150)]
 
 
+def test_agent() -> None:
+    run_example(EXAMPLES / "agent" / "run.sh")
+
+    record = read_record(Path("out/grpo"))
+    assert record.steps == STEPS
+    assert [(metric.name, metric.examples) for metric in record.metrics] == [("success", 60)]
+
+
 def test_swarm(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("STEPS", "16")
     monkeypatch.setenv("LOCAL_STEPS", "2")

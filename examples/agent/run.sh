@@ -1,0 +1,27 @@
+#!/usr/bin/env bash
+# Train an agent that needs two tool calls, the second of which depends on the first reply.
+#
+#   Where is the boss of Anna?  ->  find("Anna"), then find(her boss), then "Room 42."
+#
+# SFT on 20 demonstrations teaches the format of the calls. They look up any colleague, so that model often follows
+# the wrong name. GRPO then learns the task from the reward alone.
+set -euo pipefail
+
+MODEL=${MODEL:-HuggingFaceTB/SmolLM2-135M-Instruct}
+STEPS=${STEPS:-16}
+OUT=${OUT:-runs/agent}
+here=$(dirname "$0")
+
+python "$here/make_data.py" "$OUT/data"
+
+sentinel tune "$MODEL" "$OUT/data/demonstrations.jsonl" --chat-template "$here/chat_template.jinja" --held-out 0 \
+  --batch-size 2 --learning-rate 1e-3 --steps "$STEPS" --out "$OUT/sft" --local --yes
+
+# The reward is also the metric. Its value before training is that of the SFT adapter.
+sentinel tune "$MODEL" "$OUT/data/train.jsonl" --held-out "$OUT/data/held_out.jsonl" --adapter "$OUT/sft" \
+  --objective grpo --environment "$here/directory.py:Directory" \
+  --reward "$here/directory.py:success" --metric "$here/directory.py:success" --eval-sequences 4 \
+  --max-tool-calling-iterations 2 --max-tokens 144 --group-size 4 --batch-size 16 \
+  --learning-rate 3e-4 --steps "$STEPS" --out "$OUT/grpo" --local --yes
+
+sentinel generate "$OUT/grpo" "Where is the boss of Anna?" --row '{"person": "Anna"}'
