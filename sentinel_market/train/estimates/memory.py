@@ -81,6 +81,8 @@ _TILE_COPIES: Final = 8
 _WEIGHTS_PER_SCALE_BYTE: Final = 128
 # Muon holds this many temporary copies of the matrix that it orthogonalizes.
 _MUON_COPIES: Final = 8
+# The portable square root holds two fp64 copies of its input, which are as large as this many in fp32.
+_SQRT_COPIES: Final = 4
 # A recurrent layer also keeps this many tensors of the width of its values, always in fp32.
 _RECURRENT_COPIES: Final = 24
 # The vectors for training a stage: the weights, their gradient and masks, two checkpoints, and an update being sent.
@@ -360,6 +362,8 @@ def _inner_optimizer_bytes(spec: TrainSpec) -> int:
     if spec.training.optimizer == "muon":
         sizes = [parameter.size for parameter in get_parameter_specs(spec.model, 0, 1) if parameter.is_hidden_matrix]
         numbers += _MUON_COPIES * max(sizes) - sum(sizes)
+    if spec.compute_class.is_portable:  # AdamW takes the square root of the whole embedding's second moment.
+        numbers += _SQRT_COPIES * max(parameter.size for parameter in get_parameter_specs(spec.model, 0, 1))
     return _FLOAT_BYTES * numbers
 
 
