@@ -18,6 +18,7 @@ from itertools import islice
 from typing import Any, Final
 
 from tokenizers import Tokenizer
+from tokenizers.pre_tokenizers import Metaspace
 
 _MEMORY_BYTES: Final = 2 << 30
 _LOAD_SECONDS: Final = 30
@@ -41,7 +42,7 @@ class ReplyTokenizer:
         self._plain.normalizer = original.normalizer
         self._plain.pre_tokenizer = original.pre_tokenizer
         # SentencePiece puts a space before the first word of a chat, but these texts continue one.
-        if getattr(original.pre_tokenizer, "prepend_scheme", None) == "first":
+        if isinstance(self._plain.pre_tokenizer, Metaspace) and self._plain.pre_tokenizer.prepend_scheme == "first":
             self._plain.pre_tokenizer.prepend_scheme = "never"
 
     def encode(self, pairs: list[tuple[str, str]]) -> Iterator[int]:
