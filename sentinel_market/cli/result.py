@@ -68,7 +68,8 @@ def generate(
     """Generate text with a fine-tuned model.
 
     A chat model answers PROMPT, and a model that was trained on plain text continues it. Reasoning goes to stderr.
-    An agent plays one episode. Its saved code runs in a sandbox, and files that you name run as ordinary Python.
+    An agent plays one episode. Its saved code runs in a sandbox. Files that you name run as ordinary Python, and
+    replace all of that code, so name both the class and the tools if it has both.
     """
     from sentinel_market.train.compute.device import choose_device
     from sentinel_market.train.evaluation.generation import TextGenerator

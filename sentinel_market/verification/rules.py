@@ -129,6 +129,7 @@ def _regrade(prompts: Prompts, signed: _Grading, sampling: SamplingSection) -> _
     def take_signed_turns(live: LiveEpisodes) -> NextParts:
         num_parts = max(map(len, live.values()))
         signed_live = {row: parts[:num_parts] for row, parts in enumerate(signed.episodes) if len(parts) > num_parts}
+        # Stop all episodes if any reply, or the set of live episodes, differs from what was signed.
         return read_next_parts(signed.episodes, live) if live == signed_live else {}
 
     responder = EnvironmentResponder(prompts, sampling, sampling.group_size)

@@ -38,7 +38,15 @@ _NOT_IN_RESULT: Final = (
     # These options concern only the machine or the metrics.
     *("microbatch_size", "wave_size", "compute_class", "compile", "device", "metrics", "metric_examples"),
 )
-_ONLY_FOR_GRPO: Final = ("rewards", "environment_factory", "tools", "group_size", "temperature", "wave_size")
+_ONLY_FOR_GRPO: Final = (
+    "rewards",
+    "environment_factory",
+    "tools",
+    "max_tool_calling_iterations",
+    "group_size",
+    "temperature",
+    "wave_size",
+)
 
 T = TypeVar("T")
 _Rewards = Annotated[

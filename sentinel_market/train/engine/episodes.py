@@ -188,7 +188,8 @@ class EnvironmentResponder:
         *earlier_parts, given, turn = episode
         # The generation prompt tells whether the turn begins inside a thought. With tools it ends the given tokens.
         last = read_completion(self._prompts.vocabulary, given or self._prompt_ids[row], turn, self._sampling)
-        exchanges = self._exchanges[row][: len(earlier_parts) // 2]
+        num_answered_turns = len(earlier_parts) // 2
+        exchanges = self._exchanges[row][:num_answered_turns]
         messages = tuple(chain(*exchanges, last.messages))
         return replace(last, messages=messages, tokens=tuple(join_parts(episode[1:])))
 

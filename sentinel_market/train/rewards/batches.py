@@ -129,13 +129,13 @@ class SandboxedBatch(EnvironmentBatch):
         for index in indices:
             self.instances[index]["turns"].append(calls[index])
 
-        def replay(positions: Sequence[int]) -> list[list[Any]]:
-            return self._sandbox.replay([self.instances[indices[position]] for position in positions])
+        def rebuild(positions: Sequence[int]) -> list[list[Any]]:
+            return self._sandbox.rebuild([self.instances[indices[position]] for position in positions])
 
         try:
-            return dict(zip(indices, replay(range(len(indices))), strict=True))
+            return dict(zip(indices, rebuild(range(len(indices))), strict=True))
         except CallError as failure:
-            position = find_row(replay, len(indices), failure)
+            position = find_row(rebuild, len(indices), failure)
             if position is None:
                 raise self._failure(self.spec.sources[0].function, failure, None) from None
             index = indices[position]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import json
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -23,7 +23,7 @@ from sentinel_market.train.rewards.functions import describe_function, load_func
 from sentinel_market.train.rewards.grading import Grader
 from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.train.rewards.sandbox import Sandbox
-from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.errors import ConfigError, JobUnavailableError
 from sentinel_market.utils.files import expand_path
 
 
@@ -51,7 +51,7 @@ class LoadedEnvironment:
         Raises:
             RewardError: The factory has failed.
         """
-        if self.functions is None:
+        if self.functions is None:  # The source is untrusted. An own class without plain tools has {} here.
             return SandboxedBatch(self.spec, rows, seeds)
         factory = self.factory
         if self.idle is not None:
@@ -62,6 +62,7 @@ class LoadedEnvironment:
         episodes = [NativeEpisode(factory, self.functions, row, seed=seed) for row, seed in pairs]
         batch = NativeBatch(self.spec, rows, episodes)
         if self.idle is not None:
+            # Rewards read the instances after the last turn, so they become idle only when the batch is freed.
             weakref.finalize(batch, self.idle.extend, batch.instances)
         return batch
 
@@ -82,7 +83,7 @@ def load_environment(entry: object, tools: Sequence[object] = ()) -> LoadedEnvir
     functions = {}
     described = []
     for function in map(_load_callable, tools):
-        tool = _describe_tool(function, read_source(function))
+        tool = _describe_tool(function, read_source(function), taken=functions)
         functions[tool.name] = function
         described.append(tool)
     if entry is None:
@@ -97,7 +98,7 @@ def load_environment(entry: object, tools: Sequence[object] = ()) -> LoadedEnvir
         raise ConfigError(f"{source.describe(role='environment')} has no reset; add `def reset(self, **columns)`")
     for name in methods:
         if not name.startswith("_") and name not in RESERVED_METHODS:
-            described.append(_describe_tool(getattr(instance, name), None))
+            described.append(_describe_tool(getattr(instance, name), None, taken=functions))
     reward = Reward(kind="python", file=source.file, function=f"{type(instance).__name__:.80}.get_reward")
     graders = (Grader(reward),) if "get_reward" in methods else ()
     spec = Environment(factory=source, tools=tuple(described))
@@ -113,8 +114,8 @@ def _make_instance(factory: Callable[[], object] | None, *, seed: int) -> object
 
 def _starts_in_sandbox(spec: Environment) -> bool:
     try:
-        Sandbox(spec.sources[0], 1, spec).replay([{"seed": 0, "turns": [[]]}])
-    except CallError:
+        Sandbox(spec.sources[0], 1, spec).rebuild([{"seed": 0, "turns": [[]]}])
+    except (CallError, JobUnavailableError):
         return False
     return True
 
@@ -128,7 +129,7 @@ def _load_callable(entry: object) -> Callable[..., Any]:
     return load_function(expand_path(file), name)
 
 
-def _describe_tool(function: Callable[..., Any], source: Source | None) -> Tool:
+def _describe_tool(function: Callable[..., Any], source: Source | None, *, taken: Container[str]) -> Tool:
     from transformers.utils.chat_template_utils import get_json_schema  # The import takes seconds.
 
     try:
@@ -138,9 +139,12 @@ def _describe_tool(function: Callable[..., Any], source: Source | None) -> Tool:
             f"{describe_function(function, role='tool')} cannot be shown to the model ({error}); give it type hints "
             "and a docstring with an `Args:` section, or start a method's name with _ if it is not a tool"
         ) from None
+    name = schema["function"]["name"]
+    if name in taken or name in RESERVED_METHODS:
+        raise ConfigError(f"the name of {describe_function(function, role='tool')} is taken; rename it")
     parameters = schema["function"]["parameters"]
     return Tool(
-        name=schema["function"]["name"],
+        name=name,
         parameters=tuple(parameters["properties"]),
         required=tuple(parameters.get("required", ())),
         definition=json.dumps(schema),

@@ -84,7 +84,7 @@ def _load_xml(body: str, string_parameters: set[str]) -> dict[str, Any] | None:
     arguments = {}
     for parameter in body.split("</parameter>")[:-1]:
         key, _, value = parameter.partition("<parameter=")[2].partition(">")
-        arguments[key] = value.strip()
+        arguments[key] = value.removeprefix("\n").removesuffix("\n")  # Code must keep its indentation.
         if f"{name[1]}.{key}" not in string_parameters:
             with suppress(ValueError):  # The tool then gets the text, as in TRL.
                 arguments[key] = _load_json(_PYTHON_CONSTANTS.get(value.strip(), value))

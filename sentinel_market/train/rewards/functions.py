@@ -162,7 +162,8 @@ def call_function(
     environments = _WatchedList()
 
     def call(keywords: Keywords) -> object:
-        if environments.was_read:  # The search for a failing row must not run an environment again.
+        # The search for a failing row must not run an environment again, so its calls succeed without running.
+        if environments.was_read:
             return [None]
         shared: dict[str, object] = dict.fromkeys(LOGGERS, lambda *_, **__: None)
         if instances:
@@ -188,7 +189,7 @@ def call_function(
 
 
 class _WatchedList(UserList[Any]):
-    """A list that knows which item was read last, which shows the row on which a function has failed."""
+    """A list that knows which item was read last, which is the failing row if a function loops over it."""
 
     was_read = False
     position: int | None = None

@@ -97,4 +97,4 @@ class TrainerState:
 
 
 FIRST_STEP = TrainerState()
-"""The state that a reward gets outside a training step."""
+"""The state that a reward gets where there is no run, as in a quote's trial."""

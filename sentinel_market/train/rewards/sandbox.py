@@ -168,7 +168,7 @@ class Sandbox:
     used_seconds: float = 0.0
     used_chars: int = 0
 
-    def replay(self, episodes: list[Any]) -> list[list[Any]]:
+    def rebuild(self, episodes: list[Any]) -> list[list[Any]]:
         """Rebuild episodes from their `seed` and `turns`, and return the results of the calls in their last turns."""
         if self.used_seconds > _TIME_LIMITS_PER_BATCH * time_limit_seconds(self.count):
             raise CallError(f"{_TOO_SLOW} for all turns of a step", has_row=False)

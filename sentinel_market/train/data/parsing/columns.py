@@ -215,7 +215,8 @@ class ColumnMap:
         consumed = {column for template in self.templates for column in template.get_columns(row)}
         hidden = self.ignored | (consumed - self.main.keys() - self.companions.keys())
         built: Row = {template.flag: template.fill(row) for template in self.templates}
-        if self.has_reset and all(is_empty(row.get(column)) for column in ("prompt", *CHAT_COLUMNS)):
+        prompts = (cell for column, cell in row.items() if column.lower() in ("prompt", *CHAT_COLUMNS))
+        if self.has_reset and all(map(is_empty, prompts)):
             # As in TRL, a column such as `question` is then only an argument of `reset`.
             built["prompt"] = [{"role": "user", "content": ""}]
         return {column: cell for column, cell in row.items() if column not in hidden} | built

@@ -78,6 +78,7 @@ def test_the_help_lists_the_common_options_first() -> None:
         ({"learning_rate": 0.1, "min_learning_rate": 0.2}, "min_learning_rate is 0.2; it must be"),
         ({"steps": 5, "warmup_steps": 6.0}, "warmup_steps is 6.0; it must be an integer"),
         ({"temperature": 0.5}, "--temperature is for GRPO"),
+        ({"max_tool_calling_iterations": 3}, "--max-tool-calling-iterations is for GRPO"),
         ({"epoch": 1}, "there is no option epoch; did you mean epochs?"),
     ],
 )

@@ -296,3 +296,17 @@ def test_a_class_of_a_notebook_runs_in_the_sandbox(monkeypatch):
 def test_what_is_no_environment_is_refused(factory, tools, value):
     with pytest.raises(ConfigError, match=value):
         load_environment(factory, tools)
+
+
+def wait() -> None:
+    """Do nothing."""
+
+
+def reset() -> None:
+    """Start again."""
+
+
+@pytest.mark.parametrize("tools", [[wait, wait], [reset]])
+def test_a_tool_needs_a_name_of_its_own(tools: list[object]) -> None:
+    with pytest.raises(ConfigError, match="is taken; rename"):
+        load_environment(None, tools)

@@ -79,3 +79,10 @@ def test_a_hostile_turn_gives_plain_json(turn: str) -> None:
     for name in get_args(FormatName):
         message = parse(HOSTILE_TURNS[turn], name)
         assert json.loads(json.dumps(message, allow_nan=False, ensure_ascii=False).encode()) == message
+
+
+def test_an_xml_argument_keeps_its_indentation() -> None:
+    message = parse(
+        "<tool_call><function=f><parameter=text>\n  a\n  b\n</parameter></function></tool_call>", "qwen_xml"
+    )
+    assert message["tool_calls"][0]["function"]["arguments"] == {"text": "  a\n  b"}
