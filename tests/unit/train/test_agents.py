@@ -129,6 +129,11 @@ def test_copies_of_a_row_without_a_prompt_are_separate_tasks(row: dict[str, Any]
     assert TOKENIZER.decode(planned.samples[0].prompt_tokens) == "<|system|>guess<|end|><|user|>"
 
 
+def test_a_prompt_is_shown_whatever_the_case_of_its_column() -> None:
+    planned = plan([{"Messages": [{"role": "user", "content": "Go."}]}] * 20)
+    assert TOKENIZER.decode(planned.samples[0].prompt_tokens).endswith("Go.")
+
+
 def test_only_placeholders_are_both_trained_on_and_held_out() -> None:
     assert plan(ROWS[:1] * 8, held_out=ROWS[:1]).request.shape.sequences == 8
     assert plan(ROWS, held_out=ROWS[:1]).request.shape.sequences == 7
