@@ -135,7 +135,7 @@ def merge_adapter(context: CommandContext, folder: Path, out: Path, base: Path |
     record = merge_result(folder, out, base)
     context.print_result(
         {"folder": str(out), "files": list(record.files)},
-        f'The merged model is in {out}.\nTry it: sentinel generate {shlex.quote(str(out))} "your prompt"',
+        f"The merged model is in {out}.\n{record.usage_hint(out)}",
     )
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import shlex
 import sys
 import textwrap
 import time
@@ -71,7 +70,7 @@ class Terminal:
             self.print(
                 f"The best validation result came from an earlier checkpoint, which is in {folder / BEST_FOLDER}"
             )
-        self.print(f'Try it: sentinel generate {shlex.quote(str(folder))} "your prompt"')
+        self.print(record.usage_hint(folder))
 
     def show_answers(self, comparisons: Sequence[AnswerComparison], metrics: Sequence[TaskMetric] = ()) -> None:
         """Print answers before and after training, and the task metrics."""

@@ -155,8 +155,8 @@ def find_verifier_obstacle(request: JobRequest, plan: JobPlan, listing: Listing)
 def _find_shortage(spec: JobSpec, listing: Listing, *, stages: int, disk_bytes: int = 0) -> Obstacle | None:
     """Check the sandbox, the disk and the memory. The disk holds `disk_bytes`, and 1 / `stages` of the model."""
     if spec.has_code and listing.sandbox != spec.sandbox:
-        reason = f"not running Python rewards in the sandbox {spec.sandbox}"
-        return Obstacle(reason, "use built-in rewards, or train on this machine with --local")
+        reason = f"not running Python rewards or environments in the sandbox {spec.sandbox}"
+        return Obstacle(reason, "use built-in rewards and no tools, or train on this machine with --local")
     way_out = "use a smaller model, or LoRA with --quantization nf4"
     if disk_bytes:
         way_out = "use fewer --replicas or --bits, or ask a verifier's owner for a higher --max-disk-gb"

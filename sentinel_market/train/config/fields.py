@@ -21,6 +21,16 @@ from pydantic import ConfigDict, TypeAdapter, ValidationError
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import decode_text, escape_controls
 
+_SYNONYMS: Final = {
+    "reward_funcs": "rewards",
+    "num_generations": "group_size",
+    "max_completion_length": "max_tokens",
+    "chat_template_kwargs": "chat_template",
+    "max_steps": "steps",
+    "environment": "environment_factory",
+}
+"""The option to suggest for a name that users know from TRL or from a flag."""
+
 # The sections of `--help` and of the reference page.
 COMMON: Final = "Common options"
 DATA: Final = "Data"
@@ -156,7 +166,7 @@ def validate_values(options_class: type, values: Mapping[str, Any]) -> dict[str,
     for name in values:
         if name not in options:
             shown = escape_controls(name[:80])
-            similar = difflib.get_close_matches(name, options, n=1, cutoff=0.85)
+            similar = difflib.get_close_matches(_SYNONYMS.get(name, name), options, n=1, cutoff=0.85)
             if similar:
                 raise ConfigError(f"there is no option {shown}; did you mean {similar[0]}?")
             raise ConfigError(f"{shown} is not an option of this run; remove it, or see `sentinel tune --help`")

@@ -110,7 +110,7 @@ class DataReport:
             *_limit_sentences([f"In {format_count(rows, 'row')}, {note}." for note, rows in notes]),
         ]
         if self.reward_columns:
-            sentences.append(f"Columns for the reward functions: {_format_names(self.reward_columns)}.")
+            sentences.append(f"Columns for your Python code: {_format_names(self.reward_columns)}.")
         if self.unused_columns:
             sentences.append(f"Columns not used: {_format_names(self.unused_columns)}.")
         if self.unused_keys:

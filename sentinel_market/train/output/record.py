@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import shlex
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, Literal, TypeVar
@@ -173,6 +174,14 @@ class RunRecord(BaseModel):
     def accuracy(self) -> float | None:
         """In DPO, the share of the held-out pairs that the folder's checkpoint ranks correctly, if measured."""
         return self.held_out_after.accuracy
+
+    def usage_hint(self, folder: Path) -> str:
+        """Return the line that shows how to try the result in a folder."""
+        hint = f'Try it: sentinel generate {shlex.quote(str(folder))} "your prompt"'
+        sampling = self.spec.training.sampling
+        if sampling and sampling.environment and sampling.environment.factory:
+            hint += """ --row '{"column of reset": "value"}'"""
+        return hint
 
     @property
     def first_and_last(self) -> tuple[float | None, float | None]:

@@ -124,7 +124,9 @@ def _load_callable(entry: object) -> Callable[..., Any]:
     if callable(entry):
         return entry
     if not isinstance(entry, str) or ":" not in entry:
-        raise ConfigError(f"{entry!r:.80} is not an environment or a tool; give one class or function, or FILE.py:NAME")
+        raise ConfigError(
+            f"{entry!r:.80} is not an environment or a tool; give a class (no instance), a function or FILE.py:NAME"
+        )
     file, _, name = entry.rpartition(":")
     return load_function(expand_path(file), name)
 

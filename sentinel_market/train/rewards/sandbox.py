@@ -32,6 +32,7 @@ SANDBOX_VERSION: Final = f"monty {monty.__version__}"
 MAX_REPLY_CHARS: Final = 100_000
 """A tool's reply is cut to this length, also in a local run."""
 
+_RUN_NATIVELY: Final = "A local command runs it as ordinary Python if --environment, --tool or --reward names its file"
 _MAX_BATCH_CHARS: Final = 16 << 20
 """The most characters of JSON that the episodes of a batch can return in all their turns."""
 _TIME_LIMITS_PER_BATCH: Final = 5
@@ -223,7 +224,7 @@ class Sandbox:
 def _prepare(source: Source) -> dict[str, str]:
     """Return the fields of a source for the driver. Monty lacks static methods, so they become ordinary ones."""
     if not (source.text and source.function.isidentifier()):
-        reason = f"has no source for the sandbox. Define {shorten(source.function, 50)} at the top level of a file"
+        reason = f"has no source for the sandbox. Define it by name at the top level of a file. {_RUN_NATIVELY}"
         raise CallError(reason, has_row=False)
 
     def add_self(method: re.Match[str]) -> str:
@@ -286,7 +287,9 @@ def _explain(error: Exception, source: Source, keywords: Keywords) -> CallError:
     failed_before_driver = frames and frames[0] <= num_lines
     if isinstance(error, monty.MontySyntaxError) or failed_before_driver:
         return CallError(
-            f"cannot be loaded in the sandbox, which has only a part of Python ({text})", line, has_row=False
+            f"cannot be loaded in the sandbox, which has only a part of Python ({text}). {_RUN_NATIVELY}",
+            line,
+            has_row=False,
         )
     if isinstance(cause, TypeError) and len(frames) == 1:  # The call failed before it entered the function.
         return wrong_arguments(text, keywords)

@@ -13,13 +13,17 @@ import torch
 
 import sentinel_market
 from sentinel_market.train import tune
+from sentinel_market.train.config.environment import Environment
 from sentinel_market.train.config.options import TrainOptions
+from sentinel_market.train.config.rewards import Source
 from sentinel_market.train.engine.completions import PADDING, LiveEpisodes, pad_rows
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.sampling import sample_tokens
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.planning.local import LocalPlan
+from sentinel_market.train.rewards.environments import LoadedEnvironment
+from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.utils.errors import ConfigError, RewardError
 from sentinel_market.utils.settings import load_settings
 from tests.support.agents import write_agent
@@ -186,6 +190,7 @@ def test_metrics_play_the_same_tasks_before_and_after(capsys: pytest.CaptureFixt
     output = capsys.readouterr().out
     assert f"  got 0     {episode}" in output
     assert f"  after     {episode}" in output
+    assert '"your prompt" --row ' in output
 
 
 def test_a_result_runs_its_saved_source_unless_a_file_is_named(sentinel: CommandLine) -> None:
@@ -201,6 +206,13 @@ def test_a_result_runs_its_saved_source_unless_a_file_is_named(sentinel: Command
     edit_source("The guess.", "Any number.")
     with pytest.raises(ConfigError, match="--adapter"):
         sentinel_market.resume("model", steps=1, environment_factory="env.py:Guess")
+
+
+@pytest.mark.parametrize("text", ["import gymnasium", ""], ids=["library", "no source"])
+def test_saved_code_that_the_sandbox_cannot_load_names_the_way_out(text: str) -> None:
+    saved = LoadedEnvironment(Environment(factory=Source("env.py", "Lake", text)))
+    with pytest.raises(RewardError, match="--environment"):
+        saved.start([RewardRow()], [0]).reset()
 
 
 def test_a_corrected_environment_resumes_after_the_finished_steps() -> None:
@@ -223,4 +235,5 @@ def test_plain_tools_answer_a_model_that_really_samples(sentinel: CommandLine, m
     flags = "--objective grpo --tool tools.py:guess --reward tools.py:turns --steps 1 --batch-size 8 --max-tokens 32"
     result = sentinel("tune", "agent", "rows.jsonl", "--yes", "--out", "model", *flags.split())
     assert "-> @" in result.stdout
+    assert "--row" not in result.stdout
     assert sentinel.json("generate", "model", "Guess.")["messages"][-1]["role"] == "assistant"
