@@ -16,7 +16,7 @@ from sentinel_market.train.engine.episodes import EnvironmentResponder, NextPart
 class _FalseOpening(EnvironmentResponder):
     def reset(self) -> list[list[int]]:
         first, *others = super().reset()
-        return [first[1:], *others]
+        return [[0, *first[1:]], *others]
 
 
 class _FalseReplies(EnvironmentResponder):

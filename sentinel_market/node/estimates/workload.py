@@ -30,6 +30,7 @@ from sentinel_market.train.config.spec import (
     shard_rows,
 )
 from sentinel_market.train.estimates.workload import Streaming, Workload, count_evaluations, disk_seconds
+from sentinel_market.train.rewards.replies import tokenizer_seconds
 from sentinel_market.train.rewards.sandbox import environment_seconds, time_limit_seconds
 
 _DOWNLINK_PER_UPLINK: Final = 5
@@ -75,11 +76,14 @@ class JobWorkload(Workload):
         return CHECKPOINT_BYTES_PER_PARAMETER * self.num_trained
 
     def code_seconds(self, num_completions: int) -> float:
-        """Return the sandbox's time limit for the rewards and the environment. A stranger's code may use all of it."""
+        """Return the time limits of the rewards, the environment and the tokenizer. A job may use them up."""
         if self.sampling is None:
             return 0.0
         seconds = sum(reward.is_python for reward in self.sampling.rewards) * time_limit_seconds(num_completions)
-        return seconds + (environment_seconds(num_completions) if self.sampling.environment else 0)
+        if self.sampling.environment:
+            seconds += environment_seconds(num_completions)
+            seconds += tokenizer_seconds(num_completions * self.sampling.max_tokens)
+        return seconds
 
     def sampling_seconds(self, num_prompts: int, num_completions: int, machine: Hardware) -> float:
         return super().sampling_seconds(num_prompts, num_completions, machine) + self.code_seconds(num_completions)

@@ -152,6 +152,9 @@ class Completions:
         shape = (training.batch_size, training.sampling.max_tokens)
         _require_rows(self.tokens, "the completions", shape, model)
         require_tensor(self.probabilities, "the probabilities", shape, dtype=torch.float32)
+        # An audit would repeat such tokens, and so need a wider KV cache than the job has planned.
+        if training.sampling.environment is None and (self.probabilities == GIVEN).any():
+            raise MalformedError("a completion has tokens of an environment, and the run has none")
         last_columns = (self.tokens != PADDING).sum(dim=1, keepdim=True) - 1
         if not self.is_sampled.gather(1, last_columns).all():
             raise MalformedError("a completion does not end with a sampled token")

@@ -12,7 +12,7 @@ import subprocess
 import sys
 import threading
 import weakref
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final
@@ -26,6 +26,14 @@ from sentinel_market.utils.text import shorten
 
 _LIMIT_SIGNALS: Final = (signal.SIGPROF, signal.SIGABRT, signal.SIGSEGV)
 """These end a child that exceeds its time, its memory or its stack. Any other end is the machine's fault."""
+_BASE_SECONDS: Final = 2
+_SECONDS_PER_TOKEN: Final = 2e-4
+"""This is about twice what a real tokenizer needs for `MEAN_TOKEN_BYTES` characters of its slowest text."""
+
+
+def tokenizer_seconds(num_tokens: int) -> float:
+    """Return the CPU time that all openings and replies of a batch can take, if it has room for this many tokens."""
+    return _BASE_SECONDS + _SECONDS_PER_TOKEN * num_tokens
 
 
 def render_opening(reset_text: str, tool_format: ToolFormat) -> list[tuple[str, str]]:
@@ -64,14 +72,18 @@ class ReplyEncoder:
 
     def __init__(self, tokenizer_json: bytes, tool_format: ToolFormat, vocab_size: int, *, max_tokens: int) -> None:
         self._settings = (tokenizer_json, vocab_size, max_tokens)
-        self._max_characters = MEAN_TOKEN_BYTES * max_tokens
+        self._max_tokens = max_tokens
         self._format = tool_format
         self._lock = threading.Lock()
         self._process: Any = None
 
     def encode_openings(self, reset_texts: Sequence[str]) -> list[list[int]]:
-        """Return for each episode the text of `reset`, the end of the user's turn, and the generation prompt."""
-        return self._encode([render_opening(text, self._format) for text in reset_texts])
+        """Return for each episode the text of `reset`, the end of the user's turn, and the generation prompt.
+
+        This starts the time limit of a batch. Its replies share that limit, so that a job's price can include it.
+        """
+        seconds = tokenizer_seconds(len(reset_texts) * self._max_tokens)
+        return self._encode([render_opening(text, self._format) for text in reset_texts], seconds)
 
     def encode_replies(self, replies: Sequence[Sequence[Message]]) -> list[list[int]]:
         """Return for each episode the tokens between the stop token of its turn and its next turn."""
@@ -83,12 +95,11 @@ class ReplyEncoder:
             _kill(self._process)
             self._process = None
 
-    def _encode(self, texts: list[list[tuple[str, str]]]) -> list[list[int]]:
-        # A tokenizer needs over 100 bytes of memory per character, so a text that cannot fit is cut first.
-        texts = [[(header, text[: self._max_characters]) for header, text in pairs] for pairs in texts]
+    def _encode(self, texts: list[list[tuple[str, str]]], seconds: float | None = None) -> list[list[int]]:
+        texts = [list(self._cut(pairs)) for pairs in texts]
         with self._lock:
             try:
-                return self._ask(texts)
+                return self._ask((texts, seconds))
             except OSError as error:
                 self.close()
                 raise JobUnavailableError(f"this machine cannot run the tokenizer: {error}") from error
@@ -96,8 +107,15 @@ class ReplyEncoder:
                 self.close()  # Otherwise the next call could read the answer to this one.
                 raise
 
-    def _ask(self, texts: list[list[tuple[str, str]]]) -> list[list[int]]:
-        """Send one batch to the process, and return its answer. OSError means that the machine has failed."""
+    def _cut(self, pairs: list[tuple[str, str]]) -> Iterator[tuple[str, str]]:
+        """Cut off the text that cannot fit an episode, so that huge replies exceed no limit of the tokenizer."""
+        room = MEAN_TOKEN_BYTES * self._max_tokens
+        for header, text in pairs:
+            yield header, text[:room]
+            room = max(0, room - len(text))
+
+    def _ask(self, request: object) -> list[list[int]]:
+        """Send a request to the process, and return its answer. OSError means that the machine has failed."""
         if not self._process:
             self._process = subprocess.Popen(
                 [sys.executable, "-P", "-m", "sentinel_market.train.rewards.reply_tokenizer"],
@@ -109,7 +127,7 @@ class ReplyEncoder:
             )
             weakref.finalize(self, _kill, self._process)
             pickle.dump(self._settings, self._process.stdin)
-        pickle.dump(texts, self._process.stdin)
+        pickle.dump(request, self._process.stdin)
         self._process.stdin.flush()
         try:
             # This needs no timeout, because the child limits its own CPU time.

@@ -1,7 +1,7 @@
 """The child process of `replies.ReplyEncoder`, which runs an untrusted tokenizer within limits.
 
-It reads pickles: first its settings, and then batches of texts. It answers each batch with a line of JSON, which holds
-the token ids or the reason of a failure. It imports little, so that it starts quickly.
+It reads pickles: first its settings, and then requests. A request has texts, and a new time limit or None. Each answer
+is a line of JSON with the token ids or the reason of a failure. The module imports little, so that it starts quickly.
 """
 
 from __future__ import annotations
@@ -21,9 +21,8 @@ from tokenizers import Tokenizer
 from tokenizers.pre_tokenizers import Metaspace
 
 _MEMORY_BYTES: Final = 2 << 30
-_LOAD_SECONDS: Final = 30
-_BASE_SECONDS: Final = 2
-_SECONDS_PER_CHARACTER: Final = 2e-5
+_LOAD_SECONDS: Final = 15
+"""This is less than the time that a step plans for its environment, so it fits the margin of the step's time limit."""
 
 
 class ReplyTokenizer:
@@ -79,17 +78,19 @@ def _serve() -> None:
     with suppress(ValueError):  # macOS refuses this limit, and so does a machine that has a lower one.
         resource.setrlimit(resource.RLIMIT_DATA, (_MEMORY_BYTES, _MEMORY_BYTES))
     tokenizer_json, vocab_size, max_tokens = pickle.load(sys.stdin.buffer)
-    texts = pickle.load(sys.stdin.buffer)  # This is read first, so that a bad file cannot break the parent's write.
+    # This is read first, so that a bad file cannot break the parent's write.
+    texts, seconds = pickle.load(sys.stdin.buffer)
     # The timer counts CPU time, so a busy machine fails no job. Its signal ends the process even inside a regex.
     signal.setitimer(signal.ITIMER_PROF, _LOAD_SECONDS)
     tokenizer = ReplyTokenizer(tokenizer_json)
     while True:
-        signal.setitimer(signal.ITIMER_PROF, _BASE_SECONDS + _SECONDS_PER_CHARACTER * len(str(texts)))
+        if seconds:
+            signal.setitimer(signal.ITIMER_PROF, seconds)
         rows = [list(islice(tokenizer.encode(pairs), max_tokens)) for pairs in texts]
         if any(token >= vocab_size for row in rows for token in row):
             raise ValueError("it makes a token that the model lacks")
         print(json.dumps(rows), flush=True)  # noqa: T201 (the parent reads it)
-        texts = pickle.load(sys.stdin.buffer)
+        texts, seconds = pickle.load(sys.stdin.buffer)
 
 
 if __name__ == "__main__":

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -77,7 +78,7 @@ class Submitter:
     def wallet(self) -> int:
         return self.market.chain.token.balance_of(self.client.identity.account)
 
-    def publish(self, party: Party, role: ListedRole, **figures: int) -> None:
+    def publish(self, party: Party, role: ListedRole, **figures: Any) -> None:
         """List a party with this machine's class, and wait until a quote sees it. Its program replaces the listing."""
         offer = listing(1, role=role, classes=(cpu_class(),), **figures).model_copy(update={"account": party.account})
         with self.market.connect(party) as client:

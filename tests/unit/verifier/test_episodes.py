@@ -12,6 +12,7 @@ import pytest
 
 from lab.attacks.episodes import EPISODE_ATTACKS
 from sentinel_market.protocol.market import LeaseId
+from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.engine.episodes import EnvironmentResponder
@@ -110,6 +111,14 @@ def test_a_forged_result_of_the_environment_is_dropped_in_that_step(start_job: S
     assert job.paid_steps() == 1
     assert not is_fined(job)
     assert not job.records[-1].last
+
+
+def test_an_opening_is_malformed_in_a_job_without_an_environment(start_job: StartJob) -> None:
+    job = start(start_job, **guess_settings(environment=None, rewards=(Reward(kind="contains", text="1"),)))
+    job.train()
+    cheat(job, "false-opening")
+
+    assert "the run has none" in job.findings[0].reason
 
 
 def test_a_verifier_runs_no_code_after_a_forged_reply(start_job: StartJob, monkeypatch: pytest.MonkeyPatch) -> None:

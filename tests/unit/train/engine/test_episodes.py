@@ -25,6 +25,7 @@ from sentinel_market.train.engine.step import compute_update, measure_batch
 from sentinel_market.train.estimates import memory
 from sentinel_market.train.rewards.environments import load_environment
 from sentinel_market.train.rewards.inputs import TrainerState
+from sentinel_market.train.rewards.replies import tokenizer_seconds
 from sentinel_market.train.rewards.sandbox import environment_seconds
 from sentinel_market.utils.errors import MalformedError, RewardError
 from sentinel_market.verification.audit import audit_claim
@@ -210,7 +211,8 @@ def test_the_estimates_count_the_turns_the_sandbox_and_the_wider_cache(agent: Mo
         for changes in ({"environment": None}, {}, {"max_tool_calling_iterations": 9})
     )
     machine = MACHINES["24gb"]
-    assert worker_seconds(few, machine) >= worker_seconds(single, machine) + environment_seconds(1024)
+    limits = environment_seconds(1024) + tokenizer_seconds(1024 * 32)
+    assert worker_seconds(few, machine) >= worker_seconds(single, machine) + limits
     assert verifier_seconds(few, machine) > verifier_seconds(single, machine)
     larger = replace(agent, layer_active_weights=10**9)  # Otherwise the bound on grading hides the time of sampling.
     assert worker_seconds(replace(many, model=larger), machine) > worker_seconds(replace(few, model=larger), machine)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
@@ -86,6 +87,12 @@ def test_a_huge_reply_is_cut_to_the_length_of_an_episode() -> None:
     assert len(tokens) == 64
 
 
+def test_the_replies_of_a_turn_are_cut_together() -> None:
+    replies = [{"name": "f", "content": text} for text in ("a" * 1500, "a" * 1500, "b")]
+    (tokens,) = make_encoder(replacing(("a", ""))).encode_replies([replies])
+    assert TOKENIZER.decode(tokens, skip_special_tokens=True) == ""
+
+
 def test_a_lone_surrogate_is_replaced() -> None:
     (tokens,) = make_encoder().encode_openings(["a\ud800"])
     assert TOKENIZER.decode(tokens) == "a?<|end|><|assistant|>"
@@ -113,3 +120,23 @@ def test_the_process_ends_with_its_encoder() -> None:
     process = psutil.Process(encoder._process.pid)
     del encoder
     assert not process.is_running()
+
+
+def repeat_slow_call(call: Callable[[ReplyEncoder], object], monkeypatch: pytest.MonkeyPatch) -> None:
+    """Repeat a call that is far within the time limit, until the tokenizer has used several times that limit."""
+    monkeypatch.setattr("sentinel_market.train.rewards.replies._BASE_SECONDS", 0.2)
+    encoder = make_encoder(replacing((".+", "a" * 1000), (r"a(?=.*\d)", "")))
+    encoder.encode_openings(["a"])
+    process = psutil.Process(encoder._process.pid)
+    start = process.cpu_times().user
+    while process.cpu_times().user < start + 0.6:
+        call(encoder)
+
+
+def test_the_turns_of_a_batch_share_one_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(RewardError, match="too much time"):
+        repeat_slow_call(lambda encoder: encoder.encode_replies([[{"name": "f", "content": "a"}]]), monkeypatch)
+
+
+def test_each_batch_gets_a_new_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    repeat_slow_call(lambda encoder: encoder.encode_openings(["a"]), monkeypatch)
