@@ -116,7 +116,7 @@ class PromptTask:
 
         def score(max_tokens: int) -> float:
             sampling = replace(self.sampling, max_tokens=max_tokens)
-            completion = read_completion(self.vocabulary, (), tokens[:max_tokens], sampling)
+            completion = read_completion(self.vocabulary.decode, (), tokens[:max_tokens], sampling)
             return score_builtin(reward, completion, references)
 
         max_tokens = self.sampling.max_tokens

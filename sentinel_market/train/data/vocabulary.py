@@ -54,16 +54,13 @@ def make_vocabulary(tokenizer: PreTrainedTokenizerBase, vocab_size: int) -> Text
 
 
 def read_completion(
-    vocabulary: Texts, prompt: Sequence[int], tokens: Sequence[int], sampling: SamplingSection
-) -> Completion:
-    """Decode the token ids of a completion. Its text is bounded, so that long tokens cannot make grading slow."""
-    return decode_completion(vocabulary.decode, prompt, tokens, sampling)
-
-
-def decode_completion(
     decode: Callable[..., str], prompt: Sequence[int], tokens: Sequence[int], sampling: SamplingSection
 ) -> Completion:
-    """Like `read_completion`, with any function that has the signature of `Texts.decode`."""
+    """Decode the token ids of a completion. Its text is bounded, so that long tokens cannot make grading slow.
+
+    Args:
+        decode: A vocabulary's `Texts.decode`, or `Encoder.decode_answer`.
+    """
     finished = tokens[-1] in sampling.stop_tokens
     ids = tokens[:-1] if finished else tokens
     max_length = MEAN_TOKEN_BYTES * sampling.max_tokens

@@ -187,7 +187,7 @@ class EnvironmentResponder:
     def _read(self, row: int, episode: Episode) -> Completion:
         *earlier_parts, given, turn = episode
         # The generation prompt tells whether the turn begins inside a thought. With tools it ends the given tokens.
-        last = read_completion(self._prompts.vocabulary, given or self._prompt_ids[row], turn, self._sampling)
+        last = read_completion(self._prompts.vocabulary.decode, given or self._prompt_ids[row], turn, self._sampling)
         num_answered_turns = len(earlier_parts) // 2
         exchanges = self._exchanges[row][:num_answered_turns]
         messages = tuple(chain(*exchanges, last.messages))

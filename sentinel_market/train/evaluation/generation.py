@@ -22,7 +22,7 @@ from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.data.tokenization.encoder import Encoder, prompt_tokens
 from sentinel_market.train.data.tokenization.tools import detect_tool_format, encode_open_prompt
 from sentinel_market.train.data.tokenizer import generation_config, load_tokenizer, saved_stop_ids
-from sentinel_market.train.data.vocabulary import decode_completion, make_vocabulary
+from sentinel_market.train.data.vocabulary import make_vocabulary, read_completion
 from sentinel_market.train.engine.completions import Prompts, pad_rows, unpad_rows
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.episodes import EnvironmentResponder
@@ -205,7 +205,7 @@ class TextGenerator:
                     "check its files with `sentinel model verify`, or train it with a lower --learning-rate"
                 )
             for index, row in zip(batch, unpad_rows(tokens), strict=True):
-                answer = decode_completion(self._encoder.decode_answer, prompts[index], row, sampling)
+                answer = read_completion(self._encoder.decode_answer, prompts[index], row, sampling)
                 answers[index] = replace(answer, answer=answer.answer.strip()) if self._strips_answers else answer
         del model
         gc.collect()  # The model's modules form reference cycles, so only a collection frees its memory.

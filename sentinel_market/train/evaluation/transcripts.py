@@ -18,7 +18,7 @@ def make_transcript(vocabulary: Texts, prompt: list[int], episode: Episode, samp
     """
     tool_format = sampling.tool_format
     if tool_format is None:
-        return read_completion(vocabulary, prompt, episode[-1], sampling).text
+        return read_completion(vocabulary.decode, prompt, episode[-1], sampling).text
     lines = []
     prefix, suffix = "", tool_format.after_user
     for given, turn in zip(episode[::2], episode[1::2], strict=True):
@@ -27,7 +27,7 @@ def make_transcript(vocabulary: Texts, prompt: list[int], episode: Episode, samp
         replies = text.split(separator) if separator.strip() else [text]
         lines += [f"-> {reply.strip()}" for reply in replies if reply]
 
-        (message,) = read_completion(vocabulary, given or prompt, turn, sampling).messages
+        (message,) = read_completion(vocabulary.decode, given or prompt, turn, sampling).messages
         lines.append(message["content"])
         for call in message.get("tool_calls", ()):
             name, arguments = call["function"]["name"], call["function"]["arguments"]

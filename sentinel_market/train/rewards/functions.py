@@ -183,8 +183,8 @@ def call_function(
                 raise wrong_arguments(_describe_error(error), keywords) from None
             raise explain_exception(function, error, environments.position) from error
 
-    describe = partial(describe_function, function, role="reward function")
-    with warn_when_slow(function, rows, role="reward function"):
+    describe = partial(describe_function, function)
+    with warn_when_slow(function, rows):
         return collect_scores(call, rows, completions, describe=describe, instances=instances)
 
 
@@ -200,7 +200,7 @@ class _WatchedList(UserList[Any]):
         return self.data[index]
 
 
-def describe_function(function: Callable[..., Any], line: int | None = None, *, role: str) -> str:
+def describe_function(function: Callable[..., Any], line: int | None = None, *, role: str = "reward function") -> str:
     """Name a function and its file for an error message. `line` defaults to its definition."""
     source = read_source(function)
     code = None if source.text else getattr(function, "__code__", None)
@@ -217,7 +217,7 @@ def explain_exception(function: Callable[..., Any], error: BaseException, index:
 
 
 def warn_when_slow(
-    function: Callable[..., Any], rows: Sequence[RewardRow], *, role: str
+    function: Callable[..., Any], rows: Sequence[RewardRow], *, role: str = "reward function"
 ) -> AbstractContextManager[None]:
     """Return a context that logs the function's current line and the rows if it takes long."""
 

@@ -113,7 +113,7 @@ def test_a_false_grpo_step_is_slashed(start_job: StartJob, monkeypatch: pytest.M
 
 
 def read_as_eight(vocabulary: Any, prompt: Any, _completion: Any, sampling: Any) -> Any:
-    return read_completion(vocabulary, prompt, [8], sampling)
+    return read_completion(vocabulary.decode, prompt, [8], sampling)
 
 
 @pytest.mark.parametrize(("stages", "lies"), [(1, SMALL_LIE), (2, FALSE_ACTIVATION)], ids=["gradient", "activation"])

@@ -35,7 +35,9 @@ def read_turn(template: str, text: str, *, has_tools: bool = True) -> dict[str, 
     sampling = SamplingSection(max_tokens=99, stop_tokens=(encoder.end_id, *encoder.call_end_ids), rewards=())
     if has_tools:
         sampling = replace(sampling, tool_format=detect_tool_format(encoder, TOOLS, {}))
-    completion = read_completion(make_vocabulary(tokenizer, len(tokenizer)), [], encoder.tokenize(text), sampling)
+    completion = read_completion(
+        make_vocabulary(tokenizer, len(tokenizer)).decode, [], encoder.tokenize(text), sampling
+    )
     assert completion.finished
     return completion.messages[0]
 

@@ -70,7 +70,7 @@ def test_training_and_generation_read_the_same_answer(kind: str, prompt: str, co
     prompt_ids, ids, stop_tokens = (tokenizer.encode(text) for text in (prompt, completion, "<|user|>"))
     sampling = SamplingSection(max_tokens=99, stop_tokens=tuple(stop_tokens), rewards=(parse_reward("exact"),))
 
-    read = read_completion(make_vocabulary(tokenizer, len(tokenizer)), prompt_ids, ids, sampling)
+    read = read_completion(make_vocabulary(tokenizer, len(tokenizer)).decode, prompt_ids, ids, sampling)
     assert read.text == tokenizer.decode(ids, skip_special_tokens=True)
     assert read.answer == answer
     assert Encoder(tokenizer).read_response(prompt_ids, ids).answer == answer
