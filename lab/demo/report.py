@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import Final
 
 from sentinel_market.protocol.market import Lease, LeaseId
+from sentinel_market.protocol.rounds import count_steps_by_lease
 from sentinel_market.submitter.history import JobHistory
-from sentinel_market.submitter.records import describe_steps, paid_steps
+from sentinel_market.submitter.records import describe_steps
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.files import write_atomically
 
@@ -64,7 +65,7 @@ def _describe_job(history: JobHistory) -> str:
 
 
 def _render_workers(history: JobHistory) -> str:
-    steps = paid_steps(history.records)
+    steps = count_steps_by_lease(history.records)
     rows = [
         (
             _describe_worker(history, worker),
@@ -119,7 +120,7 @@ def _render_cases(history: JobHistory) -> str:
 
 def _render_money(history: JobHistory) -> str:
     job = history.job
-    steps = paid_steps(history.records)
+    steps = count_steps_by_lease(history.records)
     to_workers = sum(count * history.leases[worker].price for worker, count in steps.items())
     fee = job.spent(history.chain.deployment.coordinator_fee_bps) - job.paid
     amounts = {

@@ -16,7 +16,7 @@ from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.laggards import NUM_RECENT_RECORDS, find_laggards
 from sentinel_market.protocol.market import Job, Lease, LeaseId, RoundRecord
-from sentinel_market.protocol.rounds import RoundPlan, plan_round
+from sentinel_market.protocol.rounds import RoundPlan, count_steps_by_lease, plan_round
 from sentinel_market.protocol.signing import SigningKeys
 from sentinel_market.utils.errors import MalformedError
 
@@ -84,9 +84,7 @@ def poll_job(chain: ChainClient, job_id: str, spec: JobSpec, *, previous: JobSna
             paid_steps.clear()  # A reorganization has undone a record, so `records` begins with the job's first.
             recent.clear()
         recent = (recent + records)[-NUM_RECENT_RECORDS:]
-        for record in records:
-            for work in record.work:
-                paid_steps[work.worker] += work.steps
+        paid_steps.update(count_steps_by_lease(records))
 
     leases = _read_leases(chain, job, plan, known=previous.leases if previous else {})
     if previous is not None and job.time - previous.keys_time < _KEY_REFRESH_SECONDS:

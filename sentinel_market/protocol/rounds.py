@@ -8,8 +8,8 @@ needed. Verifiers end the round with `build_roster` and `build_record`. A roster
 from __future__ import annotations
 
 import json
-from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -177,6 +177,15 @@ def choose_replicas(spec: JobSpec, roster: Sequence[LeaseId], cursors: Sequence[
 def count_paid_steps(record: RoundRecord, num_stages: int) -> int:
     """Return the steps that a record adds. Its `work` counts each of them once for each stage."""
     return sum(work.steps for work in record.work) // num_stages
+
+
+def count_steps_by_lease(records: Iterable[RoundRecord]) -> Counter[LeaseId]:
+    """Return the steps that the records pay to each lease."""
+    steps: Counter[LeaseId] = Counter()
+    for record in records:
+        for work in record.work:
+            steps[work.worker] += work.steps
+    return steps
 
 
 def number_step(spec: JobSpec, replica: int, cursor: int) -> int:

@@ -15,10 +15,10 @@ from sentinel_market.network.transport.progress import show_transfer
 from sentinel_market.node.catch_up import BlobMissingError, CheckpointSource
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.messages import UpdateMessage
+from sentinel_market.protocol.rounds import count_steps_by_lease
 from sentinel_market.submitter.cost import read_cost
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.receipt import Receipt, list_signers
-from sentinel_market.submitter.records import paid_steps
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.config.metrics import find_best
 from sentinel_market.train.data.tokenization.template_option import make_saved_template, read_template_option
@@ -99,7 +99,7 @@ def _record_number(history: JobHistory, record: int | None) -> int:
 def _make_receipt(history: JobHistory, record: int) -> Receipt:
     """Return the receipt of the checkpoint in the record with this number."""
     records = tuple(history.records[:record])
-    leases = [history.leases[worker] for worker in paid_steps(records)]
+    leases = [history.leases[worker] for worker in count_steps_by_lease(records)]
     receipt = Receipt(
         job_id=history.job.id,
         job_number=history.job.number,

@@ -13,9 +13,9 @@ from pydantic import BaseModel, ConfigDict, Field
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Address, Domain, Lease, LeaseId, RoundRecord
 from sentinel_market.protocol.messages import AuditMessage
-from sentinel_market.protocol.rounds import plan_round
+from sentinel_market.protocol.rounds import count_steps_by_lease, plan_round
 from sentinel_market.submitter.options import MAX_VERIFIERS
-from sentinel_market.submitter.records import RecordedRound, UnauditedSteps, paid_steps
+from sentinel_market.submitter.records import RecordedRound, UnauditedSteps
 from sentinel_market.train.config.spec import Digest, StartSection
 from sentinel_market.train.output.record import parse_result_file
 from sentinel_market.utils.errors import MalformedError
@@ -86,7 +86,7 @@ class Receipt(BaseModel):
 
     def steps_by_account(self) -> dict[str, int]:
         """Return the steps that each worker was paid for. In a pipeline, every stage counts each step."""
-        paid = paid_steps(self.records)
+        paid = count_steps_by_lease(self.records)
         steps: Counter[str] = Counter()
         for signer in self.signers:
             steps[signer.account] += paid.get(signer.worker, 0)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from sentinel_market.protocol.job import JobSpec
@@ -109,15 +109,6 @@ def _join_stages(stages: Mapping[int, StepMetrics], num_stages: int) -> StepMetr
     if len(norms) == num_stages:
         metrics["grad_norm"] = math.hypot(*norms)
     return metrics
-
-
-def paid_steps(records: Iterable[RoundRecord]) -> dict[LeaseId, int]:
-    """Return the steps that the records pay to each lease."""
-    steps: dict[LeaseId, int] = defaultdict(int)
-    for record in records:
-        for work in record.work:
-            steps[work.worker] += work.steps
-    return dict(steps)
 
 
 def describe_steps(updates: Collection[StepId], spec: JobSpec) -> str:

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.protocol.rounds import count_steps_by_lease
 from sentinel_market.submitter.receipt import RECEIPT_FILE, Receipt, list_signers, read_receipt
-from sentinel_market.submitter.records import paid_steps
 from sentinel_market.train.output.record import BEST_FOLDER, RECORD_FILE, RunRecord, read_record
 from sentinel_market.train.output.verify import find_changes
 from sentinel_market.utils.errors import (
@@ -121,7 +121,7 @@ def differences_from_chain(receipt: Receipt, chain: ChainClient) -> list[str]:
     on_chain = list(chain.market.iter_record_blocks(job))[::-1]
     if on_chain[: len(receipt.records)] != list(zip(receipt.records, receipt.block_hashes, strict=True)):
         return [*differences, "the job on the chain has other records"]
-    leases = [chain.market.get_lease(job.id, worker) for worker in paid_steps(receipt.records)]
+    leases = [chain.market.get_lease(job.id, worker) for worker in count_steps_by_lease(receipt.records)]
     if list_signers(leases) != receipt.signers:
         differences.append("the job on the chain has other workers")
     if any(lease.id in receipt.convicted and not is_convicted(lease, receipt.threshold) for lease in leases):
