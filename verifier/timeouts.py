@@ -19,6 +19,7 @@ from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.job import RoundsSection
 from sentinel_market.protocol.market import Job, Lease, LeaseId
 from sentinel_market.protocol.status import RENEWALS_PER_CONTACT_PERIOD, SeenStatus
+from sentinel_market.protocol.waits import find_worker_status
 
 _PERIODS_TO_AGREE: Final = 2
 """The verifiers have this many contact periods to agree on blaming a worker that has left."""
@@ -116,7 +117,7 @@ class WorkerClocks:
 
     def deadline(self, worker: Lease, message: Hashable, statuses: Iterable[SeenStatus], *, has_left: bool) -> Deadline:
         """Return the deadline of a worker's awaited message."""
-        status = next((seen for seen in statuses if seen.key == worker.key and seen.status.role == "worker"), None)
+        status = find_worker_status(statuses, worker.key)
         return find_deadline(
             self._rounds,
             status,

@@ -164,6 +164,11 @@ def verifier_statuses(job: Job, statuses: Iterable[SeenStatus]) -> dict[str, See
     return {account: newest[account] for account in job.terms.verifiers if account in newest}
 
 
+def find_worker_status(statuses: Iterable[SeenStatus], key: str) -> SeenStatus | None:
+    """Return the status of the worker with this hot key, if it has one."""
+    return next((seen for seen in statuses if seen.key == key and seen.status.role == "worker"), None)
+
+
 def select_for_worker(job: Job, statuses: Sequence[SeenStatus], key: str) -> list[SeenStatus]:
     """Return the statuses that the worker with this key needs. Their size does not depend on the job's slots.
 
@@ -279,7 +284,7 @@ def _describe_awaited(
     lease = job.slots[slot].newest if slot < len(job.slots) else None
     if lease is None or lease.id != awaited.worker:
         return None
-    seen = next((seen for seen in statuses if seen.key == lease.key and seen.status.role == "worker"), None)
+    seen = find_worker_status(statuses, lease.key)
     silence = awaited.seconds if seen is None else seen.age
     deadline = f"{_within(awaited.seconds_left)} (sooner if it loses contact)"
     if 2 * silence > contact_seconds:

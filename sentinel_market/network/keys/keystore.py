@@ -75,7 +75,7 @@ class Keystore:
 
     def identities(self) -> list[Identity]:
         """Return the identities that have both keys, sorted by name."""
-        names = sorted(file.name.removesuffix(".hot.json") for file in self.directory.glob("*.hot.json"))
+        names = self._list_names()
         return [self.get(name) for name in names if NAME_PATTERN.fullmatch(name) and self.path(name, "cold").exists()]
 
     def get(self, name: str) -> Identity:
@@ -141,12 +141,15 @@ class Keystore:
     def _next_path(self, name: str) -> Path:
         return self.directory / f"{_require_name(name)}.hot-next.json"
 
+    def _list_names(self) -> list[str]:
+        return sorted(file.name.removesuffix(".hot.json") for file in self.directory.glob("*.hot.json"))
+
     def _read_encrypted(self, file: Path, name: str) -> dict[str, Any]:
         """Return the content of a key file of the identity with this name."""
         try:
             content = json.loads(file.read_text(encoding="utf-8"))
         except FileNotFoundError:
-            known = ", ".join(sorted(key.name.removesuffix(".hot.json") for key in self.directory.glob("*.hot.json")))
+            known = ", ".join(self._list_names())
             raise KeystoreError(
                 f"there is no key {name!r}: {file} is missing; known here: {known or 'none'}. "
                 f"Make one with `sentinel key new {name}`, or set SENTINEL_HOME to where it is"

@@ -19,6 +19,7 @@ from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, Netwo
 from sentinel_market.submitter.quoting.rewards import require_room_for_code, require_same_scores
 from sentinel_market.submitter.quoting.summary import describe_job
 from sentinel_market.train.engine.tensors import digest_tensors
+from sentinel_market.train.estimates.workload import download_bytes
 from sentinel_market.train.models.hub import hub_restriction
 from sentinel_market.train.planning.continuation import EarlierRun, prepare_continuation
 from sentinel_market.train.planning.hyperparameters import check_precision
@@ -164,7 +165,7 @@ def _check_model(request: JobRequest, restriction: str) -> list[str]:
             "and must allow you with --private-for, or the job will not start."
         )
     if request.options.metrics and request.model.files:
-        size = format_gigabytes(sum(file.size for file in request.model.files))
+        size = format_gigabytes(download_bytes(request.model))
         warnings.append(f"Metrics are computed on this machine, which has to download the base model ({size}).")
     return warnings
 

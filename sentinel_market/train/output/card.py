@@ -140,7 +140,7 @@ def _settings(record: RunRecord) -> dict[str, object]:
         rows["steps of earlier runs"] = spec.start.steps
     rows["steps"] = f"{record.steps} of {spec.training.steps}"
     rows["pairs in a step" if uses_pairs else "sequences in a step"] = spec.training.batch_size
-    if spec.parallelism.replicas > 1:
+    if spec.is_swarm:
         rows |= {"replicas": spec.parallelism.replicas, "local steps": spec.training.local_steps}
     sampling = spec.training.sampling
     if sampling:

@@ -28,7 +28,7 @@ from sentinel_market.train.estimates.memory import (
     pipeline_state,
     with_device_optimizer,
 )
-from sentinel_market.train.estimates.workload import Workload, count_evaluations, disk_seconds
+from sentinel_market.train.estimates.workload import Workload, count_evaluations, disk_seconds, download_bytes
 from sentinel_market.train.models.families import get_family
 from sentinel_market.train.planning import summary
 from sentinel_market.train.planning.fitting import (
@@ -64,7 +64,7 @@ class LocalPlan(TrainPlan):
 
     def __str__(self) -> str:
         model = self.spec.model
-        download = f"Its weights ({format_gigabytes(sum(file.size for file in model.files))}) will be downloaded"
+        download = f"Its weights ({format_gigabytes(download_bytes(model))}) will be downloaded"
         machine = [f"It runs on {self.device} in {self.spec.training.precision}."]
         machine.append(f"It needs {summary.format_memory(self.memory)}.")
         if self.memory.device_optimizer:
