@@ -89,7 +89,7 @@ class Receipt(BaseModel):
         paid = count_steps_by_lease(self.records)
         steps: Counter[str] = Counter()
         for signer in self.signers:
-            steps[signer.account] += paid.get(signer.worker, 0)
+            steps[signer.account] += paid[signer.worker]
         return dict(steps)
 
     def warnings(self) -> tuple[str, ...]:

@@ -120,14 +120,15 @@ def _loading_fields(model: ModelSection, *, is_adapter: bool) -> dict[str, str]:
 
 
 def _settings(record: RunRecord) -> dict[str, object]:
-    spec, model = record.spec, record.spec.model
-    uses_pairs = OBJECTIVES[spec.training.objective].uses_pairs
+    spec = record.spec
+    model, training = spec.model, spec.training
+    uses_pairs = OBJECTIVES[training.objective].uses_pairs
     rows: dict[str, object] = {
         "base": f"{model.name}, revision {model.revision}" if model.is_on_hub else Path(model.name).name,
         "weights of the base (SHA-256)": model.digest or "random",
         "data (BLAKE3 of the tokens)": spec.data.digest,
         "trained": _describe_trained_part(spec),
-        "objective": spec.training.describe_objective(),
+        "objective": training.describe_objective(),
     }
     if model.target_modules:
         rows["target modules"] = ", ".join(model.target_modules)
@@ -138,11 +139,11 @@ def _settings(record: RunRecord) -> dict[str, object]:
         rows["started from the adapter"] = Path(adapter).name if Path(adapter).is_absolute() else adapter
     if spec.start.steps:
         rows["steps of earlier runs"] = spec.start.steps
-    rows["steps"] = f"{record.steps} of {spec.training.steps}"
-    rows["pairs in a step" if uses_pairs else "sequences in a step"] = spec.training.batch_size
+    rows["steps"] = f"{record.steps} of {training.steps}"
+    rows["pairs in a step" if uses_pairs else "sequences in a step"] = training.batch_size
     if spec.is_swarm:
-        rows |= {"replicas": spec.parallelism.replicas, "local steps": spec.training.local_steps}
-    sampling = spec.training.sampling
+        rows |= {"replicas": spec.parallelism.replicas, "local steps": training.local_steps}
+    sampling = training.sampling
     if sampling:
         rows["rewards"] = ", ".join(_as_code(str(reward)) for reward in sampling.rewards)
         if sampling.environment:
@@ -151,11 +152,11 @@ def _settings(record: RunRecord) -> dict[str, object]:
             f"groups of {sampling.group_size}, at most {sampling.max_tokens} tokens, "
             f"temperature {sampling.temperature:g}"
         )
-    rows["optimizer"] = spec.training.optimizer
-    rows["peak learning rate"] = spec.training.learning_rate
-    rows["precision"] = spec.training.precision
-    if spec.parallelism.stages > 1 and spec.training.activation_bits:
-        rows["activations between stages"] = f"{spec.training.activation_bits} bits"
+    rows["optimizer"] = training.optimizer
+    rows["peak learning rate"] = training.learning_rate
+    rows["precision"] = training.precision
+    if spec.parallelism.stages > 1 and training.activation_bits:
+        rows["activations between stages"] = f"{training.activation_bits} bits"
     return rows
 
 
