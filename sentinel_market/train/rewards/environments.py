@@ -80,7 +80,7 @@ def load_environment(entry: object, tools: Sequence[object] = ()) -> LoadedEnvir
     """
     if isinstance(entry, Environment):
         return LoadedEnvironment(entry)
-    functions = {}
+    functions: dict[str, Callable[..., Any]] = {}
     described = []
     for function in map(_load_callable, tools):
         tool = _describe_tool(function, read_source(function), taken=functions)

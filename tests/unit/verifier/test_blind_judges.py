@@ -15,7 +15,7 @@ from sentinel_market.cli.case import format_cases
 from sentinel_market.protocol.market import pad_address
 from sentinel_market.protocol.messages import EvidenceIndex, RulingMessage, TensorMessage, UpdateMessage
 from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.completions import read_completion
+from sentinel_market.train.data.vocabulary import read_completion
 from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.verification.audit import audit_claim
@@ -105,15 +105,15 @@ def test_a_false_grpo_step_is_slashed(start_job: StartJob, monkeypatch: pytest.M
     )
     job.train()
     if not has_gradient:  # Equal rewards give zero advantages.
-        monkeypatch.setattr("sentinel_market.train.engine.completions.read_completion", read_as_eight)
+        monkeypatch.setattr("sentinel_market.train.engine.episodes.read_completion", read_as_eight)
     job.train(lies={0: ("probabilities", scale(0.99))})
 
     assert read_false_step(job).update.gradient.is_zero() != has_gradient
     assert_only_a_replay_slashes(job)
 
 
-def read_as_eight(vocabulary: Any, prompt: Any, _completion: Any, sampling: Any) -> Any:
-    return read_completion(vocabulary.decode, prompt, [8], sampling)
+def read_as_eight(decode: Any, prompt: Any, _completion: Any, sampling: Any) -> Any:
+    return read_completion(decode, prompt, [8], sampling)
 
 
 @pytest.mark.parametrize(("stages", "lies"), [(1, SMALL_LIE), (2, FALSE_ACTIVATION)], ids=["gradient", "activation"])
