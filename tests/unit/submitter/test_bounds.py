@@ -26,7 +26,7 @@ def test_a_dpo_evaluation_counts_its_reference_model() -> None:
     without = replace(plan.spec, training=replace(plan.spec.training, eval_sequences=0))
     sft, dpo = (
         workload.checking_seconds(plan.spec) - workload.checking_seconds(without)
-        for workload in (plan.workload, replace(plan.workload, objective="dpo"))
+        for workload in (plan.workload, replace(plan.workload, objective="dpo", uses_reference_model=True))
     )
     assert dpo == pytest.approx(2 * sft)
 
