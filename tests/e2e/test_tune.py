@@ -181,7 +181,7 @@ def test_a_python_reward_on_a_network(tmp_path: Path, monkeypatch: pytest.Monkey
         tune = shlex.split("tune base rows.jsonl --objective grpo --max-tokens 4 --batch-size 8 --steps 4 --yes")
         market = ("--config", "job.toml", "--audit", "all")
 
-        sentinel(*tune, *market, "--reward", "good.py:f", "--out", "remote")
+        sentinel(*tune, *market, "--keep-history", "--reward", "good.py:f", "--out", "remote")
         sentinel(*tune, "--local", "--reward", "good.py:f", "--out", "alone")
         assert Path("alone", ADAPTER_FILE).read_bytes() == Path("remote", ADAPTER_FILE).read_bytes()
         assert Path("alone/rollouts/step-4.jsonl").read_text() == Path("remote/rollouts/step-4.jsonl").read_text()
