@@ -359,7 +359,7 @@ class Client:
         spec = self._read_spec(job)
         watch = StallWatch(job, BlockClock(self.chain.network), record_times=self.chain.market.list_record_times(job))
         time_left = TimeLeftReader()
-        samples = SampleReader(self._store.read, self._store.folder / f"{job.id}.rollouts")
+        samples = SampleReader(self._store.read, self._store.rollouts_folder(job.id))
         next_file_check = time.monotonic()
         while True:
             next_report = time.monotonic() + interval
@@ -486,7 +486,7 @@ class Client:
             merge=merge,
             record=record,
             chat_template=chat_template,
-            rollouts=self._store.folder / f"{history.job.id}.rollouts",
+            rollouts=self._store.rollouts_folder(history.job.id),
         )
 
     def close_job(self, number: int) -> Job:

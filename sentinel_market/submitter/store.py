@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from pathlib import Path
 
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.output.record import RunSources
@@ -24,6 +25,10 @@ class JobStore(RunStore):
         self.save(spec.train_spec, source, data)
         write_atomically(self.folder / spec.digest(), spec.to_bytes())
         write_atomically(self.folder / f"{fingerprint}.{spec.digest()}.request", b"")
+
+    def rollouts_folder(self, job_id: str) -> Path:
+        """Return the folder of a job's saved rollouts, which may not exist."""
+        return self.folder / f"{job_id}.rollouts"
 
     def find_specs(self, fingerprint: str) -> list[JobSpec]:
         """Return the job files that were saved for a request. Damaged and outdated ones are left out."""
