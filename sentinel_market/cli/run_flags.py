@@ -17,7 +17,7 @@ from sentinel_market.train.config.options import TrainOptions
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
-_NOT_REPEATED: Final = ("steps", "epochs", "verifiers")
+_NOT_REPEATED: Final = ("steps", "epochs", "tokens", "verifiers")
 """The options left out of a resume command. A resumed run trains the remaining steps, and may need new verifiers."""
 
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Annotated, Any, Final, Literal, Self, TypeVar
 
-from pydantic import BeforeValidator, Field
+from pydantic import BeforeValidator, Field, WithJsonSchema
 
 from sentinel_market.train.config import spec
 from sentinel_market.train.config.boundaries import ActivationBits
@@ -48,7 +48,15 @@ _ONLY_FOR_GRPO: Final = (
     "wave_size",
 )
 
+_EXPONENTS: Final = str.maketrans({"K": "e3", "M": "e6", "B": "e9", "T": "e12"})
+
 T = TypeVar("T")
+_TokenCount = Annotated[
+    int,
+    Field(ge=1, le=10**15, strict=False),  # Without strictness, a whole float becomes an integer.
+    BeforeValidator(lambda value: float(str(value).upper().translate(_EXPONENTS))),
+    WithJsonSchema({"description": "a whole number from 1 to 1000T, such as 500K, 20M, 1.5B or 1e9"}),
+]
 _Rewards = Annotated[
     Sequence[Any],
     BeforeValidator(lambda value: (value,) if isinstance(value, str) or callable(value) else value),
@@ -74,6 +82,13 @@ class TrainOptions(spec.Hyperparameters):
         "Number of steps of all replicas together, which overrides the epochs. A swarm rounds it up to whole updates.",
         group=COMMON,
         inherit="never",
+    )
+    tokens: _TokenCount | None = option(
+        None,
+        "Number of tokens to train on, such as 500M or 10B, instead of steps or epochs.",
+        group=COMMON,
+        inherit="never",
+        metavar="COUNT",
     )
     batch_size: Annotated[int, Field(ge=1, le=1_000_000)] | None = option(
         None, "Examples per step, or completions per step in GRPO. Default: about 8, and more on a GPU.", group=COMMON
