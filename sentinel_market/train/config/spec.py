@@ -125,6 +125,8 @@ class ModelSection:
         quantization: The format in which the frozen matrices are held.
         quantized_files: Whether the files have that format. Otherwise each machine quantizes them.
         architecture: The config.json of the text model in one line.
+        initializer_range: The standard deviation of random weights, if config.json states one. `architecture` cannot
+            tell that, because it includes the defaults of transformers.
         tensor_prefix: The prefix of the decoder's tensor names in the files, or None for the usual one (`model.`).
         fused_experts: Whether the files stack the experts of a layer. Otherwise each expert has its own tensors.
         dim: The width of the activations (the hidden size).
@@ -147,6 +149,7 @@ class ModelSection:
     quantization: Quantization = "none"
     quantized_files: bool = False
     architecture: Annotated[str, Field(max_length=32_768)] = ""
+    initializer_range: Annotated[float | None, Field(gt=0, le=1, exclude_if=lambda std: std is None)] = None
     tensor_prefix: TensorPrefix = None
     fused_experts: bool = True
     dim: Annotated[int, Field(ge=1, le=65_536)] = 0

@@ -68,13 +68,23 @@ def require_trainable(model: ModelSection, stages: int) -> None:
     if model.method == "full":
         if model.target_modules or model.trainable_tokens:
             raise ConfigError("target modules and trainable tokens are settings of LoRA; use --method lora")
-        # Full training would move the routers, and the constant scales of Gemma 4.
-        layers = get_layers(get_meta_model(model))
-        if get_experts(layers) or hasattr(layers[0], "layer_scalar"):
-            raise ConfigError(f"{model.name} trains only adapters on its published weights; use --method lora")
+        require_full_training(model, pretrained=model.is_pretrained)
     problem = _find_partition_problem(model, stages)
     if problem:
         raise ConfigError(problem)
+
+
+def require_full_training(model: ModelSection, *, pretrained: bool) -> None:
+    """Raise ConfigError if the model has routers, or the constant scales of Gemma 4. Both must stay frozen."""
+    layers = get_layers(get_meta_model(model))
+    if not get_experts(layers) and not hasattr(layers[0], "layer_scalar"):
+        return
+    if pretrained:
+        raise ConfigError(f"{model.name} trains only adapters on its published weights; use --method lora")
+    raise ConfigError(
+        f"{model.name} has no weights, and mixture-of-experts models and Gemma 4 cannot be pretrained here; "
+        "choose a dense architecture such as llama or qwen3, or fine-tune a published model"
+    )
 
 
 def require_portable(model: ModelSection) -> None:

@@ -80,6 +80,8 @@ def resolve_model(model: ModelSection) -> tuple[ModelSection, Path]:
         require_loadable(model, tensors, partial(read_range, folder))
         model = with_tensor_names(model, tensors)
         model = replace(model, base_bits=_widest_bits(match_parameters(model, tensors).values()))
+    else:
+        model = replace(model, initializer_range=text_config(read_config(folder, model.name)).get("initializer_range"))
     return model, folder
 
 

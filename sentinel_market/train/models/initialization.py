@@ -53,7 +53,14 @@ def seeded_normals(seed: int, name: str, count: int) -> NDArray[np.float64]:
 
 
 def _standard_deviation(model: ModelSection, spec: ParameterSpec, module: nn.Module) -> float:
-    """Return 1/sqrt(fan in). For a matrix that writes to the residual stream it is divided by sqrt(2 x layers)."""
+    """Return the config's `initializer_range`, or else 1/sqrt(fan in).
+
+    The latter is divided by sqrt(2 x layers) for a matrix that writes to the residual stream.
+    """
+    depth_scale = math.sqrt(2 * model.num_layers)
+    if model.initializer_range:
+        is_gpt2_output = model.settings["model_type"] == "gpt2" and ".c_proj." in spec.name
+        return model.initializer_range / (depth_scale if is_gpt2_output else 1)  # transformers scales only these.
     embedding, head = embedding_and_head_names(model)
     is_untied_embedding = spec.name == embedding and embedding != head
     if is_untied_embedding:
@@ -61,7 +68,7 @@ def _standard_deviation(model: ModelSection, spec: ParameterSpec, module: nn.Mod
     is_transposed = not isinstance(module, nn.Linear | nn.Embedding)  # GPT-2's Conv1D stores [in, out].
     std = 1.0 / math.sqrt(spec.shape[0 if is_transposed else 1])
     if spec.name.split(".")[-2] in _RESIDUAL_WRITERS:
-        std /= math.sqrt(2 * model.num_layers)
+        std /= depth_scale
     return std
 
 
@@ -79,7 +86,8 @@ def _initial_values(model: ModelSection, spec: ParameterSpec, seed: int) -> NDAr
     if kind.endswith("bias"):
         return 0.0
     if len(spec.shape) == 3:  # These are stacked experts, or the filters of a convolution.
-        return seeded_normals(seed, spec.name, spec.size) / math.sqrt(spec.shape[2])
+        normals = seeded_normals(seed, spec.name, spec.size)
+        return normals * model.initializer_range if model.initializer_range else normals / math.sqrt(spec.shape[2])
     # Other parameters, such as the `A_log` of a recurrent layer, start at 1.
     if kind != "weight":
         return 1.0

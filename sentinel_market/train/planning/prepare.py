@@ -16,7 +16,7 @@ from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.data.splitting import parse_share
 from sentinel_market.train.data.tokenization.template_option import read_template_option, require_template
 from sentinel_market.train.data.tokenizer import load_tokenizer
-from sentinel_market.train.engine.checks import require_trainable, require_trainable_spec
+from sentinel_market.train.engine.checks import require_full_training, require_trainable, require_trainable_spec
 from sentinel_market.train.engine.inputs import read_corpus
 from sentinel_market.train.evaluation.samples import check_metrics, choose_answered, require_answer_memory
 from sentinel_market.train.models.architecture import normalize_architecture
@@ -185,6 +185,7 @@ def _apply_model_options(model: ModelSection, options: TrainOptions, *, name: st
     uses_lora = options.method == "lora" or OBJECTIVES[options.objective].needs_whole_model
     adapts = options.adapter or options.target_modules or options.trainable_tokens or options.quantization == "nf4"
     if not pretrained and (uses_lora or adapts):
+        require_full_training(model, pretrained=False)  # Otherwise the advice below would lead to that error.
         raise ConfigError(
             f"{name} has no weights, which LoRA, DPO, GRPO and quantization need; use a pretrained model, "
             "or train it from random weights with --method full and none of their options"

@@ -1,0 +1,157 @@
+"""Pretrain a Llama of 1M parameters with `sentinel_market.tune`, and with the same recipe in transformers' `Trainer`.
+
+The text is Python's standard library. Each trainer tokenizes it, draws its own initial weights and its own order of
+batches, and saves a model. Plain transformers then measures both models on the same held-out files. The two trainers
+run at the same time, with one thread each, so that a change of the machine's speed affects both.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import io
+import math
+import multiprocessing
+import os
+import tempfile
+import time
+from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
+from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, PreTrainedTokenizerFast
+
+import sentinel_market
+from lab.harness.corpus import standard_library
+
+_SEQ_LEN: Final = 128
+_BATCH_SIZE: Final = 16
+_MICROBATCH_SIZE: Final = 8
+_LEARNING_RATE: Final = 2e-3
+_VOCAB_SIZE: Final = 2048
+_CONFIG: Final = {
+    "vocab_size": _VOCAB_SIZE,
+    "hidden_size": 128,
+    "intermediate_size": 320,
+    "num_hidden_layers": 4,
+    "num_attention_heads": 4,
+    "max_position_embeddings": _SEQ_LEN,
+    "tie_word_embeddings": True,
+    "initializer_range": 0.02,
+}
+Train = Callable[[Path, Path, int, int], None]
+"""Trains from a folder of inputs into an output folder, with a number of steps and a seed."""
+
+
+def write_inputs(folder: Path, text_bytes: int) -> None:
+    """Write the two texts, and a model's folder with a config and a BPE tokenizer."""
+    text = standard_library(text_bytes)
+    (folder / "train.txt").write_text(text.train.tobytes().decode(errors="ignore"))
+    (folder / "held_out.txt").write_text(text.validation.tobytes().decode(errors="ignore"))
+    bpe: Any = Tokenizer(models.BPE())
+    bpe.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+    bpe.decoder = decoders.ByteLevel()
+    alphabet = pre_tokenizers.ByteLevel.alphabet()
+    trainer = trainers.BpeTrainer(
+        vocab_size=_VOCAB_SIZE, special_tokens=["<|end|>"], initial_alphabet=alphabet, show_progress=False
+    )
+    bpe.train([str(folder / "train.txt")], trainer)
+    PreTrainedTokenizerFast(tokenizer_object=bpe, eos_token="<|end|>").save_pretrained(folder / "model")
+    AutoConfig.for_model("llama", **_CONFIG).save_pretrained(folder / "model")
+
+
+def read_rows(folder: Path, name: str) -> torch.Tensor:
+    """Return the tokens of a text, cut into sequences: int64, shape [n, T]."""
+    tokenizer = AutoTokenizer.from_pretrained(folder / "model")
+    return torch.tensor(tokenizer((folder / name).read_text())["input_ids"]).unfold(0, _SEQ_LEN, _SEQ_LEN)
+
+
+def train_with_sentinel(folder: Path, out: Path, steps: int, seed: int) -> None:
+    """Train with the defaults of a local run, which quantize each gradient to 8 bits."""
+    sentinel_market.tune(
+        folder / "model",
+        folder / "train.txt",
+        out=out,
+        held_out=0,
+        seed=seed,
+        steps=steps,
+        batch_size=_BATCH_SIZE,
+        microbatch_size=_MICROBATCH_SIZE,
+        learning_rate=_LEARNING_RATE,
+        schedule="wsd",
+        warmup_steps=steps // 10,
+        decay_steps=steps // 5,
+        min_learning_rate=0.0,
+        device="cpu",
+    )
+
+
+def train_with_trainer(folder: Path, out: Path, steps: int, seed: int) -> None:
+    """Train with `Trainer`, its fused AdamW and its own initialization."""
+    from transformers import Trainer, TrainingArguments
+
+    torch.manual_seed(seed)
+    model = AutoModelForCausalLM.from_config(AutoConfig.from_pretrained(folder / "model"))  # type: ignore[no-untyped-call]
+    arguments = TrainingArguments(
+        str(out),
+        seed=seed,
+        max_steps=steps,
+        per_device_train_batch_size=_MICROBATCH_SIZE,
+        gradient_accumulation_steps=_BATCH_SIZE // _MICROBATCH_SIZE,
+        learning_rate=_LEARNING_RATE,
+        lr_scheduler_type="warmup_stable_decay",
+        lr_scheduler_kwargs={"num_decay_steps": steps // 5, "decay_type": "linear"},
+        warmup_steps=steps // 10,
+        weight_decay=0.1,
+        adam_beta2=0.95,
+        save_strategy="no",
+        use_cpu=True,
+        disable_tqdm=True,
+    )
+    rows: Any = [{"input_ids": row, "labels": row} for row in read_rows(folder, "train.txt")]
+    Trainer(model, arguments, train_dataset=rows).train()
+    model.save_pretrained(out)
+
+
+def measure(train: Train, folder: Path, steps: int, seed: int) -> tuple[float, float]:
+    """Return a trainer's held-out loss in nats, and the CPU seconds that this new process took to save its model."""
+    out = folder / f"{train.__name__}-{seed}"
+    with contextlib.redirect_stdout(io.StringIO()):
+        train(folder, out, steps, seed)
+    seconds = time.process_time()
+    model = AutoModelForCausalLM.from_pretrained(out)
+    rows = read_rows(folder, "held_out.txt")
+    with torch.no_grad():
+        total = sum(len(batch) * model(batch, labels=batch).loss.item() for batch in torch.split(rows, _BATCH_SIZE))
+    return total / len(rows), seconds
+
+
+def main() -> None:
+    """Print a table in Markdown."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--text-bytes", type=int, default=2_000_000, help="the size of the text, which is read once")
+    parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1])
+    args = parser.parse_args()
+    with tempfile.TemporaryDirectory() as directory:
+        folder = Path(directory)
+        os.environ.update(OMP_NUM_THREADS="1", SENTINEL_HOME=str(folder / "home"))
+        write_inputs(folder, args.text_bytes)
+        steps = len(read_rows(folder, "train.txt")) // _BATCH_SIZE
+        print(
+            f"{steps} steps of {_BATCH_SIZE * _SEQ_LEN:,} tokens. Guessing has a loss of {math.log(_VOCAB_SIZE):.2f}."
+        )
+        print("\n| seed | our loss | Trainer's loss | our share of Trainer's CPU time |\n" + "|---" * 4 + "|")
+        for seed in args.seeds:
+            with ProcessPoolExecutor(2, multiprocessing.get_context("spawn")) as pool:
+                ours = pool.submit(measure, train_with_sentinel, folder, steps, seed)
+                theirs = pool.submit(measure, train_with_trainer, folder, steps, seed)
+            our_loss, our_seconds = ours.result()
+            their_loss, their_seconds = theirs.result()
+            print(f"| {seed} | {our_loss:.3f} | {their_loss:.3f} | {our_seconds / their_seconds:.2f} |")
+
+
+if __name__ == "__main__":
+    main()
