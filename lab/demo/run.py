@@ -166,6 +166,7 @@ def _describe_progress(network: LabNetwork, history: JobHistory, progress: JobPr
     notes = describe_events(history, get_party_names(network))
     step = history.job.recorded_steps
     loss = history.losses.get(step - 1)
+    progress = replace(progress, perplexity=None, tokens=0, tokens_per_second=None)
     return replace(progress, step=step, loss=loss, seconds_left=None, wait=None, notes=tuple(notes))
 
 

@@ -117,11 +117,12 @@ class Drop(JsonModel):
     burnt: str
 
 
-class TimeLeft(JsonModel):
+class Pace(JsonModel):
     """The part of a job's view that the submitter's terminal shows too."""
 
     model_config = ConfigDict(extra="ignore")
-    seconds_left: Uint32 | None
+    seconds_left: Uint32 | None = None
+    tokens_per_second: float | None = None
 
 
 class AccountDrops(JsonModel):

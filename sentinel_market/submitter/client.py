@@ -40,7 +40,7 @@ from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.progress import (
     JobProgress,
     SampleReader,
-    TimeLeftReader,
+    PaceReader,
     awaits_last_loss,
     describe_refusals,
     find_absent_verifiers,
@@ -358,7 +358,7 @@ class Client:
         statuses: tuple[SeenStatus, ...] = ()
         spec = self._read_spec(job)
         watch = StallWatch(job, BlockClock(self.chain.network), record_times=self.chain.market.list_record_times(job))
-        time_left = TimeLeftReader()
+        pace = PaceReader()
         samples = SampleReader(self._store.read, self._store.rollouts_folder(job.id))
         next_file_check = time.monotonic()
         while True:
@@ -377,7 +377,7 @@ class Client:
                 self._upload_shards(job, spec, seconds=interval)
                 progress = read_progress(history, statuses, watch.explain(job, spec, statuses))
                 progress = replace(
-                    progress, sample=samples.read(history), seconds_left=time_left.read(history, progress)
+                    progress, sample=samples.read(history), **dict(pace.read(history, progress))
                 )
                 if is_refused(job, statuses) and job.submitter == self.identity.account:
                     job = self.close_job(number)

@@ -10,6 +10,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Final
 
+from sentinel_market.protocol.history import Pace
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import UpdateMessage
@@ -24,7 +25,7 @@ from sentinel_market.train.evaluation.progress import TrainProgress, add_metrics
 from sentinel_market.utils.errors import MalformedError, RecoverableError, RewardError
 from sentinel_market.utils.text import short_address
 
-_TIME_LEFT_POLL_SECONDS: Final = 10
+_PACE_POLL_SECONDS: Final = 10
 _LAST_LOSS_SECONDS: Final = 120
 """The shortest timeout for the last held-out loss, which is measured after the job has ended."""
 
@@ -47,7 +48,7 @@ class JobProgress(TrainProgress):
 
 
 def read_progress(history: JobHistory, statuses: Sequence[SeenStatus], wait: Wait) -> JobProgress:
-    """Return the progress that a refreshed history shows, without `seconds_left`."""
+    """Return the progress that a refreshed history shows, without its pace."""
     job = history.job
     steps_before = history.spec.start.steps
     progress = JobProgress(
@@ -121,24 +122,24 @@ def _add_advice(wait: str | None, history: JobHistory, statuses: Sequence[SeenSt
     return wait
 
 
-class TimeLeftReader:
-    """Reads a job's time left from the coordinator, so that the terminal and the web page show the same estimate."""
+class PaceReader:
+    """Reads a job's pace from the coordinator, so that the terminal and the web page show the same estimate."""
 
     def __init__(self) -> None:
-        self._seconds_left: int | None = None
+        self._pace = Pace()
         self._next_read = 0.0
 
-    def read(self, history: JobHistory, progress: JobProgress) -> int | None:
-        """Return the seconds that are left, or None unless the job is training."""
+    def read(self, history: JobHistory, progress: JobProgress) -> Pace:
+        """Return the time left and the throughput, which are None unless the job is training."""
         if progress.wait or not history.is_training:
-            return None
+            return Pace()
         if monotonic() >= self._next_read:
-            self._next_read = monotonic() + _TIME_LEFT_POLL_SECONDS
+            self._next_read = monotonic() + _PACE_POLL_SECONDS
             try:
-                self._seconds_left = history.coordinator.get_seconds_left(history.job.number)
+                self._pace = history.coordinator.get_pace(history.job.number)
             except RecoverableError:  # A busy web page must not hide the rest of the progress.
-                self._seconds_left = None
-        return self._seconds_left
+                self._pace = Pace()
+        return self._pace
 
 
 class SampleReader:

@@ -87,6 +87,7 @@ def train_on_network(
                 for progress in client.follow(number):
                     printer.show(progress)
                     if report_to:
+                        curves.report_speed(progress)
                         with suppress(RecoverableError):
                             curves.report(client.read_curves(number))
             client.result(number, folder, merge=merge)

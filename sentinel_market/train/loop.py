@@ -64,12 +64,13 @@ class RunState:
     """The saved progress of a run.
 
     Attributes:
-        metrics: The metrics of each step, or of each round of a swarm.
+        metrics: The metrics of each step, or of each round of a swarm. See `LocalRun.metrics`.
         checkpoint: The digest of the manifest of the checkpoint after those steps.
     """
 
     spec: TrainSpec
-    metrics: tuple[StepMetrics, ...]
+    steps: int
+    metrics: dict[int, StepMetrics]
     held_out: tuple[HeldOutPoint, ...]
     checkpoint: str
 
@@ -126,7 +127,7 @@ class SavedRun:
 
 @dataclass(frozen=True)
 class _Trained:
-    """The state of each stage, and the metrics of the steps that led to it.
+    """The state of each stage, and the number of steps that led to it.
 
     One assignment replaces both, so Ctrl-C cannot leave them inconsistent.
 
@@ -135,7 +136,7 @@ class _Trained:
     """
 
     checkpoints: Sequence[Checkpoint] = field(repr=False)
-    metrics: tuple[StepMetrics, ...] = ()
+    steps: int = 0
     merged: Sequence[str] = ()
 
     def to_blobs(self) -> list[bytes]:
@@ -149,6 +150,10 @@ class LocalRun:
         runs_folder: The folder in which runs save their checkpoints.
         show: Called with the progress after each local step, because `train` yields only between a swarm's rounds.
 
+    Attributes:
+        metrics: The metrics of each step, by the number of steps before it. A swarm has those of each round, at the
+            round's last step.
+
     Raises:
         ConfigError: Another process has the same run in progress, or the model does not fit in the free memory.
     """
@@ -158,34 +163,37 @@ class LocalRun:
     ) -> None:
         self._saved = _find_saved_run(plan, runs_folder)
         self._rollouts = self._saved.folder.with_name("rollouts")
+        self.metrics: dict[int, StepMetrics] = {}
+        self.held_out: tuple[HeldOutPoint, ...] = ()
         with ExitStack() as cleanup:
             _lock_folder(self._saved.folder.parent, cleanup)
             self.spec = spec = with_base_digest(plan.spec, plan.source)
             self._source = plan.source
             self._config = training_config(spec)
+            self._round_steps = spec.parallelism.replicas * spec.training.local_steps
             self._make_responder = partial(EnvironmentResponder, graders=plan.graders, environment=plan.environment)
             self._corpus = read_corpus(spec, plan.data)
             require_base_model(spec.model)
             self._stages, memory, self._layer_runner = _build_stages(spec, plan)
-            self._trained, self.held_out = self._restore(plan.start_blobs)
+            self._trained = self._restore(plan.start_blobs)
             self._optimizer_device = plan.device if memory.device_optimizer else "cpu"
             self._run_with_fallback(self._place_optimizer)
             self._cleanup = cleanup.pop_all()
         self._save_at = time.monotonic() + _SAVE_SECONDS
         self._sample: SampledGroup | None = None
         self._show = show
-        self._pace = PaceEstimator()
+        self._pace = PaceEstimator(spec.step_tokens)
         self._has_diverged = self._reward_failed = False
 
     @property
     def steps(self) -> int:
         """The steps of this run that are done."""
-        return _count_steps(self.spec, len(self._trained.metrics))
+        return self._trained.steps
 
     @property
-    def metrics(self) -> dict[int, StepMetrics]:
-        """The metrics of each step that is done, by the number of steps before it. A swarm has one entry a round."""
-        return _index_metrics(self.spec, self._trained.metrics)
+    def _previous_steps(self) -> int:
+        """The steps before the newest round. Only a run's last round can be shorter than the others."""
+        return (self.steps - 1) // self._round_steps * self._round_steps
 
     @property
     def is_finished(self) -> bool:
@@ -211,7 +219,7 @@ class LocalRun:
     def _train_steps(self) -> Iterator[TrainProgress]:
         if self._is_evaluation_due():
             self._run_with_fallback(self._evaluate, self._trained.to_blobs())
-        yield self._pace.add_time_left(self._read_progress())
+        yield self._read_progress(self.steps, self.metrics)
         while not self.is_finished:
             try:
                 self._run_with_fallback(self._try_step)
@@ -224,15 +232,14 @@ class LocalRun:
             is_evaluated = self._is_evaluation_due()
             if is_evaluated or time.monotonic() >= self._save_at:
                 self._save(is_evaluated=is_evaluated)
-            yield self._pace.add_time_left(self._read_progress())
+            yield self._read_progress(self.steps, self.metrics)
 
     def _is_evaluation_due(self) -> bool:
         """Return whether the newest checkpoint is to be evaluated, and has not been yet."""
         interval = self.spec.training.eval_steps
-        # A round can jump over a multiple of the interval. Before the first round, `previous_steps` is negative,
+        # A round can jump over a multiple of the interval. Before the first round, `_previous_steps` is negative,
         # so the untrained model is evaluated too.
-        previous_steps = _count_steps(self.spec, len(self._trained.metrics) - 1)
-        is_planned = self.steps // interval > previous_steps // interval or self.is_finished
+        is_planned = self.steps // interval > self._previous_steps // interval or self.is_finished
         return is_planned and all(point.steps != self.steps for point in self.held_out)
 
     def write_result(self, folder: Path, *, merge: bool = False) -> RunRecord:
@@ -267,13 +274,13 @@ class LocalRun:
             self._stages = []
             gc.collect()  # The stages' modules form reference cycles, so only a collection frees their memory.
 
-    def _read_progress(self) -> TrainProgress:
+    def _read_progress(self, steps: int, metrics: dict[int, StepMetrics]) -> TrainProgress:
         before = self.spec.start.steps
-        progress = TrainProgress(steps=before + self.spec.training.steps, step=before + self.steps, sample=self._sample)
-        return add_metrics(progress, self.spec, self.metrics, self.held_out)
+        progress = TrainProgress(steps=before + self.spec.training.steps, step=before + steps, sample=self._sample)
+        return self._pace.add_pace(add_metrics(progress, self.spec, metrics, self.held_out))
 
-    def _restore(self, start_blobs: Sequence[bytes]) -> tuple[_Trained, tuple[HeldOutPoint, ...]]:
-        """Return the state and the evaluations that an interrupted run has saved, or else the initial state."""
+    def _restore(self, start_blobs: Sequence[bytes]) -> _Trained:
+        """Restore an interrupted run's metrics and evaluations and return its state, or else the initial state."""
         state = _read_own_state(self._saved, self.spec)
         blobs = self._saved.read_blobs(state.checkpoint) if state else []
         if state and blobs:
@@ -282,21 +289,23 @@ class LocalRun:
                     "The run began with another device, library, number of threads or setting of --compile, so its "
                     "last bits will differ from an uninterrupted run's."
                 )
-            return self._load_trained(blobs, state.metrics), state.held_out
+            self.metrics = state.metrics
+            self.held_out = state.held_out
+            return self._load_trained(blobs, state.steps)
         if self._saved.folder.exists():
             log.warning(
                 "The checkpoint in %s is damaged or belongs to other base weights, so the run starts at step 0.",
                 self._saved.folder,
             )
         shutil.rmtree(self._rollouts, ignore_errors=True)  # An earlier run of the same command may have left some.
-        return self._load_trained(start_blobs, ()), ()
+        return self._load_trained(start_blobs, steps=0)
 
-    def _load_trained(self, blobs: Sequence[bytes], metrics: tuple[StepMetrics, ...]) -> _Trained:
+    def _load_trained(self, blobs: Sequence[bytes], steps: int) -> _Trained:
         """Read the blobs of a checkpoint. Without any, return the initial state."""
         if not blobs:
             return _Trained([Checkpoint.initial(stage, self.spec.seed) for stage in self._stages])
         checkpoints = [Checkpoint.from_bytes(blobs[stage.stage], size=stage.size) for stage in self._stages]
-        return _Trained(checkpoints, metrics, CheckpointManifest.from_bytes(blobs[-1]).updates)
+        return _Trained(checkpoints, steps, CheckpointManifest.from_bytes(blobs[-1]).updates)
 
     def _place_optimizer(self) -> None:
         """Move every vector that a step reads to the optimizer's device. A GPU must pass the self-test first."""
@@ -332,14 +341,14 @@ class LocalRun:
     def _train_step(self) -> None:
         """Train one step, or one round of a swarm."""
         spec, config, trained = self.spec, self._config, self._trained
-        cursor = len(trained.metrics) * config.local_steps
+        cursor = self.steps // config.replicas
         # The last round may have too few steps left for all replicas.
         num_replicas = min(config.replicas, config.steps - self.steps)
         batches = [train_batch(spec, self._corpus, replica, cursor) for replica in range(num_replicas)]
         settings: dict[str, Any] = {"config": config, "position": self.steps, "make_responder": self._make_responder}
         with class_settings(spec.compute_class.threads):
             if spec.is_swarm:
-                show = partial(self._show_local_step, count(spec.start.steps + self.steps + 1))
+                show = partial(self._show_local_step, count(self.steps + 1))
                 result = train_round(self._stages, trained.checkpoints, batches, after_local_step=show, **settings)
                 checkpoints, updates = result.checkpoints, result.updates
                 merged = [digest_blob(encode_merged(update)) for update in result.merged]
@@ -353,7 +362,10 @@ class LocalRun:
                 checkpoints, update = train_pipeline_step(self._stages, trained.checkpoints, batches[0], **settings)
                 updates, merged = [update], []
         metrics = [step_metrics(update, config) | {"grad_norm": update.grad_norm} for update in updates]
-        self._trained = _Trained(checkpoints, (*trained.metrics, average_metrics(metrics)), merged)
+        steps = min(self.steps + self._round_steps, config.steps)
+        # The metrics come first, so that Ctrl-C cannot leave a step without them.
+        self.metrics[steps - 1] = average_metrics(metrics)
+        self._trained = _Trained(checkpoints, steps, merged)
 
         self._update_sample(batches[0].prompts, updates[0].completions)
 
@@ -369,7 +381,7 @@ class LocalRun:
             )
 
     def _show_local_step(self, numbers: Iterator[int], loss: float) -> None:
-        self._show(self._pace.add_time_left(replace(self._read_progress(), step=next(numbers), loss=loss)))
+        self._show(self._read_progress(next(numbers), {self.steps: {"loss": loss}}))
 
     def _evaluate(self, blobs: Sequence[bytes]) -> None:
         """Evaluate the newest checkpoint, which has these blobs, on the held-out data."""
@@ -395,7 +407,7 @@ class LocalRun:
 
     def _make_state(self, blobs: Sequence[bytes]) -> RunState:
         checkpoint = digest_blob(blobs[-1])
-        return RunState(spec=self.spec, metrics=self._trained.metrics, held_out=self.held_out, checkpoint=checkpoint)
+        return RunState(spec=self.spec, steps=self.steps, metrics=self.metrics, held_out=self.held_out, checkpoint=checkpoint)
 
     def _write_best(self, folder: Path, state: RunState, *, source: RunSources, base_folder: Path) -> int | None:
         """Write the best checkpoint and return its steps. Skip it if it is the newest, or worse than the start."""
@@ -431,7 +443,7 @@ def _build_stages(spec: TrainSpec, plan: LocalPlan) -> tuple[list[StageModel], M
 
 def _make_record(state: RunState, steps: int, checkpoint: str, *, source: RunSources) -> RunRecord:
     spec = state.spec
-    first, last = state.metrics[0], _index_metrics(spec, state.metrics)[steps - 1]
+    first, last = state.metrics[min(state.metrics)], state.metrics[steps - 1]
     num_replicas = spec.parallelism.replicas
     cursors = [len(range(replica, steps, num_replicas)) for replica in range(num_replicas)]
     return RunRecord(
@@ -451,18 +463,8 @@ def _write_checkpoint(
 ) -> None:
     for blob in blobs:
         write_blob(folder, blob)
-    metrics = {at: values for at, values in _index_metrics(state.spec, state.metrics).items() if at < record.steps}
+    metrics = {at: values for at, values in state.metrics.items() if at < record.steps}
     write_result(folder, record, metrics, base_folder=base_folder)
-
-
-def _count_steps(spec: TrainSpec, num_rounds: int) -> int:
-    """Return the steps after this many rounds. In each, every replica computes one update."""
-    return min(num_rounds * spec.parallelism.replicas * spec.training.local_steps, spec.training.steps)
-
-
-def _index_metrics(spec: TrainSpec, metrics: Sequence[StepMetrics]) -> dict[int, StepMetrics]:
-    """Return the metrics of each round, by the zero-based index of the round's last step."""
-    return {_count_steps(spec, number) - 1: values for number, values in enumerate(metrics, 1)}
 
 
 def plan_or_resume(run: PreparedRun, runs_folder: Path) -> LocalPlan:
@@ -482,7 +484,7 @@ def plan_or_resume(run: PreparedRun, runs_folder: Path) -> LocalPlan:
     training = replace(
         training, microbatch_size=microbatch_size, sampling=sampling, precision=plan.spec.training.precision
     )
-    steps = state.spec.start.steps + _count_steps(state.spec, len(state.metrics))
+    steps = state.spec.start.steps + state.steps
     warning = (
         f"This run was interrupted, and resumes after step {steps:,}. "
         f"To start it from the beginning, delete {saved.folder}."

@@ -16,6 +16,7 @@ from typing import Final, Self
 import click
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn
+from rich.table import Column
 from rich.text import Text
 
 from sentinel_market.train.evaluation.groups import SampledGroup
@@ -100,7 +101,7 @@ class ProgressPrinter:
     def __enter__(self) -> Self:
         console = Console(markup=False, highlight=False, emoji=False)
         if not self._terminal.use_stderr and sys.stdout.isatty() and console.is_interactive:
-            label = TextColumn("{task.description}", markup=False)
+            label = TextColumn("{task.description}", markup=False, table_column=Column(no_wrap=False))
             self._bar = Progress(BarColumn(), label, console=console, auto_refresh=False, redirect_stdout=False)
             self._bar.add_task("", total=None)
             with suppress(OSError):

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from contextlib import closing
 from dataclasses import dataclass, field
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -150,13 +151,13 @@ def train(
             terminal.print("Evaluating the model on the held-out data ...")
         try:
             with printer:
-                reported = 0
+                curves.report(read_curves(run.spec, run.metrics, run.held_out))  # A resumed run has earlier steps.
                 for progress in run.train():
                     printer.show(progress)
                     if report_to:
-                        new_steps = {step: values for step, values in run.metrics.items() if step >= reported}
-                        curves.report(read_curves(run.spec, new_steps, run.held_out))
-                        reported = run.steps
+                        newest = dict(islice(reversed(run.metrics.items()), 1))
+                        curves.report(read_curves(run.spec, newest, run.held_out[-1:]))
+                        curves.report_speed(progress)
         except (KeyboardInterrupt, DivergedError, RewardError) as cause:
             terminal.print("\nTraining stops here.")
             try:

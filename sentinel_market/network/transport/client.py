@@ -31,7 +31,7 @@ from sentinel_market.network.transport.api import (
 )
 from sentinel_market.network.transport.http import NETWORK_ERRORS, HttpClient, Response
 from sentinel_market.network.transport.tls import client_context
-from sentinel_market.protocol.history import AccountDrops, AuditTotals, Drop, MarketAudits, TimeLeft
+from sentinel_market.protocol.history import AccountDrops, AuditTotals, Drop, MarketAudits, Pace
 from sentinel_market.protocol.job import MAX_JOB_FILE_BYTES, JobSpec
 from sentinel_market.protocol.limits import StorageCaps
 from sentinel_market.protocol.listing import (
@@ -352,9 +352,9 @@ class CoordinatorClient:
         """Return the audits of each admitted verifier, from the public page. They are for display only."""
         return self._get_json("/api/market", MarketAudits, "the market", max_bytes=_MAX_ACCOUNT_VIEW_BYTES).audits
 
-    def get_seconds_left(self, job_number: int) -> int | None:
-        """Return a job's time left as the public page shows it, or None if the page has no estimate."""
-        return self._get_json(f"/api/jobs/{job_number}", TimeLeft, "a job", max_bytes=_MAX_JOB_VIEW_BYTES).seconds_left
+    def get_pace(self, job_number: int) -> Pace:
+        """Return a job's time left and throughput, as the public page shows them."""
+        return self._get_json(f"/api/jobs/{job_number}", Pace, "a job", max_bytes=_MAX_JOB_VIEW_BYTES)
 
     def put_listing(self, listing: Listing) -> None:
         """Publish the listing of this account. It expires after LISTING_SECONDS."""

@@ -376,6 +376,12 @@ class TrainingSection(Hyperparameters):
         """The name of the metric that shows a run's progress, and ranks its checkpoints."""
         return "loss" if self.sampling is None else "reward"
 
+    def perplexity(self, loss: float | None) -> float | None:
+        """Return the perplexity of a loss, or None unless it is a cross entropy. A cap keeps it finite in fp32."""
+        if loss is None or self.objective != "sft":
+            return None
+        return math.exp(min(loss, 88))
+
     def published_bytes(self, seq_len: int) -> int:
         """Return the most bytes that an update has for one sequence: its losses, or a completion with its scores."""
         return 4 * seq_len if self.sampling is None else 8 * self.sampling.max_tokens + 4 * len(self.sampling.rewards)
@@ -455,11 +461,13 @@ class StartSection:
         checkpoint: The digest of the checkpoint's manifest. It is empty for a run that starts from the base model.
         steps: The steps of all earlier runs. They count in the learning rate schedule. An adapter has none.
         sequences: The training sequences that those runs have read.
+        tokens: The tokens that those runs have seen. This estimate is only logged, so comparisons ignore it.
     """
 
     checkpoint: OptionalDigest = ""
     steps: Annotated[int, Field(ge=0, le=2**40)] = 0
     sequences: Annotated[int, Field(ge=0, le=2**50)] = 0
+    tokens: Annotated[int, Field(ge=0, le=2**62, exclude_if=operator.not_)] = field(default=0, compare=False)
 
 
 @with_config(STRICT)
@@ -488,6 +496,17 @@ class TrainSpec:
             return 0
         return math.ceil(self.training.steps / (self.training.local_steps * self.parallelism.replicas))
 
+    @property
+    def step_tokens(self) -> int:
+        """The mean tokens of a step. Padding is not counted, and a sampled completion has its maximum length."""
+        training = self.training
+        completion_length = training.sampling.max_tokens if training.sampling else 0
+        return training.batch_size * ((self.data.mean_length or self.model.seq_len) + completion_length)
+
+    def tokens_after(self, steps: int) -> int:
+        """Return the tokens seen after this many steps of the run, with those of the runs that it continues."""
+        return self.start.tokens + steps * self.step_tokens
+
     def remaining_batches(self, replica: int, cursor: int) -> range:
         """Return the indices of the batches that a replica has still to read, after `cursor` batches.
 
@@ -511,6 +530,7 @@ class TrainSpec:
             checkpoint=checkpoint,
             steps=self.start.steps + sum(cursors),
             sequences=self.start.sequences + batches * self.training.batch_size,
+            tokens=self.tokens_after(sum(cursors)),
         )
 
     def checked(self) -> TrainSpec:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import TypeVar
 
@@ -17,7 +17,7 @@ P = TypeVar("P", bound="TrainProgress")
 
 @dataclass(frozen=True, kw_only=True)
 class TrainProgress:
-    """The state of a run at one moment. `str` gives a line with the step, the loss or reward, and the time left.
+    """The state of a run at one moment. `str` gives a line with the step, the loss or reward, and the pace.
 
     Steps count from the base model, so they include the steps of any earlier runs that this run continues.
 
@@ -25,9 +25,12 @@ class TrainProgress:
         steps: The step at which the run is complete.
         step: The steps that are done.
         loss: The training loss of the newest step, in nats per token, or per pair in DPO. GRPO has none.
+        perplexity: The perplexity of that loss, if it is a cross entropy.
         reward: In GRPO, the mean reward of the newest step, unless the rewards have skipped every completion.
         held_out: The evaluations, oldest first. Each has `steps`, and a `loss` or a `reward`, and in DPO an `accuracy`.
         sample: In GRPO, completions of a recent step.
+        tokens: The tokens seen in the steps that are done, from the mean length of a sequence.
+        tokens_per_second: The throughput that was observed, or None while it is unknown.
         seconds_left: An estimate from the pace that was observed, or None during a wait and until two steps are seen.
         notes: Sentences about incidents, and warnings about rewards or entropy.
         wait: The reason for a wait or a stall. It is None while training advances.
@@ -37,9 +40,12 @@ class TrainProgress:
     steps: int
     step: int = 0
     loss: float | None = None
+    perplexity: float | None = None
     reward: float | None = None
     held_out: tuple[HeldOutPoint, ...] = ()
     sample: SampledGroup | None = None
+    tokens: int = 0
+    tokens_per_second: float | None = None
     seconds_left: float | None = None
     notes: tuple[str, ...] = ()
     wait: str | None = None
@@ -54,6 +60,12 @@ class TrainProgress:
         line = f"step {self.step}/{self.steps}"
         if self.value is not None:
             line += f"  {_describe_value(self)}"
+        if self.perplexity:
+            line += f"  ppl {self.perplexity:.5g}"
+        if self.tokens:
+            line += f"  {self.tokens:,} tokens"
+        if self.tokens_per_second:
+            line += f"  {self.tokens_per_second:,.0f} tokens/s"
         if self.wait:
             line += f"  {self.wait}"
         elif self.is_stalled:
@@ -64,19 +76,22 @@ class TrainProgress:
 
 
 def add_metrics(
-    progress: P, spec: TrainSpec, metrics: Mapping[int, StepMetrics], held_out: Iterable[HeldOutPoint]
+    progress: P, spec: TrainSpec, metrics: dict[int, StepMetrics], held_out: Iterable[HeldOutPoint]
 ) -> P:
-    """Return the progress with the newest step's loss or reward, the evaluations, and GRPO's warnings.
+    """Return the progress with the newest step's loss or reward, the tokens, the evaluations, and GRPO's warnings.
 
     Args:
-        metrics: The metrics of each step, by the number of this run's steps before it.
+        metrics: The metrics of each step, by the number of this run's steps before it, oldest first.
+        held_out: The evaluations, oldest first.
     """
     before = spec.start.steps
-    newest = metrics[max(metrics)] if metrics else {}
-    points = sorted(held_out, key=lambda point: point.steps)
-    progress = replace(progress, held_out=tuple(replace(point, steps=before + point.steps) for point in points))
+    newest: StepMetrics = next(reversed(metrics.values()), {})
+    if before:
+        held_out = (replace(point, steps=before + point.steps) for point in held_out)
+    progress = replace(progress, held_out=tuple(held_out), tokens=spec.tokens_after(progress.step - before))
     if spec.training.sampling is None:
-        return replace(progress, loss=newest.get("loss"))
+        loss = newest.get("loss")
+        return replace(progress, loss=loss, perplexity=spec.training.perplexity(loss))
     notes = (*progress.notes, *warn_of_flat_rewards(metrics, steps_before=before), *warn_of_entropy_collapse(metrics))
     return replace(progress, reward=newest.get("reward"), notes=notes)
 
@@ -109,14 +124,15 @@ def _describe_value(measured: TrainProgress | HeldOutPoint) -> str:
 
 
 class PaceEstimator:
-    """Estimates a local run's time left from the pace of its steps."""
+    """Estimates a local run's throughput and time left from the pace of its steps."""
 
-    def __init__(self) -> None:
+    def __init__(self, step_tokens: int) -> None:
+        self._step_tokens = step_tokens
         self._first_step: int | None = None
         self._first_time = 0.0
 
-    def add_time_left(self, progress: P) -> P:
-        """Return the progress with `seconds_left`, as soon as that can be estimated."""
+    def add_pace(self, progress: P) -> P:
+        """Return the progress with `tokens_per_second` and `seconds_left`, as soon as they can be estimated."""
         if self._first_step is None:
             if progress.value is not None:
                 self._first_step = progress.step
@@ -125,4 +141,4 @@ class PaceEstimator:
         if progress.step <= self._first_step:
             return progress
         step_seconds = (time.monotonic() - self._first_time) / (progress.step - self._first_step)
-        return replace(progress, seconds_left=step_seconds * (progress.steps - progress.step))
+        return replace(progress, tokens_per_second=self._step_tokens / step_seconds, seconds_left=step_seconds * (progress.steps - progress.step))

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from sentinel_market.train.config.spec import TrainSpec
+from sentinel_market.train.evaluation.progress import TrainProgress
 from sentinel_market.train.output.curve import CurvePoint
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
@@ -62,7 +63,7 @@ class CurveReporter:
 
     def report(self, points: Mapping[CurvePoint, float]) -> None:
         """Write the points that are new. A tracker that fails gets no more."""
-        new_points = sorted(points.keys() - self._written)
+        new_points = sorted(set(points) - self._written)
         self._written.update(new_points)
         for name, tracker in list(self._trackers.items()):
             try:
@@ -72,6 +73,11 @@ class CurveReporter:
                 log.warning("Logging to %s has stopped: %s. Training continues.", name, escape_controls(str(error)))
                 with suppress(Exception):
                     self._trackers.pop(name).close()
+
+    def report_speed(self, progress: TrainProgress) -> None:
+        """Write the throughput. It is not among a result's curves, which must not depend on the machine."""
+        if progress.tokens_per_second:
+            self.report({("train/tokens_per_second", progress.step): progress.tokens_per_second})
 
     def close(self) -> None:
         """Flush and close all trackers."""

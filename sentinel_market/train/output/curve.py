@@ -30,16 +30,20 @@ def read_curves(
     """
     config = training_config(spec)
     names = _name_curves(spec)
-    points: dict[CurvePoint, float] = {}
+    points: dict[CurvePoint, float | None] = {}
     for position, values in metrics.items():
         step = spec.start.steps + position + 1
-        points |= {(f"train/{name}", step): values[key] for key, name in names.items() if key in values}
+        points |= {(f"train/{name}", step): values.get(key) for key, name in names.items()}
         points["train/learning_rate", step] = config.learning_rate_at(position)
+        points["train/perplexity", step] = config.perplexity(values.get("loss"))
+        points["train/num_tokens", step] = spec.tokens_after(position + 1)
     for point in held_out:
-        for name, value in (("loss", point.loss), ("accuracy", point.accuracy), ("reward", point.reward)):
-            if value is not None:
-                points[f"eval/{name}", spec.start.steps + point.steps] = value
-    return points
+        step = spec.start.steps + point.steps
+        points["eval/loss", step] = point.loss
+        points["eval/perplexity", step] = config.perplexity(point.loss)
+        points["eval/accuracy", step] = point.accuracy
+        points["eval/reward", step] = point.reward
+    return {key: value for key, value in points.items() if value is not None}
 
 
 def _name_curves(spec: TrainSpec) -> dict[str, str]:

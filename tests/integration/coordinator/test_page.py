@@ -408,7 +408,9 @@ def test_the_page_has_one_count_of_audits_and_one_pace(parties: Parties, server:
     tokens_left = (job.spec.training.steps - 4) * job.spec.training.batch_size * job.spec.model.seq_len
     seconds_since_record = view["deadline"] - view["seconds_to_deadline"] - view["events"][0]["time"]
     assert view["seconds_left"] == round(tokens_left / view["tokens_per_second"]) - seconds_since_record
-    assert server.client(parties.submitter).get_seconds_left(job.read().number) == view["seconds_left"]
+    pace = server.client(parties.submitter).get_pace(job.read().number)
+    assert pace.seconds_left == view["seconds_left"]
+    assert pace.tokens_per_second == view["tokens_per_second"]
     assert [value for _, value in view["settings"] if "%" in value] == []
 
 

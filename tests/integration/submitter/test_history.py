@@ -30,7 +30,7 @@ from sentinel_market.protocol.status import Status
 from sentinel_market.submitter import Client
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.incidents import describe_incidents
-from sentinel_market.submitter.progress import JobProgress, TimeLeftReader
+from sentinel_market.submitter.progress import JobProgress, PaceReader
 from sentinel_market.submitter.pull import pull_result
 from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.submitter.verify import verify_result
@@ -273,11 +273,12 @@ def test_the_terminal_shows_the_time_left_of_the_web_page_unless_the_job_waits(s
         with market.connect(party) as client:
             client.put_status(script.job_id, Status(role="verifier", account=party.account, state="working"))
     script.history.refresh()
-    reader, progress = TimeLeftReader(), JobProgress(steps=10)
-    on_page = market.wait_until(lambda: market.client.get_seconds_left(1))
+    reader, progress = PaceReader(), JobProgress(steps=10)
+    on_page = market.wait_until(lambda: market.client.get_pace(1).seconds_left)
 
-    assert 0 < reader.read(script.history, progress) <= on_page
-    assert reader.read(script.history, replace(progress, wait="Waiting for a worker.")) is None
+    assert 0 < reader.read(script.history, progress).seconds_left <= on_page
+    assert reader.read(script.history, progress).tokens_per_second
+    assert reader.read(script.history, replace(progress, wait="Waiting for a worker.")).seconds_left is None
 
 
 def test_an_unfit_record_is_named_and_the_job_can_be_closed(script: ScriptedJob) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -237,6 +238,9 @@ def test_a_swarm_shows_its_steps_and_logs_its_rounds(
 
     assert list(dict.fromkeys(value.step for value in progress)) == shown
     assert all(value.loss for value in progress[1:])
+    assert all(value.tokens == value.step * planned.spec.step_tokens for value in progress)
+    assert re.search(r"ppl [\d.]+  [\d,]+ tokens  [\d,]+ tokens/s", str(progress[-1]))
+    assert ("train/tokens_per_second", shown[-1]) in tracked
     rows = csv.DictReader(Path("model/loss.csv").read_text().splitlines())
     losses = {int(row["step"]): float(row["train/loss"]) for row in rows if row["train/loss"]}
     assert list(losses) == [2 * local_steps, 4 * local_steps, 5 * local_steps]

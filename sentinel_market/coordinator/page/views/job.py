@@ -14,7 +14,6 @@ from sentinel_market.coordinator.page.views.rounds import (
     DistanceView,
     EventView,
     SwarmRoundView,
-    count_step_tokens,
     describe_events,
     list_audits,
     list_distances,
@@ -211,7 +210,7 @@ def build_job_view(job: Job, spec: JobSpec | None, progress: FeedProgress, *, fe
     seconds_left = None
     if summary.state == "training" and spec is not None and tokens_per_second:
         newest = progress.rounds[-1]
-        tokens_left = (job.terms.steps - newest.steps) * count_step_tokens(spec)
+        tokens_left = (job.terms.steps - newest.steps) * spec.step_tokens
         expected_end = newest.time + round(tokens_left / tokens_per_second)
         if expected_end > job.time:
             seconds_left = expected_end - job.time

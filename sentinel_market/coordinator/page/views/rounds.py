@@ -174,18 +174,11 @@ def list_distances(
     return distances
 
 
-def count_step_tokens(spec: JobSpec) -> int:
-    """Return the tokens of a step. Padding is not counted, and a sampled completion counts with its maximum length."""
-    training = spec.training
-    length = (spec.data.mean_length or spec.model.seq_len) + (training.sampling.max_tokens if training.sampling else 0)
-    return training.batch_size * length
-
-
 def measure_throughput(spec: JobSpec, rounds: Sequence[Round]) -> tuple[list[tuple[int, float]], float | None]:
     """Return the tokens per second of each round that paid steps, by its last step, and their recent mean."""
     spans = []
     for before, after in pairwise(rounds):
-        tokens = (after.steps - before.steps) * count_step_tokens(spec)
+        tokens = (after.steps - before.steps) * spec.step_tokens
         if tokens > 0:
             spans.append((after.steps, tokens, max(1, after.time - before.time)))
     if not spans:
