@@ -3,6 +3,7 @@
 Each vote carries the manifest of its checkpoint, which is small, and a swarm's merged updates. The tensors are uploaded
 
 - before the vote, for the last record (see `votes`);
+- before the next vote, for a checkpoint that `save_steps` keeps;
 - after the job's end, for the best checkpoint, and for a closed job's last checkpoint (see `evaluation`);
 - in the background, once in `checkpoint_steps`, so that catching up stays short and older blobs can be deleted;
 - when the coordinator lacks something that `node.catch_up` needs, and before the verifier leaves an idle job.
@@ -44,7 +45,7 @@ class _Upload:
 
     Attributes:
         steps: The steps that are in the newest of them.
-        is_needed: Whether nobody can rebuild the newest state until they have arrived.
+        is_needed: Whether votes wait for them, because they replace lost blobs or `save_steps` keeps them.
         error: The error of the last attempt.
         failures: The number of failed attempts.
     """
@@ -84,7 +85,7 @@ class CheckpointManager:
 
     @property
     def is_awaited(self) -> bool:
-        """Whether votes wait for the upload, because it replaces lost blobs or is two checkpoint intervals behind."""
+        """Whether votes wait for the upload, because it is needed or is two checkpoint intervals behind."""
         if not self.is_uploading or self._session.snapshot.job.is_closed:
             return False
         behind = self._session.snapshot.plan.recorded_steps - self._uploaded_steps
@@ -168,9 +169,13 @@ class CheckpointManager:
                 path.unlink()
 
     def upload_if_due(self, snapshot: JobSnapshot) -> None:
-        """Upload the newest checkpoint if a multiple of `checkpoint_steps` has passed since the last upload."""
-        is_due = snapshot.plan.recorded_steps // self._interval > self._uploaded_steps // self._interval
-        if is_due and not self.is_uploading:
+        """Upload the newest checkpoint if `save_steps` keeps it, or a multiple of `checkpoint_steps` has passed."""
+        steps = snapshot.plan.recorded_steps
+        is_due = steps // self._interval > self._uploaded_steps // self._interval
+        if self._session.spec.count_saves(steps - snapshot.plan.parent_steps, steps):
+            # The next vote waits, so this checkpoint stays the newest until it has arrived, also across a restart.
+            self._start_upload(snapshot, is_needed=True)
+        elif is_due and not self.is_uploading:
             self._start_upload(snapshot, is_needed=False)
 
     def upload_if_lost(self, snapshot: JobSnapshot) -> bool:

@@ -179,6 +179,12 @@ def count_paid_steps(record: RoundRecord, num_stages: int) -> int:
     return sum(work.steps for work in record.work) // num_stages
 
 
+def is_saved(spec: JobSpec, record: RoundRecord) -> bool:
+    """Return whether `save_steps` keeps a record's checkpoint."""
+    steps = record.total_steps
+    return spec.count_saves(steps - count_paid_steps(record, spec.parallelism.stages), steps) > 0
+
+
 def count_steps_by_lease(records: Iterable[RoundRecord]) -> Counter[LeaseId]:
     """Return the steps that the records pay to each lease."""
     steps: Counter[LeaseId] = Counter()

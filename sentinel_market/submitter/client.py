@@ -39,8 +39,8 @@ from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.progress import (
     JobProgress,
-    SampleReader,
     PaceReader,
+    SampleReader,
     awaits_last_loss,
     describe_refusals,
     find_absent_verifiers,
@@ -376,9 +376,7 @@ class Client:
                 job, spec = history.job, history.spec
                 self._upload_shards(job, spec, seconds=interval)
                 progress = read_progress(history, statuses, watch.explain(job, spec, statuses))
-                progress = replace(
-                    progress, sample=samples.read(history), **dict(pace.read(history, progress))
-                )
+                progress = replace(progress, sample=samples.read(history), **dict(pace.read(history, progress)))
                 if is_refused(job, statuses) and job.submitter == self.identity.account:
                     job = self.close_job(number)
                     progress = replace(progress, wait=None)

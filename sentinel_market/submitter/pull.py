@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Iterator
 from contextlib import suppress
@@ -15,7 +16,7 @@ from sentinel_market.network.transport.progress import show_transfer
 from sentinel_market.node.catch_up import BlobMissingError, CheckpointSource
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.messages import UpdateMessage
-from sentinel_market.protocol.rounds import count_steps_by_lease
+from sentinel_market.protocol.rounds import count_steps_by_lease, is_saved
 from sentinel_market.submitter.cost import read_cost
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.receipt import Receipt, list_signers
@@ -32,10 +33,12 @@ from sentinel_market.train.models.base_model import require_base_model
 from sentinel_market.train.models.layout import get_parameter_specs
 from sentinel_market.train.output.blobs import write_blob
 from sentinel_market.train.output.folder import prepare_base, require_empty_folder, staging_folder, write_result
-from sentinel_market.train.output.record import BEST_FOLDER, RunRecord, RunSources, read_record
+from sentinel_market.train.output.record import BEST_FOLDER, CHECKPOINT_PREFIX, RunRecord, RunSources, read_record
 from sentinel_market.train.output.rollouts import copy_rollouts
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError
+
+log = logging.getLogger(__name__)
 
 
 def pull_result(
@@ -55,7 +58,8 @@ def pull_result(
         folder: A new or empty folder.
         source: The submitter's names for the model and the data.
         merge: Write the full model in place of an adapter.
-        record: The number of the record whose checkpoint is written. The default is the newest.
+        record: The number of the record whose checkpoint is written. The default is the newest, and with it come
+            the checkpoints of `save_steps`.
         chat_template: A value of `--chat-template`, which replaces the template of `source`.
         rollouts: The folder in which a `SampleReader` has saved episodes of the job.
 
@@ -77,6 +81,10 @@ def pull_result(
     run = _make_run_record(history, receipt, source)
     with staging_folder(folder) as staging:
         _save_checkpoint(history, staging, number)
+        for round_ in history.rounds:
+            if record is None and is_saved(history.spec, round_.record):
+                name = f"{CHECKPOINT_PREFIX}{history.spec.start.steps + round_.record.total_steps}"
+                _write_subfolder(history, staging / name, round_.number, source=source, base_folder=base_folder)
         best_steps = _write_best(history, staging / BEST_FOLDER, run, base_folder=base_folder)
         run = run.model_copy(update={"best_steps": best_steps, "merged": merge and run.model.is_lora})
         receipt.write(staging)
@@ -168,13 +176,21 @@ def _write_best(history: JobHistory, folder: Path, last: RunRecord, *, base_fold
     if best.steps == 0 or best.checkpoint == last.checkpoint:
         return None
     number = [record.checkpoint for record in history.records].index(best.checkpoint) + 1
+    return _write_subfolder(history, folder, number, source=last.source, base_folder=base_folder)
+
+
+def _write_subfolder(
+    history: JobHistory, folder: Path, number: int, *, source: RunSources, base_folder: Path
+) -> int | None:
+    """Write a record's checkpoint as a result of its own. Return its steps, or None if the coordinator lacks it."""
     receipt = _make_receipt(history, number)
-    run = _make_run_record(history, receipt, last.source)
+    run = _make_run_record(history, receipt, source)
     with suppress(BlobMissingError):
         _save_checkpoint(history, folder, number)
         receipt.write(folder)
         write_result(folder, run, history.metrics_until(number), base_folder=base_folder)
         return run.steps
+    log.warning("The folder %s is left out, because the coordinator does not have its checkpoint.", folder.name)
     rmtree(folder, ignore_errors=True)
     return None
 

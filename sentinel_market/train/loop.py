@@ -42,14 +42,14 @@ from sentinel_market.train.evaluation.progress import PaceEstimator, TrainProgre
 from sentinel_market.train.models.base_model import require_base_model
 from sentinel_market.train.output.blobs import write_blob
 from sentinel_market.train.output.folder import prepare_base, staging_folder, write_result
-from sentinel_market.train.output.record import BEST_FOLDER, RunRecord, RunSources, read_record
+from sentinel_market.train.output.record import BEST_FOLDER, CHECKPOINT_PREFIX, RunRecord, RunSources, read_record
 from sentinel_market.train.output.rollouts import copy_rollouts
 from sentinel_market.train.output.store import read_verified_file
 from sentinel_market.train.planning.local import LocalPlan, list_local_plans, plan_locally
 from sentinel_market.train.planning.plan import PreparedRun
 from sentinel_market.train.planning.prepare import with_base_digest
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.utils.errors import ConfigError, DivergedError, MalformedError, RewardError
+from sentinel_market.utils.errors import ConfigError, DivergedError, MalformedError, RewardError, SentinelError
 from sentinel_market.utils.files import lock_file, write_atomically
 
 log = logging.getLogger(__name__)
@@ -242,6 +242,24 @@ class LocalRun:
         is_planned = self.steps // interval > self._previous_steps // interval or self.is_finished
         return is_planned and all(point.steps != self.steps for point in self.held_out)
 
+    def write_checkpoint_if_due(self, folder: Path) -> None:
+        """Write the newest checkpoint into a subfolder, if `save_steps` keeps it. A failure is only logged."""
+        target = folder / f"{CHECKPOINT_PREFIX}{self.spec.start.steps + self.steps}"
+        is_due = self.steps and self.spec.count_saves(self._previous_steps, self.steps)
+        if not is_due or target.exists():
+            return
+        # The state is saved first, so a run that is killed while it writes resumes at this step, and writes again.
+        self._save(is_evaluated=False)
+        unfinished = target.with_suffix(".unfinished")
+        shutil.rmtree(unfinished, ignore_errors=True)  # A killed run leaves it behind.
+        try:
+            self._write_newest(unfinished)
+            unfinished.rename(target)
+        except (SentinelError, OSError) as error:
+            log.warning("%s is skipped, and training continues: %s.", target, error)
+        finally:
+            shutil.rmtree(unfinished, ignore_errors=True)
+
     def write_result(self, folder: Path, *, merge: bool = False) -> RunRecord:
         """Write the newest checkpoint as a result. If the run is complete or diverged, delete its saved state.
 
@@ -250,15 +268,7 @@ class LocalRun:
         """
         if self.steps == 0:
             raise ConfigError("the run has not trained a step yet")
-        blobs = self._trained.to_blobs()
-        state = self._make_state(blobs)
-        source, base_folder = prepare_base(self.spec, self._source, merge=merge)
-        with staging_folder(folder) as staging:
-            copy_rollouts(self._rollouts, staging)
-            best_steps = self._write_best(staging / BEST_FOLDER, state, source=source, base_folder=base_folder)
-            changes = {"best_steps": best_steps, "merged": merge and self.spec.model.is_lora}
-            record = _make_record(state, self.steps, state.checkpoint, source=source).model_copy(update=changes)
-            _write_checkpoint(staging, record, state, blobs=blobs, base_folder=base_folder)
+        self._write_newest(folder, merge=merge, with_best=True)
         is_complete = self.is_finished and not self._reward_failed  # A reward can fail in the last evaluation.
         if is_complete or self._has_diverged:
             self._saved.delete()
@@ -407,7 +417,22 @@ class LocalRun:
 
     def _make_state(self, blobs: Sequence[bytes]) -> RunState:
         checkpoint = digest_blob(blobs[-1])
-        return RunState(spec=self.spec, steps=self.steps, metrics=self.metrics, held_out=self.held_out, checkpoint=checkpoint)
+        return RunState(
+            spec=self.spec, steps=self.steps, metrics=self.metrics, held_out=self.held_out, checkpoint=checkpoint
+        )
+
+    def _write_newest(self, folder: Path, *, merge: bool = False, with_best: bool = False) -> None:
+        blobs = self._trained.to_blobs()
+        state = self._make_state(blobs)
+        source, base_folder = prepare_base(self.spec, self._source, merge=merge)
+        with staging_folder(folder) as staging:
+            copy_rollouts(self._rollouts, staging)
+            best_steps = None
+            if with_best:
+                best_steps = self._write_best(staging / BEST_FOLDER, state, source=source, base_folder=base_folder)
+            changes = {"best_steps": best_steps, "merged": merge and self.spec.model.is_lora}
+            record = _make_record(state, self.steps, state.checkpoint, source=source).model_copy(update=changes)
+            _write_checkpoint(staging, record, state, blobs=blobs, base_folder=base_folder)
 
     def _write_best(self, folder: Path, state: RunState, *, source: RunSources, base_folder: Path) -> int | None:
         """Write the best checkpoint and return its steps. Skip it if it is the newest, or worse than the start."""
@@ -482,14 +507,19 @@ def plan_or_resume(run: PreparedRun, runs_folder: Path) -> LocalPlan:
     if sampling and training.sampling:
         sampling = replace(sampling, wave_size=run.request.options.wave_size or training.sampling.wave_size)
     training = replace(
-        training, microbatch_size=microbatch_size, sampling=sampling, precision=plan.spec.training.precision
+        training,
+        microbatch_size=microbatch_size,
+        sampling=sampling,
+        precision=plan.spec.training.precision,
+        save_steps=plan.spec.training.save_steps,
     )
     steps = state.spec.start.steps + state.steps
     warning = (
         f"This run was interrupted, and resumes after step {steps:,}. "
         f"To start it from the beginning, delete {saved.folder}."
     )
-    return plan_locally(replace(run, warnings=(*run.warnings, warning)), training)
+    plan = plan_locally(replace(run, warnings=(*run.warnings, warning)), training)
+    return replace(plan, is_resumed=True)
 
 
 def _find_saved_run(plan: LocalPlan, runs_folder: Path) -> SavedRun:

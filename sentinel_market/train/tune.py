@@ -86,7 +86,7 @@ def require_outputs(out: str | Path | None, report_to: Collection[str]) -> None:
     """Check the output folder and the trackers before anything is downloaded. Raises ConfigError."""
     require_trackers(report_to)
     if out is not None:
-        require_empty_folder(expand_path(out))
+        require_empty_folder(expand_path(out), allow_checkpoints=True)  # Only the plan knows whether it resumes.
 
 
 def plan_run(model: str | Path, data: Data, options: TrainOptions, settings: Settings) -> LocalPlan:
@@ -116,7 +116,7 @@ def plan_continuation(earlier: EarlierRun, changes: Mapping[str, Any], settings:
 def choose_folder(plan: TrainPlan, out: str | Path | None) -> Path:
     """Return the folder of the result, by default the run's name. Raises ConfigError unless it can be written."""
     folder = find_unused_folder(Path(plan.spec.name)) if out is None else expand_path(out)
-    require_empty_folder(folder)
+    require_empty_folder(folder, allow_checkpoints=plan.is_resumed)
     return folder
 
 
@@ -153,6 +153,7 @@ def train(
             with printer:
                 curves.report(read_curves(run.spec, run.metrics, run.held_out))  # A resumed run has earlier steps.
                 for progress in run.train():
+                    run.write_checkpoint_if_due(folder)
                     printer.show(progress)
                     if report_to:
                         newest = dict(islice(reversed(run.metrics.items()), 1))

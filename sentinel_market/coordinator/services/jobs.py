@@ -80,6 +80,7 @@ class JobState:
         uploading_bytes: The size of the blob uploads that each party has in progress.
         is_marked_accepted: Whether this process has noted the job's acceptance in the database.
         statuses: The statuses by key. Unless `has_statuses` is set, they must be read from the database again.
+        saved_checkpoints: The checkpoints that `save_steps` keeps, up to the record with the digest `saved_until`.
     """
 
     has_file: bool = False
@@ -91,6 +92,8 @@ class JobState:
     has_statuses: bool = False
     statuses_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     paid: PaidBlobs = field(default_factory=PaidBlobs)
+    saved_checkpoints: set[str] = field(default_factory=set)
+    saved_until: str = ""
 
     def set_file(self, file: bytes, terms: Terms) -> None:
         """Remember the job's file."""

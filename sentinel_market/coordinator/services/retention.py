@@ -10,6 +10,7 @@
 - The data and the starting checkpoint are deleted after 7 days.
 - The last and the best checkpoint, the feed and the statuses are deleted after 30 days. If the last checkpoint has
   never arrived, the updates that lead to it are kept for those 30 days.
+- A checkpoint that `save_steps` keeps stays as long as the best one.
 
 All times are block times. Coordinators that share storage all run this task. A deletion may safely happen twice, so
 they need no leader. Only `evict_former_worker` deletes to make space.
@@ -39,7 +40,7 @@ from sentinel_market.protocol.costs.storage import KEEP_DATA_SECONDS, KEEP_STEPS
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import NO_CHECKPOINT, Job, RoundRecord
 from sentinel_market.protocol.messages import MAX_INDEX_BYTES, stage_topic
-from sentinel_market.protocol.rounds import plan_round
+from sentinel_market.protocol.rounds import is_saved, plan_round
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.config.metrics import find_best
 from sentinel_market.utils.errors import MalformedError
@@ -175,13 +176,13 @@ def _has_checkpoint(coordinator: Coordinator, job_id: str, checkpoint: str) -> b
 
 
 def _delete_before(coordinator: Coordinator, job: Job, record: RoundRecord) -> None:
-    """Delete the updates and the checkpoints that precede a record. Keep the best checkpoint and the job's start."""
+    """Delete the updates and the checkpoints that precede a record. Keep the best, the saved and the starting one."""
     messages = coordinator.database.messages
     if not job.terms.rules.merges_updates:  # Otherwise `_delete_expired` has deleted the workers' updates.
         updates = messages.release_updates(job.id, record.total_steps)
         _discard(coordinator, job.id, _select_blobs(coordinator, job.id, updates, is_update))
 
-    needed = {record.checkpoint, *_list_best_checkpoints(coordinator, job)}
+    needed = {record.checkpoint, *_list_kept_checkpoints(coordinator, job)}
     released = messages.release_checkpoints(job.id, record.total_steps, kept=needed)
     obsolete = expand_indexes(coordinator, job.id, released) - expand_indexes(coordinator, job.id, needed)
     parts = _select_blobs(coordinator, job.id, obsolete - list_inputs(coordinator, job), is_part_of_checkpoint)
@@ -239,6 +240,7 @@ async def _sweep_ended_jobs(coordinator: Coordinator) -> None:
             await coordinator.blobs.run_in_thread(coordinator.blobs.store.delete_job, job_id)
             await coordinator.jobs.delete(job_id)
         elif job.time >= job.ends_at + keep_steps_seconds:
+            await coordinator.jobs.load_state(job)
             record = await coordinator.chain.get_newest_record(job)
             last_checkpoint = NO_CHECKPOINT if record is None else record.checkpoint
             await coordinator.blobs.run_in_thread(_keep_only_results, coordinator, job, last_checkpoint)
@@ -246,9 +248,9 @@ async def _sweep_ended_jobs(coordinator: Coordinator) -> None:
 
 
 def _keep_only_results(coordinator: Coordinator, job: Job, last_checkpoint: str) -> None:
-    """Delete all blobs of a job but its last checkpoint, its best ones, and recent inputs."""
+    """Delete all blobs of a job but its last checkpoint, its best and saved ones, and recent inputs."""
     digests = set(coordinator.database.blobs.list_digests(job.id, stored_before=job.time - _SWEEP_SECONDS))
-    kept = expand_indexes(coordinator, job.id, {last_checkpoint, *_list_best_checkpoints(coordinator, job)})
+    kept = expand_indexes(coordinator, job.id, {last_checkpoint, *_list_kept_checkpoints(coordinator, job)})
     if job.recorded_steps and not _has_checkpoint(coordinator, job.id, last_checkpoint):
         # The job has ended without its verifiers, so its result has to be rebuilt.
         kept.update(_select_blobs(coordinator, job.id, digests, lambda p: is_update(p) or is_part_of_checkpoint(p)))
@@ -257,11 +259,16 @@ def _keep_only_results(coordinator: Coordinator, job: Job, last_checkpoint: str)
     _delete_blobs(coordinator, job.id, list(digests - kept))
 
 
-def _list_best_checkpoints(coordinator: Coordinator, job: Job) -> set[str]:
-    """Return the checkpoint with the best held-out result. If it is untrained, add the best trained checkpoint."""
+def _list_kept_checkpoints(coordinator: Coordinator, job: Job) -> set[str]:
+    """Return the checkpoints of `save_steps`, the one with the best held-out result, and the best trained one."""
+    state = coordinator.jobs.states[job.id]
+    if state.spec and state.spec.num_saves:
+        records = coordinator.chain.client.market.iter_records(job, after=state.saved_until)
+        state.saved_checkpoints |= {record.checkpoint for record in records if is_saved(state.spec, record)}
+        state.saved_until = job.newest_record
     points = coordinator.database.progress.list_held_out_points(job, _MAX_HELD_OUT_LOSSES)
     trained = [point for point in points if point.steps > 0]
-    return {best.checkpoint for best in (find_best(points), find_best(trained)) if best is not None}
+    return state.saved_checkpoints | {best.checkpoint for best in (find_best(points), find_best(trained)) if best}
 
 
 def evict_former_worker(coordinator: Coordinator, job: Job, worker_keys: Collection[str]) -> None:

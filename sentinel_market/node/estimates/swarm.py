@@ -177,7 +177,8 @@ class SwarmWorkload(JobWorkload):
     def working_seconds(self, spec: JobSpec) -> float:
         # The workers also wait if the uploads of checkpoints fall behind.
         num_uploads = min(self.count_rounds(spec), spec.training.steps // spec.rounds.checkpoint_steps)
-        return max(self.stepping_seconds(spec) + self.audit_wait_seconds(spec), num_uploads * self.checkpoint_seconds())
+        waiting = self.audit_wait_seconds(spec) + spec.num_saves * self.checkpoint_seconds()
+        return max(self.stepping_seconds(spec) + waiting, num_uploads * self.checkpoint_seconds())
 
     def training_seconds(self, spec: JobSpec) -> float:
         return self.working_seconds(spec) + self._ending_seconds(spec)

@@ -206,7 +206,8 @@ class JobWorkload(Workload):
 
     def working_seconds(self, spec: JobSpec) -> float:
         """Return how long the workers are kept in the job. They wait if the verifier cannot check as fast."""
-        return max(self.stepping_seconds(spec), self.checking_seconds(spec))
+        saving = spec.num_saves * self.checkpoint_seconds()
+        return max(self.stepping_seconds(spec), self.checking_seconds(spec)) + saving
 
     def training_seconds(self, spec: JobSpec) -> float:
         """Return about how long the job takes once all machines are there, and have the base model."""

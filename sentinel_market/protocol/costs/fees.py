@@ -108,7 +108,7 @@ def storage_fee(spec: JobSpec, num_verifiers: int, seconds: int, storage_price: 
     byte_seconds = (
         planned_storage_bytes(spec, num_verifiers) * (seconds + KEEP_STEPS_SECONDS)
         + (spec.data.size + sharded_bytes(spec)) * KEEP_DATA_SECONDS
-        + _KEPT_CHECKPOINTS * checkpoint_bytes(spec) * KEEP_RESULT_SECONDS
+        + (_KEPT_CHECKPOINTS + spec.num_saves) * checkpoint_bytes(spec) * KEEP_RESULT_SECONDS
     )
     return divide_up(byte_seconds * storage_price, _GIGABYTE_DAY)
 

@@ -32,7 +32,7 @@ KEEP_STEPS_SECONDS: Final = 86_400
 KEEP_DATA_SECONDS: Final = 7 * 86_400
 """The training data stays this long after a job's end."""
 KEEP_RESULT_SECONDS: Final = 30 * 86_400
-"""A job's feed, its file, and its last and best checkpoint stay this long after its end."""
+"""A job's feed, its file, and its last, best and saved checkpoints stay this long after its end."""
 PLANNED_DROPS: Final = 4
 """The plan covers this many drops or restarts of each stage that discard all unrecorded work."""
 _MESSAGES_PER_ROUND: Final = 16
@@ -108,13 +108,13 @@ def plan_storage(spec: JobSpec) -> StoragePlan:
     # Any update may be flagged and audited. A verifier with a new hot key sends all its proofs once more.
     verifier += step_proofs * 2 * num_updates
     interval = max(_steps_per_record(spec, spec.rounds.step_seconds), spec.rounds.checkpoint_steps)
-    verifier += Usage(_count_kept_steps(spec) // interval * checkpoint_bytes(spec))
+    verifier += Usage((_count_kept_steps(spec) // interval + spec.num_saves) * checkpoint_bytes(spec))
     if spec.is_swarm:
         # If a single replica is staffed, every update becomes a merged update. Each replica may also be reported.
         num_merged = num_updates + num_replicas  # Each replica's share can end with a shorter update.
         if not spec.rounds.keep_history:  # See `_count_kept_steps`.
             num_merged = min(num_merged, 2 * interval // min_update_steps(spec) + 3)
-        num_merged += PLANNED_DROPS
+        num_merged += PLANNED_DROPS + spec.num_saves  # A checkpoint is kept with the update that led to it.
         verifier += Usage(num_merged * _merged_bytes(spec) + num_replicas * evidence_bytes(spec))
     return StoragePlan(
         submitter=restored + Usage(sharded_bytes(spec)),
@@ -257,7 +257,7 @@ def find_storage_excess(spec: JobSpec, num_verifiers: int, caps: StorageCaps) ->
             2 * max(workers.size, others.size),
             caps.max_job_bytes,
             "bytes",
-            f"{smaller}, or fewer --steps, workers or verifiers",
+            f"{smaller}, rarer checkpoints (--save-steps), or fewer --steps, workers or verifiers",
         ),
         (
             2 * max(workers.messages, others.messages),

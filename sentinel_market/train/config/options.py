@@ -37,6 +37,8 @@ _NOT_IN_RESULT: Final = (
     *("environment_factory", "tools"),
     # These options concern only the machine or the metrics.
     *("microbatch_size", "wave_size", "compute_class", "compile", "device", "metrics", "metric_examples"),
+    # Keeping checkpoints changes no step.
+    "save_steps",
 )
 _ONLY_FOR_GRPO: Final = (
     "rewards",

@@ -19,7 +19,7 @@ from pydantic import ConfigDict, Field, TypeAdapter, ValidationError, with_confi
 
 from sentinel_market.train.config.boundaries import ActivationBits
 from sentinel_market.train.config.environment import Environment
-from sentinel_market.train.config.fields import COMMON, OPTIMIZER, option
+from sentinel_market.train.config.fields import COMMON, EVALUATION, OPTIMIZER, option
 from sentinel_market.train.config.objectives import (
     DEFAULT_OBJECTIVE,
     OBJECTIVES,
@@ -36,6 +36,8 @@ MAX_LAYERS: Final = 1024
 MAX_BATCH_SIZE: Final = 4096
 MAX_STEPS: Final = 100_000_000
 """The contracts are deployed with the same limit."""
+MAX_SAVES: Final = 1000
+"""The most checkpoints that `save_steps` may keep in one run."""
 MAX_WEIGHT_FILES: Final = 256
 WEIGHT_FILE_NAME: Final = r"^[^/\\\x00-\x1f\x7f-\x9f]{1,200}\.safetensors$"
 SHARD_TOKENS: Final = 1 << 16
@@ -282,7 +284,7 @@ class SamplingSection:
 @with_config(STRICT)
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Hyperparameters:
-    """The options that a step reads as they are given. `TrainOptions` and `TrainingSection` both inherit them.
+    """The options that training reads as they are given. `TrainOptions` and `TrainingSection` both inherit them.
 
     A field that is added here has a flag, and reaches the loss and the optimizer as an attribute of their `config`.
     """
@@ -308,6 +310,9 @@ class Hyperparameters:
     eps: Annotated[float, Field(ge=1e-10, le=0.1)] = option(1e-8, "The optimizer's epsilon.", group=OPTIMIZER)
     max_grad_norm: Annotated[float, Field(gt=0, le=10**9)] = option(
         1.0, "The gradient of the whole model is clipped to this L2 norm.", group=OPTIMIZER
+    )
+    save_steps: Annotated[int, Field(ge=0, le=MAX_STEPS, exclude_if=operator.not_)] = option(
+        0, "Steps between the checkpoints that are kept as OUT/checkpoint-STEP. With 0, none is kept.", group=EVALUATION
     )
 
     @property
@@ -498,10 +503,25 @@ class TrainSpec:
 
     @property
     def step_tokens(self) -> int:
-        """The mean tokens of a step. Padding is not counted, and a sampled completion has its maximum length."""
+        """The tokens of a step, from `DataSection.mean_length`. A sampled completion counts with its maximum length."""
         training = self.training
         completion_length = training.sampling.max_tokens if training.sampling else 0
         return training.batch_size * ((self.data.mean_length or self.model.seq_len) + completion_length)
+
+    @property
+    def num_saves(self) -> int:
+        """The most checkpoints that `save_steps` keeps."""
+        return self.count_saves(0, self.training.steps)
+
+    def count_saves(self, before: int, after: int) -> int:
+        """Return how many multiples of `save_steps` the run reaches on its way from `before` to `after` steps.
+
+        The multiples count from the base model. If a round reaches any, its checkpoint is kept.
+        """
+        interval = self.training.save_steps
+        if not interval:
+            return 0
+        return (self.start.steps + after) // interval - (self.start.steps + before) // interval
 
     def tokens_after(self, steps: int) -> int:
         """Return the tokens seen after this many steps of the run, with those of the runs that it continues."""
@@ -558,6 +578,8 @@ class TrainSpec:
             problems.append(f"warmup_steps is {training.warmup_steps}; the run has only {training.steps} steps")
         if training.min_learning_rate > training.learning_rate:
             problems.append(f"min_learning_rate is {training.min_learning_rate}; it must not be above learning_rate")
+        if self.num_saves > MAX_SAVES:
+            problems.append(f"save_steps is {training.save_steps}; raise it, to keep at most {MAX_SAVES} checkpoints")
         if training.optimizer == "muon" and training.local_steps == 1:
             problems.append("optimizer is muon; that needs --replicas and --local-steps of 2 or more")
         problems += self._sampling_contradictions() + self._local_steps_contradictions()

@@ -75,9 +75,7 @@ class TrainProgress:
         return line
 
 
-def add_metrics(
-    progress: P, spec: TrainSpec, metrics: dict[int, StepMetrics], held_out: Iterable[HeldOutPoint]
-) -> P:
+def add_metrics(progress: P, spec: TrainSpec, metrics: dict[int, StepMetrics], held_out: Iterable[HeldOutPoint]) -> P:
     """Return the progress with the newest step's loss or reward, the tokens, the evaluations, and GRPO's warnings.
 
     Args:
@@ -141,4 +139,8 @@ class PaceEstimator:
         if progress.step <= self._first_step:
             return progress
         step_seconds = (time.monotonic() - self._first_time) / (progress.step - self._first_step)
-        return replace(progress, tokens_per_second=self._step_tokens / step_seconds, seconds_left=step_seconds * (progress.steps - progress.step))
+        return replace(
+            progress,
+            tokens_per_second=self._step_tokens / step_seconds,
+            seconds_left=step_seconds * (progress.steps - progress.step),
+        )

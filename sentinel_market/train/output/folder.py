@@ -32,6 +32,7 @@ from sentinel_market.train.output.blobs import read_checkpoints
 from sentinel_market.train.output.card import model_card
 from sentinel_market.train.output.curve import curve_csv, read_curves
 from sentinel_market.train.output.record import (
+    CHECKPOINT_PREFIX,
     RECORD_FILE,
     SAMPLES_FILE,
     RunRecord,
@@ -56,13 +57,18 @@ _SENTENCEPIECE_FILE: Final = "tokenizer.model"
 _UNFINISHED: Final = "unfinished-"
 
 
-def require_empty_folder(folder: Path) -> None:
-    """Raise ConfigError unless a result can be written there: the folder is new or empty, and not read-only."""
+def require_empty_folder(folder: Path, *, allow_checkpoints: bool = False) -> None:
+    """Raise ConfigError unless a result can be written there: the folder is new or empty, and not read-only.
+
+    Args:
+        allow_checkpoints: Whether it may have the subfolders of `save_steps`.
+    """
     try:
         leftover = next(folder.glob(f"{_UNFINISHED}*"), None)
         if leftover:
             raise ConfigError(f"{leftover} is from a command that was stopped or still runs; delete it, and try again")
-        if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
+        allowed = folder.glob(f"{CHECKPOINT_PREFIX}*") if allow_checkpoints else ()
+        if folder.exists() and (not folder.is_dir() or set(folder.iterdir()).difference(allowed)):
             raise ConfigError(f"{folder} already exists; name a new or empty folder")
         nearest_existing = next(path for path in (folder, *folder.absolute().parents) if path.exists())
         tempfile.TemporaryFile(dir=nearest_existing).close()  # This tests for write permission.
@@ -87,7 +93,7 @@ def staging_folder(folder: Path) -> Iterator[Path]:
     Raises:
         ConfigError: The folder is in use, or cannot be written.
     """
-    require_empty_folder(folder)
+    require_empty_folder(folder, allow_checkpoints=True)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         with _staging(folder) as staging:

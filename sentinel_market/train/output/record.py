@@ -21,6 +21,8 @@ from sentinel_market.utils.text import escape_controls
 RECORD_FILE: Final = "run.json"
 BEST_FOLDER: Final = "best"
 """This subfolder is a complete result too. It is there if an earlier checkpoint had the best held-out result."""
+CHECKPOINT_PREFIX: Final = "checkpoint-"
+"""The subfolders of `save_steps` are results of their own. No record lists them, so a user may delete any of them."""
 SAMPLES_FILE: Final = "samples.jsonl"
 """Held-out prompts, with the answers of the model before and after training."""
 # The majority baseline is shown only if it reaches this share.
@@ -219,9 +221,10 @@ def read_record(folder: Path) -> RunRecord:
 
 
 def list_result_files(folder: Path) -> dict[str, Path]:
-    """Return all files but the record, by their path below the folder."""
+    """Return all files but the record and the checkpoints of `save_steps`, by their path below the folder."""
+    unlisted = {folder / RECORD_FILE, *folder.glob(f"{CHECKPOINT_PREFIX}*/**/*")}
     paths = (path for path in sorted(folder.rglob("*")) if path.is_symlink() or not path.is_dir())
-    return {path.relative_to(folder).as_posix(): path for path in paths if path != folder / RECORD_FILE}
+    return {path.relative_to(folder).as_posix(): path for path in paths if path not in unlisted}
 
 
 def digest_file(path: Path) -> str:

@@ -127,7 +127,9 @@ class TrainPlan(PreparedRun):
     Attributes:
         spec: For a model in a local folder, its digest is a placeholder until `prepare.with_base_digest` reads it.
         answer_bytes: The device memory for answering held-out prompts afterwards, or 0 if none is answered.
+        is_resumed: Whether an interrupted run goes on. Its result folder may then have checkpoints already.
     """
 
     spec: TrainSpec
     answer_bytes: int = 0
+    is_resumed: bool = False

@@ -149,6 +149,26 @@ def test_a_later_checkpoint_replaces_the_history_once_it_has_arrived(
     assert all(client.has_blob(job.id, blob) for blob in kept)
 
 
+def test_saved_checkpoints_outlive_the_history_and_a_restart(parties: Parties, server: Server) -> None:
+    job = parties.post_job(save_steps=5, rounds=RoundsSection(steps=2, checkpoint_steps=2))
+    verifier, lease = parties.verifiers[0], job.claim(parties.workers[0], 0)
+    client = server.client(verifier)
+    client.put_job_file(job.id, job.spec.to_bytes())
+    evidence = client.put_blob(job.id, b"evidence")
+    checkpoints = {cursor: server.put_checkpoint(verifier, job) for cursor in (4, 6, 8, 9)}
+    for cursor, blobs in checkpoints.items():
+        server.post(verifier, job.vote(job.build_record(checkpoint=blobs[0], cursor=cursor)))
+        job.close_round(checkpoint=blobs[0], cursor=cursor, roster=[lease])
+    wait_until(lambda: not client.has_blob(job.id, checkpoints[4][1]))
+
+    server.running.stop()
+    parties.net.advance_time(10 * DAY)
+    server.running.start()
+
+    wait_until(lambda: not client.has_blob(job.id, evidence) and not client.has_blob(job.id, checkpoints[8][1]))
+    assert all(client.has_blob(job.id, blob) for blob in checkpoints[6])
+
+
 def test_a_job_that_ends_without_its_last_checkpoint_keeps_the_updates(parties: Parties, server: Server) -> None:
     job, verifier = parties.post_job(), parties.verifiers[0]
     client = server.client(verifier)

@@ -448,6 +448,35 @@ def test_a_swarm_in_which_all_deliver_all_muon_steps_has_the_bits_of_its_local_r
 @pytest.mark.soak
 @pytest.mark.live
 @pytest.mark.timeout(600)
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_saved_checkpoints_wait_for_the_submitter_and_have_the_local_bits(sam: Submitter, replicas: int) -> None:
+    workers = [sam.worker, sam.market.party()][:replicas]
+    sam.publish(workers[-1], "worker")
+    shape = {"replicas": replicas, "local_steps": replicas, "steps": 16, "save_steps": 6}
+    quote = sam.quote(Options(**shape, audit="all", checkpoint_steps=2, round_seconds=300))
+    sam.market.start_verifier(sam.verifier)
+    for party in workers:
+        sam.market.start_worker(party)
+    list(sam.client.follow(sam.post(quote), interval=0.5))
+    spec = sam.client.result(1, "model").spec
+
+    # A network's rounds need not end at the multiples, so the local run keeps every checkpoint.
+    plan = plan_run(tiny_model(), "rows.jsonl", TrainOptions(**shape), load_settings())
+    spec = replace(spec, training=replace(spec.training, save_steps=1))
+    with closing(LocalRun(replace(plan, spec=spec), load_settings().runs_dir)) as run:
+        for _ in run.train():
+            run.write_checkpoint_if_due(Path("local"))
+    saved = list(Path("model").glob("checkpoint-*"))
+    assert sorted(read_record(folder).steps // 6 for folder in saved) == [1, 2]
+    for folder in saved:
+        assert read_record(folder).end == read_record(Path("local", folder.name)).end
+        sentinel("model", "verify", str(folder), "--chain")
+    sentinel("model", "verify", "model", "--chain")
+
+
+@pytest.mark.soak
+@pytest.mark.live
+@pytest.mark.timeout(600)
 def test_a_swarm_with_local_steps_gives_the_result_of_its_local_run_and_is_continued(sam: Submitter) -> None:
     second = sam.market.party()
     sam.publish(second, "worker")

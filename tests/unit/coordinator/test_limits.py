@@ -14,6 +14,7 @@ from sentinel_market.coordinator.storage.limits import (
     max_message_bytes,
 )
 from sentinel_market.protocol.causes import Cause, Trigger
+from sentinel_market.protocol.costs.fees import storage_fee
 from sentinel_market.protocol.costs.storage import (
     StoragePlan,
     Usage,
@@ -143,6 +144,14 @@ def test_a_swarm_stores_its_workers_updates_for_a_few_rounds_and_the_merged_ones
     assert 2 * update_bytes < often.worker.size == rarely.worker.size < 8 * update_bytes
     assert rarely.verifier.size - often.verifier.size > 150 * update_bytes  # A single replica may be staffed.
     assert plan(keep_history=True).worker.size > 6000 * update_bytes
+
+
+def test_saved_checkpoints_are_planned_and_paid_for_30_days() -> None:
+    plain = make_70b_spec(steps=6000)
+    saving = replace(plain, training=replace(plain.training, save_steps=600))
+    size = 10 * checkpoint_bytes(plain)
+    assert plan_storage(saving).verifier.size - plan_storage(plain).verifier.size == size
+    assert storage_fee(saving, 1, 0, 10**9) - storage_fee(plain, 1, 0, 10**9) >= 30 * size
 
 
 def test_only_a_kept_history_makes_the_plan_grow_with_the_steps() -> None:

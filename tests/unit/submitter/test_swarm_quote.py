@@ -30,7 +30,7 @@ from sentinel_market.submitter.quoting.pricing import plan_terms
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.train.config.spec import ParallelismSection
 from sentinel_market.train.planning.local import list_local_plans
-from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.errors import ConfigError, SpecError
 from tests.unit.submitter.support import continue_from, network, quote, summary_text
 from tests.unit.worker.support import accepted_job
 from verifier.acceptance import require_deterrence
@@ -52,6 +52,14 @@ def test_slow_cards_do_not_shrink_the_microbatches_of_a_fast_one() -> None:
     equal = plan_job(make_scaling_request(4, [1.0] * 4))
     unequal = plan_job(make_scaling_request(4, [1.0, 0.5, 0.5, 0.5]))
     assert unequal.spec.training.microbatch_size == equal.spec.training.microbatch_size
+
+
+def test_saved_checkpoints_take_time_and_too_many_are_refused(home: JobPlan) -> None:
+    training = replace(home.spec.training, save_steps=home.spec.training.steps // 10)
+    saving = replace(home.spec, training=training)
+    assert home.workload.working_seconds(saving) > home.workload.working_seconds(home.spec)
+    with pytest.raises(SpecError, match="save_steps is 1;"):
+        plan_job(request_at_home(save_steps=1))
 
 
 def with_replicas(spec: JobSpec, replicas: int) -> JobSpec:

@@ -39,7 +39,7 @@ from sentinel_market.train.output.verify import find_changes
 from sentinel_market.train.planning import hyperparameters
 from sentinel_market.train.planning.local import LocalPlan
 from sentinel_market.train.terminal import ProgressPrinter, Terminal
-from sentinel_market.utils.errors import ConfigError, DivergedError
+from sentinel_market.utils.errors import ConfigError, DivergedError, SpecError
 from sentinel_market.utils.settings import load_settings
 from tests.support.command_line import CommandLine
 from tests.support.models import ALL_CONFIGS, write_model
@@ -197,6 +197,56 @@ def test_the_best_checkpoint_survives_a_crash_and_can_be_continued(monkeypatch: 
     assert find_changes(Path("model")) == []
     monkeypatch.setattr(loop, "evaluate", lambda *_, **__: HeldOutMetrics(1.0, None))
     assert sentinel_market.resume("model", best=True, steps=1).record.spec.start == best.end
+
+
+def list_checkpoints(folder: str) -> list[str]:
+    return sorted(path.name for path in Path(folder).glob("checkpoint-*"))
+
+
+def test_saved_checkpoints_are_results_that_survive_a_crash(monkeypatch: pytest.MonkeyPatch) -> None:
+    write_checkpoint = loop._write_checkpoint
+
+    def crash_in_step_4(folder: Path, record: RunRecord, *args: Any, **kwargs: Any) -> None:
+        if record.steps == 4:
+            raise SystemExit
+        write_checkpoint(folder, record, *args, **kwargs)
+
+    with monkeypatch.context() as patch, pytest.raises(SystemExit):
+        patch.setattr(loop, "_write_checkpoint", crash_in_step_4)
+        train(plan(save_steps=2, eval_steps=6), "model")
+    assert find_changes(Path("model/checkpoint-2")) == []
+    assert not Path("model/checkpoint-4").exists()
+    Path("model/checkpoint-4.unfinished/unfinished-1").mkdir(parents=True)  # SIGKILL would leave this.
+    with pytest.raises(ConfigError, match="model already exists"):
+        tune.choose_folder(plan(save_steps=2, seed=1), "model")
+
+    again = plan(save_steps=4, eval_steps=6)
+    tune.require_outputs("model", ())
+    whole = train(again, str(tune.choose_folder(again, "model")))
+    assert list_checkpoints("model") == ["checkpoint-2", "checkpoint-4"]
+    shutil.rmtree("model/checkpoint-4")
+    assert find_changes(Path("model")) == []
+
+    earlier = tune.read_checkpoint("model/checkpoint-2", load_settings(), best=False)
+    assert train(tune.plan_continuation(earlier, {"save_steps": 3}, load_settings()), "branch").end == whole.end
+    assert list_checkpoints("branch") == ["checkpoint-3", "checkpoint-6"]
+
+
+def test_a_swarm_saves_the_first_round_after_each_multiple() -> None:
+    train(plan(replicas=2, steps=7, batch_size=1, save_steps=3), "model")
+    assert list_checkpoints("model") == ["checkpoint-4", "checkpoint-6"]
+
+
+def test_a_checkpoint_that_cannot_be_written_costs_no_step(caplog: pytest.LogCaptureFixture) -> None:
+    with mock.patch.object(Path, "rename", side_effect=OSError("full")):
+        assert train(plan(steps=3, save_steps=2), "model").steps == 3
+    assert "checkpoint-2" in caplog.text
+    assert list_checkpoints("model") == []
+
+
+def test_too_many_checkpoints_are_refused() -> None:
+    with pytest.raises(SpecError, match="save_steps is 1;"):
+        plan(steps=1001, save_steps=1)
 
 
 def test_a_stopped_command_writes_a_result_that_continues_to_the_same_bits(

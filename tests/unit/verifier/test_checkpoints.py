@@ -41,6 +41,27 @@ def test_checkpoints_are_uploaded_at_their_interval_and_at_the_end(start_job: St
     assert job.uploaded_steps == {4, 8, 10}
 
 
+def test_the_first_checkpoint_after_each_multiple_of_save_steps_is_uploaded(start_job: StartJob) -> None:
+    job = start_job(save_steps=3, rounds=SHORT_ROUNDS)
+    for _ in range(4):
+        job.train(2)
+
+    assert job.uploaded_steps == {4, 6}
+
+
+def test_no_record_follows_a_saved_checkpoint_until_it_has_arrived(start_job: StartJob) -> None:
+    job = start_job(save_steps=2, rounds=SHORT_ROUNDS)
+    job.train(2, settle=False)
+    job.storage.max_blob_bytes = max(map(len, job.storage.blobs.values()))  # Only updates fit.
+    job.settle()
+    job.train(2)
+    assert job.paid_steps() == 2
+
+    job.storage.max_blob_bytes = None
+    job.settle()
+    assert job.uploaded_steps == {2, 4}
+
+
 def test_a_rebuild_switches_to_a_checkpoint_that_replaces_its_updates(start_job: StartJob) -> None:
     job = start_job(rounds=SHORT_ROUNDS)
     (state,) = job.train(2)

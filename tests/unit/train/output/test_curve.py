@@ -21,7 +21,15 @@ def test_steps_count_from_1_and_from_the_base_model(steps_before: int, lora: Mod
     spec = replace(spec, start=replace(spec.start, steps=steps_before))
     curves = read_curves(spec, {0: {"loss": 5.0, "invented": 1.0}, 1: {"loss": 4.0}}, held_out)
     rows = list(csv.DictReader(curve_csv(curves).splitlines()))
-    assert list(rows[0]) == ["step", "train/loss", "train/learning_rate", "train/perplexity", "train/num_tokens", "eval/loss", "eval/perplexity"]
+    assert list(rows[0]) == [
+        "step",
+        "train/loss",
+        "train/learning_rate",
+        "train/perplexity",
+        "train/num_tokens",
+        "eval/loss",
+        "eval/perplexity",
+    ]
     assert [(int(row["step"]), row["train/loss"], row["eval/loss"]) for row in rows] == [
         (steps_before, "", "9"),
         (steps_before + 1, "5", ""),
