@@ -9,8 +9,8 @@ from typing import Any, Final
 
 import click
 
-from sentinel_market.train.config.fields import COMMON, Option, get_options, read_config, validate_values
-from sentinel_market.train.config.options import TrainOptions
+from sentinel_market.train.config.fields import COMMON, DATA, Option, get_options, read_config, validate_values
+from sentinel_market.train.config.options import LENGTH_OPTIONS, TrainOptions
 
 _TYPES: Final = {"integer": click.INT, "number": click.FLOAT}
 
@@ -89,7 +89,11 @@ class TrainCommand(click.Command):
         return self._make_flags(option for name, option in get_options(Options).items() if name not in shared)
 
     def _make_flags(self, options: Iterable[Option]) -> list[OptionFlag]:
-        return [OptionFlag(option) for option in options if not (self.is_continuation and option.inherit == "fixed")]
+        return [
+            OptionFlag(option)
+            for option in options
+            if not self.is_continuation or option.inherit != "fixed" or option.group == DATA
+        ]
 
 
 class ContinueCommand(TrainCommand):
@@ -102,8 +106,9 @@ def collect_values(flags: Mapping[str, Any], config: Path | None, options_class:
     """Return the options that the user has given. A flag overrides the file of `--config`. Raises ConfigError."""
     given = validate_values(options_class, {name: value for name, value in flags.items() if value is not None})
     from_file = read_config(config, options_class) if config else {}
-    if "epochs" in given:
-        from_file.pop("steps", None)  # Otherwise the file's steps would override the flag.
+    if given.keys() & LENGTH_OPTIONS:  # A flag replaces the file's length, whatever its unit.
+        for name in LENGTH_OPTIONS:
+            from_file.pop(name, None)
     if "objective_args" in given:
         given["objective_args"] = from_file.get("objective_args", {}) | given["objective_args"]
     return from_file | given

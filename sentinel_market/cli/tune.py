@@ -66,13 +66,15 @@ def tune(context: CommandContext, *, model: str, data: str, offline: bool, **fla
 @click.argument("job")
 @add_run_flags
 @click.option("--best", is_flag=True, help="Resume from the directory's checkpoint with the best validation result.")
-def continue_job(context: CommandContext, *, job: str, best: bool, **flags: Any) -> None:
+@click.option("--data", multiple=True, help="Other data to train on, with the same optimizer state. May be repeated.")
+def continue_job(context: CommandContext, *, job: str, best: bool, data: tuple[str, ...], **flags: Any) -> None:
     """Resume training from the last checkpoint of JOB, which is a result directory or a job number.
 
     The new run inherits the training options, unless you override them, and by default trains the remaining steps. If
     the earlier job is yours and still open, it is closed, and any verifier that is no longer available is replaced.
     """
     run, _, changes = _parse(context, flags)
+    changes["data"] = data or None
     if best and job.isdecimal():
         raise ConfigError(f"--best needs a result folder; write one with `sentinel job pull {job} FOLDER`")
     from sentinel_market.cli import tuning

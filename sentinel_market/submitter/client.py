@@ -197,12 +197,13 @@ class Client:
         Args:
             earlier: The checkpoint, from `read_checkpoint` or `fetch_checkpoint`.
             **changes: The options that should differ from the earlier job. By default its remaining steps are done.
+                `data` or `seq_len` begins a second stage, which reads its data from the start.
 
         Returns:
             The quote of the new job.
 
         Raises:
-            UserError: No steps remain, an option changes the model or the data, or the job cannot run.
+            UserError: No steps remain, an option changes the model, or the job cannot run.
         """
         return quote_continuation(earlier, changes, self._rules())
 
@@ -217,7 +218,7 @@ class Client:
             The input of `quote_continuation`.
 
         Raises:
-            ConfigError: The folder is damaged, or the job's data is missing or has changed.
+            ConfigError: The folder is damaged.
         """
         folder = expand_path(folder)
         earlier, receipt = read_earlier_run(folder, self._store, best=best), read_receipt(folder)
@@ -241,7 +242,7 @@ class Client:
             The input of `quote_continuation`.
 
         Raises:
-            ConfigError: The coordinator has deleted the job's data.
+            ConfigError: The coordinator has deleted the job's data, and this machine does not know its source.
         """
         history = self.history(number)
         spec = history.spec
@@ -249,11 +250,11 @@ class Client:
         data = self._store.read(spec.data.digest)
         with show_transfer(self.coordinator, "Downloading the data", spec.data.size):
             data = data or self.coordinator.get_blob(history.job.id, spec.data.digest, max_bytes=spec.data.size)
-        if data is None:
+        job, source = history.job, self._read_source(spec)
+        if data is None and not source.data:
             raise ConfigError(
                 f"the coordinator no longer has the data of job {number}; continue from its result folder"
             )
-        job, source = history.job, self._read_source(spec)
         statuses = self.coordinator.get_statuses(job.id)
         absent = find_absent_verifiers(job, statuses, contact_seconds=self.chain.network.contact_seconds)
         return EarlierJob(

@@ -45,7 +45,8 @@ Inheritance = Literal["fixed", "resolved", "given", "never"]
 """How a continued run inherits an option from the earlier run.
 
 - `resolved`: It inherits the value in the earlier spec, unless the user overrides it.
-- `fixed`: It inherits the value in the earlier spec, and the user cannot override it.
+- `fixed`: It inherits the value in the earlier spec, and the user cannot override it. Only the options in the group
+  `DATA` can change, together with the data or the sequence length.
 - `given`: It inherits only a value that the user gave, because the default depends on the steps or on the machine.
 - `never`: It inherits nothing.
 """

@@ -28,6 +28,8 @@ from sentinel_market.utils.errors import ConfigError
 
 NATIVE: Final = "native"
 PORTABLE: Final = "portable"
+LENGTH_OPTIONS: Final = ("steps", "epochs", "tokens")
+"""The options that say how long a run trains."""
 
 # The options that `TrainOptions.result_values` leaves out.
 _NOT_IN_RESULT: Final = (
@@ -76,8 +78,8 @@ class TrainOptions(spec.Hyperparameters):
         ConfigError: A value has the wrong type, is out of range, or contradicts another.
     """
 
-    epochs: Annotated[float, Field(gt=0, le=1_000_000)] = option(
-        3, "Number of training epochs.", group=COMMON, inherit="never"
+    epochs: Annotated[float, Field(gt=0, le=1_000_000)] | None = option(
+        None, "Number of training epochs. Default: 3, and 1 for text from scratch.", group=COMMON, inherit="never"
     )
     steps: spec.Steps | None = option(
         None,
@@ -93,7 +95,9 @@ class TrainOptions(spec.Hyperparameters):
         metavar="COUNT",
     )
     batch_size: Annotated[int, Field(ge=1, le=1_000_000)] | None = option(
-        None, "Examples per step, or completions per step in GRPO. Default: about 8, and more on a GPU.", group=COMMON
+        None,
+        "Examples per step: sequences from scratch, and completions in GRPO. Default: about 8, and more on a GPU.",
+        group=COMMON,
     )
     learning_rate: spec.LearningRate | None = option(
         None, "Peak learning rate. Default: based on the model's width, method, objective and optimizer.", group=COMMON
@@ -141,7 +145,10 @@ class TrainOptions(spec.Hyperparameters):
         metavar="FILE|none|fold-system|NAME=VALUE",
     )
     seq_len: spec.SeqLen | None = option(
-        None, "Sequence length in tokens. Default: based on the data.", group=DATA, inherit="fixed"
+        None,
+        "Sequence length in tokens. Default: based on the data, and for text from scratch the model's, up to 8,192.",
+        group=DATA,
+        inherit="fixed",
     )
 
     revision: str | None = option(
@@ -196,7 +203,7 @@ class TrainOptions(spec.Hyperparameters):
         group=OPTIMIZER,
     )
     min_learning_rate: spec.MinLearningRate | None = option(
-        None, "Learning rate at the end of the cosine schedule. Default: a tenth of the peak.", group=OPTIMIZER
+        None, "Learning rate at the end of the decay. Default: a tenth of the peak.", group=OPTIMIZER
     )
     warmup_steps: spec.WarmupSteps | None = option(
         None, "Number of warmup steps. Default: 10 % of the steps, up to 100 for each replica.", group=OPTIMIZER
@@ -328,6 +335,10 @@ class TrainOptions(spec.Hyperparameters):
             raise ConfigError(
                 f"min_learning_rate is {self.min_learning_rate}; it must be at most learning_rate, {self.learning_rate}"
             )
+        if self.tokens and (self.steps or self.epochs or self.objective == "grpo"):
+            raise ConfigError(f"--tokens {self.tokens} cannot go with --steps, --epochs or GRPO; remove one of them")
+        if self.decay_steps and self.schedule == "constant":
+            raise ConfigError(f"a constant schedule has no --decay-steps {self.decay_steps}; use --schedule wsd")
         self._check_objective()
 
     @classmethod

@@ -10,7 +10,7 @@ import json
 import math
 import operator
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache, lru_cache
 from typing import Annotated, Any, Final, Literal
 
@@ -302,6 +302,16 @@ class Hyperparameters:
         flag="--objective-arg",
         metavar="NAME=NUMBER",
     )
+    schedule: Literal["cosine", "constant", "wsd"] = option(
+        "cosine",
+        "Learning rate schedule after the warmup. wsd (warmup-stable-decay) holds the peak, and then decays linearly.",
+        group=OPTIMIZER,
+    )
+    decay_steps: Steps | None = option(
+        None,
+        "Number of final steps in which cosine or wsd decays. Default: 20 % for wsd, and all for cosine.",
+        group=OPTIMIZER,
+    )
     weight_decay: Annotated[float, Field(ge=0, le=10)] = option(0.1, "Decoupled weight decay.", group=OPTIMIZER)
     beta1: Annotated[float, Field(ge=0, le=0.999999)] = option(
         0.9, "AdamW's first beta, and Muon's momentum.", group=OPTIMIZER
@@ -338,7 +348,7 @@ class TrainingSection(Hyperparameters):
         activation_bits: Bits for each element of the activations and their gradients between pipeline stages. With
             None they are sent in `precision`.
         sampling: The settings of GRPO, or None if the objective does not sample.
-        min_learning_rate: The cosine schedule ends here.
+        min_learning_rate: The decay ends here.
         eval_steps: The held-out loss is measured at the first checkpoint after each multiple of this many steps.
         eval_sequences: The most held-out sequences on which it is measured. With 0 it is never measured.
     """
@@ -465,14 +475,17 @@ class StartSection:
     Attributes:
         checkpoint: The digest of the checkpoint's manifest. It is empty for a run that starts from the base model.
         steps: The steps of all earlier runs. They count in the learning rate schedule. An adapter has none.
-        sequences: The training sequences that those runs have read.
+        sequences: The training sequences that those runs have read of this run's data.
         tokens: The tokens that those runs have seen. This estimate is only logged, so comparisons ignore it.
+        earliest_decay: The steps after which a continued run last changed the schedule. The decay begins no earlier,
+            so that the learning rate does not jump.
     """
 
     checkpoint: OptionalDigest = ""
     steps: Annotated[int, Field(ge=0, le=2**40)] = 0
     sequences: Annotated[int, Field(ge=0, le=2**50)] = 0
     tokens: Annotated[int, Field(ge=0, le=2**62, exclude_if=operator.not_)] = field(default=0, compare=False)
+    earliest_decay: Annotated[int, Field(ge=0, le=2**40)] = 0
 
 
 @with_config(STRICT)
@@ -546,7 +559,8 @@ class TrainSpec:
         """Return the `start` of a run that continues this one, after each replica has read `cursors` batches."""
         # The new run starts after the last batch that any replica has read, so no batch comes twice in an epoch.
         batches = max(cursors, default=0) * self.parallelism.replicas
-        return StartSection(
+        return replace(
+            self.start,
             checkpoint=checkpoint,
             steps=self.start.steps + sum(cursors),
             sequences=self.start.sequences + batches * self.training.batch_size,
@@ -574,7 +588,7 @@ class TrainSpec:
         problems = check_args(training.objective, training.objective_args)
         if self.parallelism.stages > self.model.num_layers:
             problems.append(f"stages is {self.parallelism.stages}; the model has only {self.model.num_layers} layers")
-        if training.warmup_steps > self.start.steps + training.steps:
+        if training.warmup_steps > training.steps and not self.start.steps:
             problems.append(f"warmup_steps is {training.warmup_steps}; the run has only {training.steps} steps")
         if training.min_learning_rate > training.learning_rate:
             problems.append(f"min_learning_rate is {training.min_learning_rate}; it must not be above learning_rate")

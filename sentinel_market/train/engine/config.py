@@ -18,25 +18,38 @@ class TrainingConfig(TrainingSection):
         seed: The random seed for the order of the batches and for the initial weights.
         replicas: The number of data-parallel replicas. The schedule advances when each of them has taken a step.
         steps_before: The steps of the runs that this one continues. They count in the schedule and in `warmup_steps`.
+        earliest_decay: See `StartSection`.
     """
 
     seed: int = 0
     replicas: int = 1
     steps_before: int = 0
+    earliest_decay: int = 0
+
+    @property
+    def decay_start(self) -> int:
+        """The steps before the decay, with those of earlier runs. A longer warm-up delays it."""
+        total = self.steps_before + self.steps
+        default = math.ceil(total / 5) if self.schedule == "wsd" else total
+        return max(self.earliest_decay, total - (self.decay_steps or default))
 
     def clipping_bound(self, num_stages: int) -> float:
         """Return the norm to which each pipeline stage clips its gradient. The total stays within `max_grad_norm`."""
         return self.max_grad_norm / math.sqrt(num_stages)
 
     def learning_rate_at(self, position: int) -> float:
-        """Return the learning rate after `position` steps of this run: linear warm-up, then cosine decay."""
+        """Return the learning rate after `position` steps of this run: linear warm-up, the peak, and the decay."""
         step = (self.steps_before + position) // self.replicas
         warmup = math.ceil(self.warmup_steps / self.replicas)
         if step < warmup:
             return round(self.learning_rate * (step + 1) / warmup, 12)
-        span = math.ceil((self.steps_before + self.steps) / self.replicas) - 1 - warmup
-        progress = min(1.0, (step - warmup) / span) if span > 0 else 1.0
-        share = 0.5 * (1.0 + _cosine(math.pi * progress))
+        decay_start = self.decay_start // self.replicas
+        if step < decay_start or self.schedule == "constant":
+            return self.learning_rate
+        last_peak = max(warmup, decay_start - 1)
+        span = math.ceil((self.steps_before + self.steps) / self.replicas) - 1 - last_peak
+        progress = min(1.0, (step - last_peak) / span) if span > 0 else 1.0
+        share = 0.5 * (1.0 + _cosine(math.pi * progress)) if self.schedule == "cosine" else 1.0 - progress
         return round(self.min_learning_rate + (self.learning_rate - self.min_learning_rate) * share, 12)
 
 

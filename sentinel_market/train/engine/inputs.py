@@ -26,7 +26,13 @@ from sentinel_market.utils.errors import ConfigError
 def training_config(spec: TrainSpec) -> TrainingConfig:
     """Return the settings of a run's steps. Positions in its schedule count from the start of this run."""
     settings = {field.name: getattr(spec.training, field.name) for field in fields(spec.training)}
-    return TrainingConfig(**settings, seed=spec.seed, replicas=spec.parallelism.replicas, steps_before=spec.start.steps)
+    return TrainingConfig(
+        **settings,
+        seed=spec.seed,
+        replicas=spec.parallelism.replicas,
+        steps_before=spec.start.steps,
+        earliest_decay=spec.start.earliest_decay,
+    )
 
 
 def read_corpus(spec: TrainSpec, data: bytes, fetch: Fetch | None = None) -> Corpus:

@@ -60,6 +60,8 @@ _BUILD_LOCK = threading.Lock()
 def with_architecture(model: ModelSection, config_json: Mapping[str, Any]) -> ModelSection:
     """Return `model` with the architecture of this `config.json`, and with the sizes that follow from it.
 
+    A model that is trained from scratch with rotary positions gets a context of at least `model.seq_len`.
+
     Raises:
         ConfigError: The model cannot be trained here.
     """
@@ -67,6 +69,8 @@ def with_architecture(model: ModelSection, config_json: Mapping[str, Any]) -> Mo
     if config_json.get("model_type") == "mistral" and "layer_types" in config_json:  # `AutoConfig` has this rule too.
         config_json = {**config_json, "model_type": "ministral"}
     settings = declared_settings(parse_config(config_json).to_dict())
+    if not model.is_pretrained and "rope_parameters" in settings:
+        settings["max_position_embeddings"] = max(settings["max_position_embeddings"], model.seq_len)
     return _with_sizes(dataclasses.replace(model, architecture=json.dumps(settings, sort_keys=True)))
 
 
@@ -285,7 +289,10 @@ def _needs_eager_attention(settings: Mapping[str, Any]) -> bool:
 def _with_sizes(model: ModelSection) -> ModelSection:
     transformer = get_meta_model(model)
     if model.seq_len > max_seq_len(model):
-        raise ConfigError(f"seq_len = {model.seq_len} is too long: {model.name} reads at most {max_seq_len(model)}")
+        raise ConfigError(
+            f"seq_len = {model.seq_len} is too long: {model.name} reads at most {max_seq_len(model)}, and a pretrained "
+            "context or learned positions cannot grow; use a shorter --seq-len"
+        )
     layers = get_layers(transformer)
     num_weights = sum(weight.numel() for weight in layers.parameters() if weight.ndim > 1)
     num_experts, num_active = count_experts(transformer.config)

@@ -23,6 +23,7 @@ from sentinel_market.train.config.spec import ModelSection, TrainSpec
 from sentinel_market.train.data.tokenization.chat_template import TemplateSource
 from sentinel_market.train.data.tokenizer import generation_config, load_tokenizer, saved_stop_ids
 from sentinel_market.train.models.architecture import (
+    max_seq_len,
     normalize_architecture,
     require_valid_architecture,
 )
@@ -224,9 +225,9 @@ def find_base(model: ModelSection, base: Path | None = None) -> tuple[ModelSecti
     named = replace(model, name=str(base), revision="") if base else model
     if not named.revision and not Path(named.name).is_dir():
         raise ConfigError(f"the model's folder {named.name} is not on this machine; {way_out}")
-    local, folder = resolve_model(named)
+    local, folder = resolve_model(replace(named, seq_len=max_seq_len(model)))  # Training may have extended the context.
     if local.architecture != normalize_architecture(model).architecture:
         raise ConfigError(f"{named.name} has a different config.json from the run's model; {way_out}")
     if identify_weights(local).digest != model.digest:
         raise ConfigError(f"{named.name} has different weights from the run's model; {way_out}")
-    return (model if model.is_on_hub else local), folder
+    return (model if model.is_on_hub else replace(local, seq_len=model.seq_len)), folder

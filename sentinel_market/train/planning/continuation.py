@@ -1,7 +1,8 @@
 """Prepares a run that continues from the checkpoint of an earlier one.
 
-The weights, the optimizer state and the position in the data are kept. The learning rate follows the schedule that a
-single run with the steps of both would have. Each option's `inherit` says whether it is kept too.
+The weights and the optimizer state are kept, and the learning rate goes on from where it was. So does the position in
+the data, except in a *second stage*, which has other data or another sequence length. Each option's `inherit` says
+whether it is kept too.
 """
 
 from __future__ import annotations
@@ -13,24 +14,28 @@ from dataclasses import dataclass, field, fields, is_dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-from sentinel_market.train.config.fields import get_options, validate_values
-from sentinel_market.train.config.options import TrainOptions
+from sentinel_market.train.config.fields import DATA, get_options, validate_values
+from sentinel_market.train.config.options import LENGTH_OPTIONS, TrainOptions
 from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.config.spec import SamplingSection, StartSection, TrainSpec
+from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.data.shards import has_local_shards
-from sentinel_market.train.engine.inputs import read_corpus
+from sentinel_market.train.engine.inputs import read_corpus, training_config
+from sentinel_market.train.models.architecture import normalize_architecture
 from sentinel_market.train.output.blobs import read_checkpoint_blobs
 from sentinel_market.train.output.record import BEST_FOLDER, RunSources, read_record
 from sentinel_market.train.output.store import RunStore
-from sentinel_market.train.planning.data import measure_shape, prepare_again, rebuild_data
-from sentinel_market.train.planning.plan import DataShape, PreparedRun
-from sentinel_market.train.planning.prepare import get_inheritable, make_request
+from sentinel_market.train.planning.data import prepare_again, rebuild_data
+from sentinel_market.train.planning.plan import PreparedRun
+from sentinel_market.train.planning.prepare import get_inheritable, make_request, prepare_run
 from sentinel_market.train.planning.sampling import load_rewards
 from sentinel_market.train.rewards.environments import LoadedEnvironment, load_environment
 from sentinel_market.train.rewards.grading import load_graders
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
 
+_SCHEDULE_OPTIONS: Final = (*LENGTH_OPTIONS, "schedule", "decay_steps", "learning_rate", "min_learning_rate")
+_SOURCE_OPTIONS: Final = ("map", "prompt", "completion", "held_out")
 _SAVED_CODE: Final = (
     "The run uses saved copies of the earlier run's Python code. They have none of your later edits, and run in the "
     "sandbox, which lacks most libraries. To use your files, repeat each --reward, --environment and --tool."
@@ -43,33 +48,33 @@ class EarlierRun:
 
     Attributes:
         source: The local names of its model and its data.
-        data: Its tokenized data.
+        data: Its tokenized data, or None if no copy is left.
         start: The digest of the checkpoint, and the steps and sequences that led to it.
         blobs: The weights and the optimizer state of each stage, followed by the checkpoint's manifest.
     """
 
     spec: TrainSpec
     source: RunSources
-    data: bytes = field(repr=False)
+    data: bytes | None = field(repr=False)
     start: StartSection
     blobs: tuple[bytes, ...] = field(repr=False)
 
 
 def read_earlier_run(folder: Path, store: RunStore, *, best: bool = False) -> EarlierRun:
-    """Read the checkpoint of a result folder. Data that the store lacks is tokenized again.
+    """Read the checkpoint of a result folder.
 
     Args:
         best: Take the checkpoint with the best held-out result instead of the last one.
 
     Raises:
-        ConfigError: The folder is damaged, or the run's data is missing or has changed.
+        ConfigError: The folder is damaged.
     """
     if best and read_record(folder).has_best:
         folder = folder / BEST_FOLDER
     record = read_record(folder)
     blobs = read_checkpoint_blobs(folder, record.spec, record.checkpoint)
     source = store.read_source(record.spec) or record.source
-    data = store.read(record.spec.data.digest) or rebuild_data(record.spec, source)
+    data = store.read(record.spec.data.digest)
     return EarlierRun(spec=record.spec, source=source, data=data, start=record.end, blobs=tuple(blobs))
 
 
@@ -79,31 +84,67 @@ def prepare_continuation(
     """Prepare the run that continues `earlier`. By default it does the steps that were left.
 
     Args:
-        changes: The options that differ from those of the earlier run.
+        changes: The options that differ from those of the earlier run, and optionally other `data`.
 
     Raises:
-        ConfigError: No steps remain, or an option is wrong or cannot change.
+        ConfigError: No steps remain, an option is wrong or cannot change, or the data is missing or has changed.
     """
-    spec, sampling = earlier.spec, earlier.spec.training.sampling
+    spec = earlier.spec
+    changes = {name: value for name, value in changes.items() if value is not None or name not in _SCHEDULE_OPTIONS}
+    data = changes.pop("data", None)
     changes = validate_values(options_class, changes)
-    corpus = read_corpus(spec, earlier.data)
-    inherited = _inherit_values(earlier, measure_shape(corpus, spec.training.objective), options_class)
+    inherited = _inherit_values(earlier, options_class)
+    is_second_stage = data is not None or changes.get("seq_len") not in (None, spec.model.seq_len)
     for name, value in changes.items():
-        is_fixed = get_options(options_class)[name].inherit == "fixed" or (sampling and name == "max_tokens")
+        declared = get_options(options_class)[name]
+        if is_second_stage and declared.group == DATA:
+            continue
+        is_fixed = declared.inherit == "fixed" or (spec.training.sampling and name == "max_tokens")
         # The user may repeat a fixed option, either as it was resolved or as it was first given.
         earlier_values = (_as_list(inherited.get(name)), earlier.source.options.get(name))
         if is_fixed and _as_list(value) not in earlier_values:
             raise ConfigError(
                 escape_controls(f"{name} cannot become {value!r:.80} in a continued run; remove it, ")
-                + "or start a new run with --adapter"
+                + ("or add --data" if declared.group == DATA else "or start a new run with --adapter")
             )
-    if changes.get("steps") is None:
-        changes.pop("steps", None)
     if "objective_args" in changes:
         changes["objective_args"] = spec.training.objective_args | changes["objective_args"]
-    if changes.get("learning_rate") is not None:
-        del inherited["min_learning_rate"]  # Its default follows the new peak.
-    options = options_class(**inherited | _plan_schedule(earlier, changes) | changes)
+    values, start = _plan_schedule(earlier, inherited, changes, is_second_stage=is_second_stage)
+
+    if is_second_stage:
+        if data is None:
+            data = earlier.source.data
+            if not data:
+                raise ConfigError("the source of the earlier run's data is unknown; name it with --data")
+            values = {name: getattr(earlier.source, name) for name in _SOURCE_OPTIONS} | values
+        run = _prepare_second_stage(earlier, data, options_class(**values))
+        start = replace(start, sequences=0)
+    else:
+        run = _prepare_same_data(earlier, options_class(**values))
+    request = run.request
+    # A step keeps its number of sequences, but the option counts examples.
+    batch_size = changes.get("batch_size", request.shape.examples_in(spec.training.batch_size))
+    request = replace(request, start=start, options=replace(request.options, batch_size=batch_size))
+    return replace(run, request=request, start_blobs=earlier.blobs)
+
+
+def _prepare_second_stage(earlier: EarlierRun, data: Data, options: TrainOptions) -> PreparedRun:
+    """Tokenize the data as for a new run, but keep the model to which the checkpoint belongs."""
+    source, model = earlier.source, earlier.spec.model
+    if options.objective != "sft":
+        raise ConfigError(f"{options.objective} cannot change --data or --seq-len; start a new run with --adapter")
+    if not source.model:
+        raise ConfigError("this job was posted from another machine; continue from its result folder")
+    run = prepare_run(source.model, data, options, default_template=source.chat_template)
+    model = normalize_architecture(replace(model, seq_len=run.request.model.seq_len))
+    return replace(run, request=replace(run.request, model=model), source=replace(run.source, adapter=source.adapter))
+
+
+def _prepare_same_data(earlier: EarlierRun, options: TrainOptions) -> PreparedRun:
+    """Take over the earlier run's data and rewards. If no copy of the data is left, it is tokenized again."""
+    spec, sampling = earlier.spec, earlier.spec.training.sampling
+    data = earlier.data or rebuild_data(spec, earlier.source)
+    corpus = read_corpus(spec, data)
     # The data holds the starting adapter only if the first run needed it as its reference model.
     if earlier.source.adapter and options.uses_reference_model != spec.training.uses_reference_model:
         raise ConfigError(
@@ -118,15 +159,13 @@ def prepare_continuation(
     samples = []
     if options.metrics or not has_local_shards(corpus):
         samples = prepare_again(spec, earlier.source, reference_adapter=corpus.reference_adapter).held_out
-    request = make_request(spec.model, corpus, earlier.data, options=options, sampling=sampling)
     uses_saved_code = any(grader.reward.source and not grader.function for grader in graders)
     if environment and environment.functions is None:
         uses_saved_code = True
     return PreparedRun(
-        request=replace(request, start=earlier.start),
-        source=replace(earlier.source, options=get_inheritable(options) | _fixed_values(earlier, options_class)),
-        data=earlier.data,
-        start_blobs=earlier.blobs,
+        request=make_request(spec.model, corpus, data, options=options, sampling=sampling),
+        source=replace(earlier.source, options=get_inheritable(options) | _fixed_values(earlier, type(options))),
+        data=data,
         samples=tuple(samples),
         graders=graders,
         environment=environment,
@@ -170,10 +209,9 @@ def _with_rewards(sampling: SamplingSection, rewards: Sequence[Reward]) -> Sampl
     return replace(sampling, rewards=tuple(rewards))
 
 
-def _inherit_values(earlier: EarlierRun, shape: DataShape, options_class: type[TrainOptions]) -> dict[str, Any]:
+def _inherit_values(earlier: EarlierRun, options_class: type[TrainOptions]) -> dict[str, Any]:
     """Return the earlier run's options that this run inherits, as far as `options_class` has them."""
     resolved = _flatten(earlier.spec)
-    resolved["batch_size"] = shape.examples_in(earlier.spec.training.batch_size)
     inherited = {}
     for name, declared in get_options(options_class).items():
         values = {"fixed": resolved, "resolved": resolved, "given": earlier.source.options, "never": {}}
@@ -203,13 +241,28 @@ def _as_list(value: Any) -> Any:
     return list(value) if isinstance(value, tuple) else value
 
 
-def _plan_schedule(earlier: EarlierRun, changes: Mapping[str, Any]) -> dict[str, int]:
-    """Return the steps and the warmup, which must fit into the steps of both runs."""
-    training, steps_done = earlier.spec.training, earlier.start.steps
-    if "epochs" in changes and "steps" not in changes:
-        # The planner turns the epochs into steps later. Here it is only certain that there will be at least one.
-        return {"warmup_steps": min(training.warmup_steps, steps_done + 1)}
-    steps = changes.get("steps") or earlier.spec.start.steps + training.steps - steps_done
-    if steps == 0:
-        raise ConfigError(f"the run has completed all {training.steps} steps; use --steps to train for longer")
-    return {"steps": steps, "warmup_steps": min(training.warmup_steps, steps_done + steps)}
+def _plan_schedule(
+    earlier: EarlierRun, inherited: dict[str, Any], changes: dict[str, Any], *, is_second_stage: bool
+) -> tuple[dict[str, Any], StartSection]:
+    """Return the values of all options, and the start. A changed schedule has the current rate as its peak."""
+    config, start = training_config(earlier.spec), earlier.start
+    position = start.steps - config.steps_before
+    unchanged = inherited | {"steps": config.steps - position}
+    values = (inherited if changes.keys() & LENGTH_OPTIONS else unchanged) | changes
+    if values.get("steps") == 0:
+        if not is_second_stage:
+            raise ConfigError(f"the run has completed all {config.steps} steps; use --steps to train for longer")
+        del values["steps"]  # The stage gets the default epochs of a new run.
+    if all(values.get(name) == unchanged.get(name) for name in _SCHEDULE_OPTIONS):
+        return values, start
+
+    if values["schedule"] != config.schedule:
+        values["decay_steps"] = changes.get("decay_steps")
+    if "learning_rate" in changes:
+        values["min_learning_rate"] = changes.get("min_learning_rate")  # Its default follows the new peak.
+    elif start.steps > config.warmup_steps:  # An unfinished warm-up goes on to its peak.
+        # Rounding can put the last rate just below the minimum.
+        values["learning_rate"] = max(config.learning_rate_at(position - 1), config.min_learning_rate)
+        if not values["learning_rate"]:
+            raise ConfigError("the run's learning rate has decayed to 0; give a new --learning-rate")
+    return values, replace(start, earliest_decay=start.steps)

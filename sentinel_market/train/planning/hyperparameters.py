@@ -65,7 +65,7 @@ def choose_batch_size(workload: Workload, data: DataShape, options: TrainOptions
         return given
     if workload.sampling is not None:
         return _GROUPS_PER_STEP * workload.sampling.group_size
-    sequences_read = math.ceil(data.sequences * options.epochs / options.replicas)  # This is for each replica.
+    sequences_read = math.ceil(_count_rows(data, options) / options.replicas)  # This is for each replica.
     given_steps = (options.steps or 0) // options.replicas
     batch_size = min(data.sequences_for(_EXAMPLES_PER_STEP), sequences_read // _MIN_STEPS)
 
@@ -138,8 +138,10 @@ def plan_training(
         evaluation_speed: The evaluating machine's share of the training speed, up to 1. A slower one evaluates less.
     """
     batch_size = choose_batch_size(workload, data, options, upload_seconds=upload_seconds)
-    sequences_per_epoch = data.sequences * (workload.sampling.group_size if workload.sampling else 1)
-    steps_per_replica = math.ceil(sequences_per_epoch * options.epochs / batch_size / options.replicas)
+    num_sequences = _count_rows(data, options) * (workload.sampling.group_size if workload.sampling else 1)
+    # The data ends at a budget of tokens, so a further step would repeat some.
+    rounding = math.floor if options.tokens else math.ceil
+    steps_per_replica = max(1, rounding(num_sequences / batch_size / options.replicas))
     steps = options.steps or options.replicas * steps_per_replica
     learning_rate = options.learning_rate or choose_learning_rate(workload)
     num_evaluations, eval_sequences = choose_evaluation(
@@ -162,6 +164,13 @@ def plan_training(
         eval_steps=options.eval_steps or math.ceil(steps / num_evaluations),
         eval_sequences=eval_sequences,
     )
+
+
+def _count_rows(data: DataShape, options: TrainOptions) -> float:
+    """Return the rows of the data that all replicas read for the tokens or the epochs."""
+    if options.tokens:
+        return options.tokens / data.mean_length
+    return data.sequences * (options.epochs or data.default_epochs)
 
 
 def check_precision(workload: Workload) -> tuple[str, ...]:

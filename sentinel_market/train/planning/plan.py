@@ -41,6 +41,7 @@ class DataShape:
     Attributes:
         sequences: The number of training sequences.
         examples: The number of examples in them. Several short examples can be packed into one sequence.
+            From scratch a sequence counts as one example, so that the batch does not depend on the corpus.
         mean_length: The mean number of tokens in a sequence, without its padding.
     """
 
@@ -48,6 +49,7 @@ class DataShape:
     examples: int
     mean_length: int
     held_out_sequences: int
+    default_epochs: int = 3
 
     def examples_in(self, sequences: int) -> int:
         """Return how many examples this many sequences hold on average."""

@@ -11,7 +11,7 @@ from sentinel_market.train.config.fields import get_options
 from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.train.config.options import TrainOptions, given_or
 from sentinel_market.train.config.spec import DataSection, ModelSection, SamplingSection, StartSection, TrainSpec
-from sentinel_market.train.data.corpus import Corpus
+from sentinel_market.train.data.corpus import IGNORED, Corpus
 from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.data.splitting import parse_share
 from sentinel_market.train.data.tokenization.template_option import read_template_option, require_template
@@ -41,13 +41,20 @@ Spec = TypeVar("Spec", bound=TrainSpec)
 
 
 def prepare_run(
-    model_name: str, data: Data, options: TrainOptions, *, adapter: Adapter | None = None, store: RunStore | None = None
+    model_name: str,
+    data: Data,
+    options: TrainOptions,
+    *,
+    adapter: Adapter | None = None,
+    store: RunStore | None = None,
+    default_template: str | dict[str, str] = "",
 ) -> PreparedRun:
     """Check the model and tokenize the data. No weights of the base model are downloaded.
 
     Args:
         adapter: The adapter that `options.adapter` names, if the caller has read it already.
         store: The runs that this machine has started. Their adapters pass on the revision of the base model.
+        default_template: The chat template that replaces the model's, unless the options name one.
 
     Raises:
         UserError: The model or the data cannot be used. `HubUnreachableError` is among these errors.
@@ -61,15 +68,14 @@ def prepare_run(
     if adapter is not None:
         options = adapters.inherit_options(options, adapter, model_name, store)
     model, folder = resolve_model(ModelSection(name=model_name, revision=options.revision or "", method="full"))
-    pretrained = has_weights(model)
-    model = _apply_model_options(model, options, name=model_name, pretrained=pretrained)
-    if pretrained and not model.digest:
+    if has_weights(model) and not model.digest:
         model = replace(model, digest=PENDING_DIGEST)
+    model = _apply_model_options(model, options, name=model_name)
     require_trainable(model, given_or(options.stages, 1))
 
     tokenizer = load_tokenizer(folder)
     inherited = adapter.chat_template if adapter else ""
-    chat_template: str | dict[str, str] = read_template_option(options.chat_template, tokenizer, inherited)
+    chat_template = read_template_option(options.chat_template, tokenizer, inherited) or default_template
     if not chat_template and adapter and inherited not in ("", tokenizer.chat_template):
         chat_template = inherited
         require_template(chat_template, tokenizer, name=f"the template of {adapter.name}")
@@ -135,6 +141,10 @@ def make_request(
 ) -> TrainRequest:
     """Return the planner's input for a corpus, whose bytes are `data_file`."""
     shape = measure_shape(corpus, options.objective)
+    if not model.is_pretrained:
+        shape = replace(shape, examples=shape.sequences)
+        if (corpus.train.targets[:, 0] != IGNORED).any():  # Plain text has a loss from its first token on.
+            shape = replace(shape, default_epochs=1)
     data = DataSection(digest=digest_blob(data_file), size=len(data_file), shards=len(corpus.shards))
     lengths = corpus.train.lengths(), corpus.validation.lengths()
     return TrainRequest(model=model, data=data, shape=shape, options=options, sampling=sampling, lengths=lengths)
@@ -180,11 +190,11 @@ def with_base_digest(spec: Spec, source: RunSources) -> Spec:
     return replace(spec, model=replace(spec.model, digest=stored.digest))
 
 
-def _apply_model_options(model: ModelSection, options: TrainOptions, *, name: str, pretrained: bool) -> ModelSection:
+def _apply_model_options(model: ModelSection, options: TrainOptions, *, name: str) -> ModelSection:
     """Return the model with the options' method, LoRA settings and `seq_len`. A `seq_len` of 0 is chosen later."""
     uses_lora = options.method == "lora" or OBJECTIVES[options.objective].needs_whole_model
     adapts = options.adapter or options.target_modules or options.trainable_tokens or options.quantization == "nf4"
-    if not pretrained and (uses_lora or adapts):
+    if not model.is_pretrained and (uses_lora or adapts):
         require_full_training(model, pretrained=False)  # Otherwise the advice below would lead to that error.
         raise ConfigError(
             f"{name} has no weights, which LoRA, DPO, GRPO and quantization need; use a pretrained model, "
@@ -195,7 +205,7 @@ def _apply_model_options(model: ModelSection, options: TrainOptions, *, name: st
     rank = given_or(options.lora_rank, model.lora_rank)
     model = replace(
         model,
-        method=options.method or ("lora" if pretrained else "full"),
+        method=options.method or ("lora" if model.is_pretrained else "full"),
         quantization=options.quantization or model.quantization,
         lora_rank=rank,
         lora_alpha=given_or(options.lora_alpha, 2 * rank),

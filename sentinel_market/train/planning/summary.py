@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import textwrap
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Final
 
 from sentinel_market.train.config.objectives import DEFAULT_OBJECTIVE, OBJECTIVES
 from sentinel_market.train.config.spec import TrainSpec
+from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.train.estimates.memory import MemoryPlan
 from sentinel_market.train.models.architecture import get_meta_model
 from sentinel_market.train.models.layout import has_frozen_embedding
+from sentinel_market.train.output.record import RECORD_FILE
 from sentinel_market.train.planning.plan import DataShape, TrainPlan
 from sentinel_market.utils.text import escape_controls, format_count, format_gigabytes
 
@@ -68,12 +71,16 @@ def _describe_model(plan: TrainPlan) -> list[str]:
         sentences.append("The embedding stays frozen: it is tied to the output, which is in another stage.")
     if plan.adapter is not None:
         sentences.append(f"It starts from the adapter of {plan.adapter.name}.")
+    if not spec.start.steps and Path(plan.source.model, RECORD_FILE).is_file():
+        sentences.append("To keep this result's optimizer state and method, use `sentinel job continue` with --data.")
     return sentences
 
 
 def _describe_training(spec: TrainSpec, shape: DataShape) -> list[str]:
     training = spec.training
-    examples = format_count(shape.examples_in(training.batch_size), "example")
+    examples = format_count(
+        shape.examples_in(training.batch_size), "example" if spec.model.is_pretrained else "sequence"
+    )
     if shape.examples_in(training.batch_size) > training.batch_size:
         examples = f"about {examples}, packed into {format_count(training.batch_size, 'sequence')}"
     sampling = training.sampling
@@ -82,7 +89,10 @@ def _describe_training(spec: TrainSpec, shape: DataShape) -> list[str]:
     epochs = training.steps * training.rows_per_step / shape.sequences
     read = f"{epochs:.1f} epochs" if epochs >= 0.995 else f"{100 * epochs:.2g} % of an epoch"
     sentences = [f"{format_count(training.steps, 'step')} of {examples} ({read})."]
-    sentences.append(f"The peak learning rate is {training.learning_rate:g}.")
+    if not sampling:
+        tokens = training.batch_size * shape.mean_length
+        sentences.append(f"About {tokens:,} tokens in a step, and {training.steps * tokens:,} in all.")
+    sentences.append(_describe_schedule(spec))
     if spec.num_merges:
         sentences.append(_describe_merges(spec))
     if training.optimizer == "muon":
@@ -105,6 +115,15 @@ def _describe_training(spec: TrainSpec, shape: DataShape) -> list[str]:
     if spec.start.steps:
         sentences.append(f"It resumes from the checkpoint after step {spec.start.steps:,}.")
     return sentences
+
+
+def _describe_schedule(spec: TrainSpec) -> str:
+    config = training_config(spec)
+    peak = f"The peak learning rate is {config.learning_rate:g}, with a warm-up until step {config.warmup_steps:,}"
+    if config.schedule == "constant" or config.min_learning_rate == config.learning_rate:
+        return f"{peak} and no decay."
+    start = max(config.warmup_steps, config.decay_start)
+    return f"{peak} and a {config.schedule} decay to {config.min_learning_rate:g} after step {start:,}."
 
 
 def _describe_merges(spec: TrainSpec) -> str:

@@ -32,13 +32,15 @@ from sentinel_market.submitter.quoting.request import NetworkRules
 from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.config.spec import StartSection
+from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.inputs import read_corpus
 from sentinel_market.train.evaluation.progress import describe_changes
 from sentinel_market.train.loop import LocalRun
-from sentinel_market.train.output.blobs import read_checkpoint_blobs
+from sentinel_market.train.output.blobs import read_checkpoint_blobs, read_checkpoints
 from sentinel_market.train.output.record import read_record
+from sentinel_market.train.planning.local import LocalPlan
 from sentinel_market.train.planning.tiny_model import tiny_model
-from sentinel_market.train.tune import plan_run
+from sentinel_market.train.tune import plan_continuation, plan_run
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ChainUnavailableError, ConfigError, CoordinatorUnavailableError, FatalError
 from sentinel_market.utils.settings import load_settings
@@ -515,3 +517,44 @@ def test_a_swarm_with_local_steps_gives_the_result_of_its_local_run_and_is_conti
         for name in ("model", "continued")
     ]
     assert stages[0] == stages[1]
+
+
+@pytest.mark.soak
+@pytest.mark.live
+@pytest.mark.timeout(600)
+def test_wsd_is_extended_to_the_bits_of_one_run_and_a_second_stage_keeps_the_optimizer(sam: Submitter) -> None:
+    def read_state(folder: str) -> Checkpoint:
+        record = read_record(Path(folder))
+        return read_checkpoints(Path(folder), record.spec, record.checkpoint)[0]
+
+    def train_locally(plan: LocalPlan, folder: str) -> Checkpoint:
+        spec = replace(plan.spec, compute_class=cpu_class())
+        with closing(LocalRun(replace(plan, spec=spec), load_settings().runs_dir)) as run:
+            list(run.train())
+            run.write_result(Path(folder))
+        return read_state(folder)
+
+    config = shutil.copytree(tiny_model(), Path("base")) / "config.json"
+    config.write_text(json.dumps(json.loads(config.read_text()) | {"max_position_embeddings": 32}))
+    Path("a.txt").write_text(" ".join(map(str, range(300))))
+    Path("b.txt").write_text(" ".join(map(hex, range(300))))
+    recipe: dict[str, Any] = {"schedule": "wsd", "warmup_steps": 1, "batch_size": 2, "bits": 8, "held_out": 0}
+    quote = sam.client.quote("base", "a.txt", Options(**recipe, steps=6, round_steps=2, keep_history=True))
+    sam.market.start_verifier(sam.verifier)
+    sam.market.start_worker(sam.worker)
+    list(sam.client.follow(sam.post(quote), interval=0.5))
+    records = enumerate(sam.client.history(1).records, start=1)
+    stopped = sam.client.result(1, "stopped", record=next(number for number, record in records if any(record.cursors)))
+    assert stopped.steps <= 4
+
+    sentinel("job", "continue", "stopped", "--steps", str(10 - stopped.steps), "--yes", "--out", "extended")
+    whole = train_locally(plan_run("base", "a.txt", TrainOptions(**recipe, steps=10), load_settings()), "whole")
+    assert read_state("extended").digest() == whole.digest()
+
+    Path("a.txt").unlink()
+    sentinel("job", "continue", "2", "--data", "b.txt", "--seq-len", "64", "--steps", "2", "--yes", "--out", "second")
+    sentinel("model", "verify", "second", "--chain")
+    stage = {"data": "b.txt", "seq_len": 64, "steps": 2}
+    local = train_locally(plan_continuation(sam.client.read_checkpoint("whole"), stage, load_settings()), "local")
+    assert read_state("second").digest() == local.digest()
+    assert local.step == 12

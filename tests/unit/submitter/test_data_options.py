@@ -16,7 +16,7 @@ from sentinel_market.train.output.folder import write_tokenizer
 from sentinel_market.train.planning.data import rebuild_data
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.errors import ConfigError
-from tests.unit.submitter.support import ROWS, continue_from, quote, summary_text, write_rows
+from tests.unit.submitter.support import ROWS, continue_from, quote, sparse_model, summary_text, write_rows
 
 
 def examples_in_first_step(quoted: Quote) -> int:
@@ -25,8 +25,8 @@ def examples_in_first_step(quoted: Quote) -> int:
 
 
 @pytest.mark.parametrize("seq_len", [None, 128])
-def test_the_batch_size_counts_examples_however_they_are_packed(seq_len: int | None) -> None:
-    first = quote(batch_size=16, seq_len=seq_len)
+def test_the_batch_size_counts_examples_however_they_are_packed(seq_len: int | None, tmp_path: Path) -> None:
+    first = quote(sparse_model(tmp_path), batch_size=16, seq_len=seq_len)
     assert 15 <= examples_in_first_step(first) <= 17
     assert not first.warnings
     assert continue_from(first).spec.training.batch_size == first.spec.training.batch_size

@@ -157,7 +157,6 @@ def test_a_local_run_must_fit_this_machine(monkeypatch: pytest.MonkeyPatch) -> N
         ({"budget": "0"}, "use --budget"),
         ({"method": "lora"}, "has no weights, which LoRA"),
         ({"stages": 5}, "only 4 layers"),
-        ({"seq_len": 5000}, "reads at most 1024"),
         ({"verifiers": VERIFIERS * 2}, "twice"),
         ({"verifiers": VERIFIERS, "threshold": 1}, "threshold is 1; the number of verifiers allows 2 to 3"),
         ({"verifiers": ["0x" + "0" * 40]}, "zero address"),
@@ -198,7 +197,7 @@ def test_a_continued_job_keeps_the_schedule_and_the_order_of_the_data() -> None:
 
 
 def test_each_inherited_option_is_found_in_the_earlier_job() -> None:
-    first = quote(steps=40, stages=2, activation_bits=4, replicas=2, keep_history=True, warmup_steps=1, eps=1e-6)
+    first = quote(steps=40, stages=2, activation_bits=4, replicas=2, keep_history=True, decay_steps=9, eps=1e-6)
     options = continue_from(first).request.options
     for name, declared in get_options(Options).items():
         if declared.inherit == "resolved" and declared.group != GRPO:

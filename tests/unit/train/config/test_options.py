@@ -33,8 +33,8 @@ def list_flags(command: click.Command) -> set[str]:
 
 def test_every_option_has_a_flag_and_a_continuation_has_none_for_the_fixed_ones() -> None:
     assert list_flags(tune) == {field.name for field in fields(Options)}
-    assert {"steps", "weight_decay", "budget"} <= list_flags(continue_job)
-    assert not {"lora_rank", "objective", "held_out"} & list_flags(continue_job)
+    assert {"steps", "weight_decay", "budget", "seq_len", "held_out"} <= list_flags(continue_job)
+    assert not {"lora_rank", "objective"} & list_flags(continue_job)
 
 
 def test_every_training_setting_is_an_option() -> None:
@@ -67,6 +67,12 @@ def test_the_help_lists_the_common_options_first() -> None:
         ({"lora_rank": 0}, "lora_rank is 0; it must be an integer from 1 to 1,024"),
         ({"beta1": 2}, "beta1 is 2; it must be a number from 0 to 0.999999"),
         ({"epochs": float("nan")}, "epochs is nan; it must be a number above 0 and up to 1,000,000"),
+        ({"tokens": "10G"}, "tokens is '10G'; it must be a whole number"),
+        ({"tokens": "inf"}, "tokens is 'inf'"),
+        ({"tokens": 1.5}, "tokens is 1.5"),
+        ({"tokens": "1K", "steps": 5}, "--tokens 1000"),
+        ({"tokens": "1K", "epochs": 3}, "--tokens 1000"),
+        ({"schedule": "constant", "decay_steps": 5}, "a constant schedule has no --decay-steps 5"),
         ({"steps": True}, "steps is True; it must be an integer from 1 to 100,000,000"),
         ({"bits": 3}, "bits is 3; it must be one of 2, 4, 8, 32"),
         ({"target_modules": "q_proj"}, "target_modules is 'q_proj'; it must be a list of strings"),
@@ -99,6 +105,12 @@ def test_flags_override_single_values_of_the_config_file(tmp_path: Path) -> None
     config.write_text("steps = 9\nkeep_history = true\nobjective_args = { alpha = 1.0, beta = 2.0 }\n")
     values = parse("--config", str(config), "--objective-arg", "beta=3", "--epochs", "2")
     assert values == {"keep_history": True, "objective_args": {"alpha": 1.0, "beta": 3.0}, "epochs": 2}
+
+
+@pytest.mark.parametrize("text", ["4100000000", "4100000k", "4100M", "4.1B", "0.0041T", "4.1e9"])
+def test_a_budget_of_tokens_replaces_the_length_in_the_config_file(text: str, tmp_path: Path) -> None:
+    (tmp_path / "job.toml").write_text("steps = 9")
+    assert parse("--config", str(tmp_path / "job.toml"), "--tokens", text) == {"tokens": 4_100_000_000}
 
 
 def test_a_repeated_flag_keeps_all_its_items() -> None:

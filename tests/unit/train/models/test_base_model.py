@@ -87,7 +87,6 @@ def test_damaged_weights_leave_nothing_in_the_store(folder):
         ({"num_attention_heads": 5}, "transformers cannot build the model"),
         ({"num_key_value_heads": 3}, "3 key heads for 4 query heads"),
         ({"model_type": "qwen2", "hidden_size": 28}, "odd width|even rotary"),
-        ({"max_position_embeddings": 8}, "seq_len = 16 is too long"),
         ({"intermediate_size": 40}, r"is \[48, 32\], but its config.json says \[40, 32\]"),
         ({"tie_word_embeddings": False}, "have no lm_head.weight"),
     ],

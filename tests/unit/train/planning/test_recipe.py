@@ -1,0 +1,197 @@
+"""The budget, the schedule and the second stage of a run from scratch."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from contextlib import closing
+from dataclasses import replace
+from itertools import islice, pairwise, product
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import sentinel_market
+from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.inputs import training_config
+from sentinel_market.train.loop import LocalRun
+from sentinel_market.train.output.blobs import read_checkpoints
+from sentinel_market.train.output.verify import find_changes
+from sentinel_market.train.planning.continuation import EarlierRun, prepare_continuation
+from sentinel_market.train.planning.local import LocalPlan, plan_locally
+from sentinel_market.train.planning.tiny_model import tiny_model
+from sentinel_market.train.tune import read_checkpoint
+from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.settings import load_settings
+from tests.support.command_line import CommandLine
+from tests.support.variants import soak
+from tests.unit.submitter.support import chat_rows, plan, quote, sparse_model, summary_text, write_rows
+
+RECIPE: dict[str, Any] = {"batch_size": 2, "learning_rate": 0.01, "warmup_steps": 2, "held_out": 0}
+
+
+@pytest.fixture(autouse=True)
+def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("SENTINEL_HOME", str(tmp_path / "home"))
+    shutil.copytree(tiny_model(), "base")
+    configure(num_hidden_layers=1, max_position_embeddings=32)
+    # With its end, each text fills a quarter of a sequence.
+    write_rows(Path("a.jsonl"), [{"text": f"{number:08}"} for number in range(400)])
+    Path("b.txt").write_text(" ".join(map(hex, range(100))))
+
+
+def configure(**settings: Any) -> None:
+    path = Path("base/config.json")
+    path.write_text(json.dumps(json.loads(path.read_text()) | settings))
+
+
+def plan_first(**options: Any) -> LocalPlan:
+    return plan("base", rows="a.jsonl", **RECIPE | {"seq_len": 32} | options)
+
+
+def plan_after(first: LocalPlan, done: int, **changes: Any) -> LocalPlan:
+    """Plan a continuation without training."""
+    start = first.spec.checkpoint_after([done], "a" * 64)
+    earlier = EarlierRun(spec=first.spec, source=first.source, data=first.data, start=start, blobs=())
+    return plan_locally(prepare_continuation(earlier, changes))
+
+
+def plan_from(folder: str, **changes: Any) -> LocalPlan:
+    return plan_locally(prepare_continuation(read_checkpoint(folder, load_settings(), best=False), changes))
+
+
+def rates(planned: LocalPlan) -> list[float]:
+    config = training_config(planned.spec)
+    return list(map(config.learning_rate_at, range(config.steps)))
+
+
+def train(planned: LocalPlan, folder: str, *, updates: int = 100) -> Checkpoint:
+    with closing(LocalRun(planned, Path(f"{folder}-run"))) as run:
+        list(islice(run.train(), updates + 1))
+        record = run.write_result(Path(folder))
+    return read_checkpoints(Path(folder), record.spec, record.checkpoint)[0]
+
+
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_a_budget_sets_the_steps_and_the_plan_shows_the_recipe(replicas: int) -> None:
+    options = RECIPE | {"tokens": "1.95K", "seq_len": 32, "replicas": replicas, "schedule": "wsd"}
+    for planned in (plan("base", rows="a.jsonl", **options), quote("base", rows="a.jsonl", **options)):
+        assert planned.spec.training.steps == 30
+        assert planned.spec.training.batch_size == 2
+        for phrase in ("64 tokens in a step", "1,920 in all", "until step 2", "decay to 0.001 after step 24"):
+            assert phrase in summary_text(planned)
+
+
+def test_wsd_holds_the_peak_and_decays_linearly() -> None:
+    assert rates(plan_first(steps=15, schedule="wsd")) == [0.005, *[0.01] * 11, 0.007, 0.004, 0.001]
+    assert rates(plan_first(steps=5, schedule="wsd", decay_steps=2)) == [0.005, 0.01, 0.01, 0.0055, 0.001]
+    assert rates(plan_first(steps=5, schedule="constant")) == [0.005, *[0.01] * 4]
+
+
+@pytest.mark.parametrize("schedule", ["cosine", "constant", "wsd"])
+def test_any_spec_has_rates_up_to_its_peak(schedule: Any) -> None:
+    counts = dict.fromkeys(("steps", "decay_steps", "replicas"), (1, 2, 256))
+    counts |= dict.fromkeys(("warmup_steps", "steps_before", "earliest_decay"), (0, 1, 2**40))
+    for values in product(*counts.values()):
+        settings: dict[str, Any] = dict(zip(counts, values, strict=True))
+        config = TrainingConfig(learning_rate=1.0, schedule=schedule, **settings)
+        assert all(0 <= config.learning_rate_at(position) <= 1 for position in (0, 1, 255, 999))
+
+
+@pytest.mark.parametrize("schedule", ["cosine", "constant", "wsd"])
+def test_a_stopped_run_keeps_its_rates(schedule: str) -> None:
+    first = plan_first(steps=20, schedule=schedule)
+    for done in (1, 9, 18):
+        assert rates(plan_after(first, done)) == rates(first)[done:]
+
+
+@pytest.mark.parametrize(
+    ("schedule", "done", "changes"),
+    [("cosine", 300, {}), ("wsd", 300, {}), ("wsd", 900, {}), ("constant", 1000, {"schedule": "wsd"})],
+)
+def test_a_cool_down_starts_at_the_current_rate(schedule: str, done: int, changes: dict[str, Any]) -> None:
+    first = plan_first(steps=1000, schedule=schedule)
+    second = plan_after(first, done, steps=20, **changes)
+    curve = [rates(first)[done - 1], *rates(second)]
+    assert all(0 < before - after < 0.001 for before, after in pairwise(curve))
+    assert curve[-1] == 0.001
+    assert rates(plan_after(second, 7)) == rates(second)[7:]
+
+
+def test_a_finished_decay_rises_only_with_a_new_rate() -> None:
+    assert rates(plan_after(plan_first(steps=9), 9, steps=3)) == [0.001] * 3
+    first = plan_first(steps=9, min_learning_rate=0, decay_steps=3)
+    with pytest.raises(ConfigError, match="--learning-rate"):
+        plan_after(first, 9, steps=3)
+    assert rates(plan_after(first, 9, steps=3, learning_rate=0.02, schedule="constant")) == [0.02] * 3
+
+
+def test_a_new_budget_does_not_cut_the_warm_up_short() -> None:
+    first = plan_first(steps=20, schedule="wsd", warmup_steps=8)
+    assert (
+        rates(plan_after(first, 2, tokens=38 * 64)) == rates(plan_first(steps=40, schedule="wsd", warmup_steps=8))[2:]
+    )
+
+
+@pytest.mark.parametrize("replicas", [1, soak(2)])
+def test_wsd_that_is_stopped_and_extended_has_the_bits_of_one_run(replicas: int) -> None:
+    options = {"schedule": "wsd", "replicas": replicas, "local_steps": replicas}
+    train(plan_first(steps=12, **options), "stopped", updates=4 if replicas == 1 else 1)
+    for total, changes in ((12, {}), (20, {"steps": 16})):
+        whole = train(plan_first(steps=total, **options), f"whole-{total}")
+        assert train(plan_from("stopped", **changes), f"continued-{total}").digest() == whole.digest()
+
+
+def test_a_second_stage_on_other_data_and_twice_the_context_keeps_the_optimizer() -> None:
+    first = train(plan_first(steps=4, schedule="constant"), "first")
+    Path("a.jsonl").unlink()
+    stage: dict[str, Any] = {"seq_len": 64, "steps": 1, "held_out": 0}
+    record = sentinel_market.resume("first", data="b.txt", out="second", **stage).record
+    (second,) = read_checkpoints(Path("second"), record.spec, record.checkpoint)
+    assert record.spec.start.sequences == 0
+    assert record.spec.training.batch_size == 2
+    assert json.loads(Path("second/config.json").read_text())["max_position_embeddings"] == 64
+    assert find_changes(Path("second")) == []
+
+    # The same step with a reset optimizer has the same gradient, and lacks only the earlier moments.
+    planned = plan_from("first", data="b.txt", **stage)
+    blobs = (Checkpoint.from_weights(first.weights).to_bytes(), planned.start_blobs[-1])
+    reset = train(replace(planned, start_blobs=blobs), "reset")
+    assert second.step == 5
+    assert second.first_moment.allclose(reset.first_moment + 0.9 * first.first_moment, atol=1e-8)
+    assert second.second_moment.allclose(reset.second_moment + 0.95 * first.second_moment, atol=1e-12)
+    assert not second.weights.allclose(reset.weights, atol=1e-3)
+
+    flags = ("--data", "b.txt", "--seq-len", "16", "--held-out", "0", "--steps", "1", "--out", "third", "--yes")
+    CommandLine(load_settings().home)("job", "continue", "second", *flags)
+    assert json.loads(Path("third/config.json").read_text())["max_position_embeddings"] == 64
+    assert "sentinel job continue" in summary_text(plan("third", rows="b.txt"))
+    with pytest.raises(ConfigError, match=r"a\.jsonl"):
+        plan_from("first", steps=1)
+
+
+def test_another_length_alone_reads_the_earlier_sources_for_an_epoch() -> None:
+    second = plan_after(plan_first(steps=4), 4, seq_len=64)
+    assert second.data == plan_first(seq_len=64).data
+    assert second.spec.training.steps == 25
+
+
+def test_a_second_stage_keeps_an_adapter_and_its_template(tmp_path: Path) -> None:
+    (tmp_path / "pretrained").mkdir()
+    first = plan(sparse_model(tmp_path / "pretrained"), lora_rank=2, chat_template="none", seq_len=128)
+    second = plan_after(first, 2, data=chat_rows(30))
+    assert second.spec.model == first.spec.model
+    assert second.spec.training.batch_size == first.spec.training.batch_size
+    assert second.source.chat_template == first.source.chat_template
+    with pytest.raises(ConfigError, match="seq_len = 100000 is too long"):
+        plan_after(first, 2, data="b.txt", seq_len=100_000)
+
+
+def test_learned_positions_cannot_grow() -> None:
+    config = {"model_type": "gpt2", "n_embd": 16, "n_head": 2, "n_layer": 1, "n_positions": 32, "vocab_size": 260}
+    Path("base/config.json").write_text(json.dumps(config))
+    with pytest.raises(ConfigError, match=r"at most 32.*learned positions"):
+        plan_after(plan_first(), 2, seq_len=64)
