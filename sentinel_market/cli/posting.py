@@ -24,7 +24,9 @@ def unlocked_client(context: CommandContext, key: str) -> Client:
     return client
 
 
-def start_job(context: CommandContext, model: str, data: str, *, values: Mapping[str, Any], run: RunFlags) -> None:
+def start_job(
+    context: CommandContext, model: str, data: tuple[str, ...], *, values: Mapping[str, Any], run: RunFlags
+) -> None:
     """Quote a new job, ask, post it, and follow it to its result."""
     require_outputs(run.out, run.report_to)
     options = Options(**values)

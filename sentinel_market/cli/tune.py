@@ -31,12 +31,12 @@ sentinel tune HuggingFaceTB/SmolLM2-135M-Instruct chat.jsonl --network https://m
     command_class=TrainCommand,
 )
 @click.argument("model")
-@click.argument("data")
+@click.argument("data", nargs=-1, required=True)
 @add_run_flags
 @click.option(
     "--offline", is_flag=True, help="Train a tiny random model instead of MODEL, without downloading anything."
 )
-def tune(context: CommandContext, *, model: str, data: str, offline: bool, **flags: Any) -> None:
+def tune(context: CommandContext, *, model: str, data: tuple[str, ...], offline: bool, **flags: Any) -> None:
     """Fine-tune MODEL on DATA, after showing the plan with its estimated time, and on a network its price.
 
     MODEL is a model on the Hugging Face Hub or a local directory. DATA is a file, a directory or a Hub dataset with

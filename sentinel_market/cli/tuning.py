@@ -41,7 +41,9 @@ def choose_model(context: CommandContext, model: str, *, offline: bool) -> Itera
         raise HubUnreachableError(f"{error}. To try it all with a tiny model, add --offline") from None
 
 
-def start_run(context: CommandContext, model: str, data: str, *, options: TrainOptions, run: RunFlags) -> None:
+def start_run(
+    context: CommandContext, model: str, data: tuple[str, ...], *, options: TrainOptions, run: RunFlags
+) -> None:
     """Plan a new run, ask, and train it in this process."""
     tune.require_outputs(run.out, run.report_to)
     _confirm_and_train(context, tune.plan_run(model, data, options, context.settings), run)

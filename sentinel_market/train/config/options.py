@@ -34,7 +34,7 @@ LENGTH_OPTIONS: Final = ("steps", "epochs", "tokens")
 # The options that `TrainOptions.result_values` leaves out.
 _NOT_IN_RESULT: Final = (
     # The digest of the tokenized data already covers these options.
-    *("held_out", "map", "prompt", "completion", "chat_template"),
+    *("data_weights", "held_out", "map", "prompt", "completion", "chat_template"),
     # These may hold Python objects, so callers add the spec's description of them.
     *("environment_factory", "tools"),
     # These options concern only the machine or the metrics.
@@ -60,6 +60,10 @@ _TokenCount = Annotated[
     Field(ge=1, le=10**15, strict=False),  # Without strictness, a whole float becomes an integer.
     BeforeValidator(lambda value: float(str(value).upper().translate(_EXPONENTS))),
     WithJsonSchema({"description": "a whole number from 1 to 1000T, such as 500K, 20M, 1.5B or 1e9"}),
+]
+# A weight is not strict, because the command line gives it as a string.
+_Weights = Annotated[
+    Sequence[Annotated[float, Field(ge=1e-9, le=1e15, strict=False)]], Field(description="a list of positive numbers")
 ]
 _Rewards = Annotated[
     Sequence[Any],
@@ -107,6 +111,14 @@ class TrainOptions(spec.Hyperparameters):
         None, "Name of the run, and of its default output directory. Default: MODEL-tuned.", group=COMMON
     )
 
+    data_weights: _Weights = option(
+        (),
+        "Relative share of the tokens for each source, such as 3,1. Default: equal shares, until a source ends.",
+        group=DATA,
+        inherit="fixed",
+        metavar="WEIGHT",
+        comma_separated=True,
+    )
     map: str = option(
         "",
         "Column mapping, such as prompt=question,completion=answer or ignore=label. Default: detected.",

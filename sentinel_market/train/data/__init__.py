@@ -10,6 +10,7 @@ Start at `prepare.prepare`, which runs these steps in order:
 6. `packing`        documents         ->  sequences of equal length
 
 The result is a `corpus.Corpus`. A large dataset passes these steps in blocks, and `shards` writes its rows to disk.
+`mixing` interleaves several sources before step 6, up to a budget of tokens.
 `report` summarizes the data for the user. `errors` distinguishes a dropped row, a skipped file and a refused dataset.
 For GRPO, `prompts` chooses and packs the prompts, and `vocabulary` decodes completions.
 """

@@ -22,13 +22,16 @@ _USUAL_DOCUMENTS_PER_SEQUENCE: Final = 8
 _MAX_PADDING_FACTOR: Final = 8
 
 
-def pack_documents(groups: list[DocumentGroup], seq_len: int, *, seed: int, padding_id: int) -> Sequences:
+def pack_documents(
+    groups: list[DocumentGroup], seq_len: int, *, seed: int, padding_id: int, fill: bool = False
+) -> Sequences:
     """Shuffle the documents, and pack them into sequences of `seq_len` positions. No document is split.
 
     This is best-fit bin packing: each document goes into the fullest sequence that has room for it.
 
     One rare long document can make `seq_len` much larger than a typical document. A full sequence would then hold too
     many examples for one step. So sequences are filled only up to a smaller capacity, and training skips the padding.
+    `fill` turns that off, for a run that is measured in tokens.
     """
     documents = [document for group in groups for document in group.documents]
     lengths = sorted(map(len, documents)) or [seq_len]
@@ -36,7 +39,7 @@ def pack_documents(groups: list[DocumentGroup], seq_len: int, *, seed: int, padd
     median_length = lengths[len(lengths) // 2]
     usual_capacity = _USUAL_DOCUMENTS_PER_SEQUENCE * median_length
     min_capacity = seq_len // _MAX_PADDING_FACTOR
-    capacity = min(seq_len, max(usual_capacity, min_capacity))
+    capacity = seq_len if fill else min(seq_len, max(usual_capacity, min_capacity))
 
     sequences: list[list[Document]] = []
     # This sorted list holds (free positions, index in `sequences`) for each sequence that is not full.

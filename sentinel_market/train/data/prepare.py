@@ -1,21 +1,22 @@
 """The data pipeline: `prepare` turns a user's files into the token sequences of a run.
 
 It loads, parses and tokenizes the rows, truncates the documents, splits off a validation set, and packs the documents
-into sequences. It holds a few blocks of rows at a time. The first block decides the sequence length and the validation
-set, and data with more than one block becomes shards.
+into sequences. It holds a few blocks of rows at a time. The first block of each source decides the sequence length
+and the validation set. The sources are then interleaved, and a mixture of more than one block becomes shards.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import random
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain, dropwhile, groupby
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
 
 import torch
 
@@ -23,7 +24,8 @@ from sentinel_market.train.config.spec import PPM
 from sentinel_market.train.config.tool_format import ToolFormat
 from sentinel_market.train.data.corpus import IGNORED, Corpus, Sequences
 from sentinel_market.train.data.errors import NoDataError
-from sentinel_market.train.data.loading.sources import Data, DataSource, get_data_name, open_source
+from sentinel_market.train.data.loading.sources import Data, DataFile, DataSource, get_data_name, open_sources
+from sentinel_market.train.data.mixing import Stream, interleave
 from sentinel_market.train.data.packing import pack_documents, pack_pairs, separate_documents
 from sentinel_market.train.data.parsing.columns import ColumnMap
 from sentinel_market.train.data.parsing.reward_rows import as_json
@@ -33,6 +35,7 @@ from sentinel_market.train.data.shards import write_shards
 from sentinel_market.train.data.splitting import (
     DEFAULT_HELD_OUT_PPM,
     count_tokens,
+    divide_text,
     is_far_from,
     parse_share,
     remove_overlap,
@@ -55,11 +58,18 @@ log = logging.getLogger(__name__)
 
 BLOCK_TOKENS: Final = 1 << 25
 """A block of rows ends after this many tokens."""
+MAX_HELD_OUT_TOKENS: Final = 1 << 21
+"""A separate validation set is read up to this many tokens, because every party of a job downloads it."""
+_MIN_FIRST_BLOCK: Final = 65_536
+"""However small its share of the budget, a source's first block has this many tokens to split a validation set off."""
 _MIN_ROW_TOKENS: Final = 64
 """A row counts as at least this many tokens, because its Python objects take more memory than its tokens."""
 # A sample of plain text has no prompt of its own, so its first tokens, up to this many, are the prompt.
 _TEXT_PROMPT_LEN: Final = 16
 _MAX_SAMPLES: Final = 1000
+
+_Row = TypeVar("_Row", EncodedRow, DocumentGroup)
+_Truncate: TypeAlias = "Callable[[str, list[EncodedRow], int], list[DocumentGroup]]"
 
 
 @dataclass(frozen=True)
@@ -95,10 +105,88 @@ class PreparedData:
     tool_format: ToolFormat | None
 
 
+class _Source:
+    """One source. Its first block of `size` tokens and its validation set are read at once, and the rest on demand.
+
+    Attributes:
+        share: Its share of the tokens, from 0 to 1.
+        rows: The training rows of the first block.
+        held_out_rows: Its separate validation set, if it has one.
+        held_out_from: The name of that set, or else of the source.
+    """
+
+    def __init__(
+        self,
+        files: DataSource,
+        held_out: Data | float,
+        column_map: ColumnMap,
+        *,
+        share: float,
+        size: float,
+        encoder: Encoder,
+        report: DataReport,
+    ) -> None:
+        report.left_out += files.left_out
+        self.reader = encode_files(files.name, files.train, column_map=column_map, encoder=encoder, report=report)
+        rows = _take_block(self.reader, size)
+        # The later blocks are smaller, so that little is read beyond the budget.
+        later_blocks: Iterator[list[EncodedRow]] = iter(partial(_take_block, self.reader, size / 16), [])
+        ppm = parse_share(held_out)
+        held_out_rows = _read_held_out(
+            files, held_out if ppm is None else None, column_map, encoder=encoder, report=report
+        )
+        if any(row.split in (None, "train") for row in rows):
+            rows, held_out_rows = _apply_split_column(rows, held_out_rows, report, may_hold_out=ppm is None)
+            later_blocks = (_drop_other_splits(block, report) for block in later_blocks)
+        else:
+            report.unused_columns.add("split")  # It would leave no training row.
+        if column_map.has_reset:
+            distinct = _tell_copies_apart(rows + held_out_rows, report)
+            rows, held_out_rows = distinct[: len(rows)], distinct[len(rows) :]
+        self.name = files.name
+        self.share = share
+        self.rows = rows
+        self.held_out_rows = held_out_rows
+        self.held_out_from = report.held_out_from if held_out_rows else files.name
+        self._later_blocks = later_blocks
+        self._ppm = DEFAULT_HELD_OUT_PPM if ppm is None else ppm
+        self._column_map = column_map
+        self._report = report
+        self._train: list[DocumentGroup] = []
+
+    def split(self, truncate: _Truncate, seq_len: int, seed: int) -> list[DocumentGroup]:
+        """Return the validation groups, and keep the rest of the first block for `read_train`."""
+        name, ppm, pairs = self.name, self._ppm, self._column_map.pairs
+        if self.held_out_rows:
+            validation = truncate(self.held_out_from, self.held_out_rows, seq_len)
+            self._train = truncate(name, self.rows, seq_len)
+            return validation
+        is_supervised = not (pairs or self._column_map.prompts)
+        pieces = cut_single_text(self.rows, seq_len, self._report) if is_supervised and ppm else []
+        groups = pieces or truncate(name, self.rows, seq_len)
+        self._train, validation = split_held_out(groups, ppm, seed)
+        self._report.misses_share |= is_far_from(count_tokens(validation) * PPM, count_tokens(groups) * ppm)
+        if ppm and not validation:
+            more = "pairs for at least 2 different prompts" if pairs else "more text or at least 2 different examples"
+            raise ConfigError(f"{name} is too small for a validation split; provide {more}, or add --held-out 0")
+        return validation
+
+    def read_train(self, truncate: _Truncate, seq_len: int, validation: list[DocumentGroup]) -> Iterator[DocumentGroup]:
+        """Yield the training groups of all blocks, except those that are in the validation set of any source."""
+        report = self._report
+        # If the whole validation set was split off the first block, the two have no overlap.
+        yield from _drop_held_out(self._train, validation, report) if report.held_out_from else self._train
+        for block in self._later_blocks:
+            with suppress(ConfigError):  # No row of this block is left, which the report shows.
+                yield from _drop_held_out(truncate(self.name, block, seq_len), validation, report)
+
+
 def prepare(
     data: Data,
     tokenizer: PreTrainedTokenizerBase,
     *,
+    weights: Sequence[float] = (),
+    tokens: int | None = None,
     mapping: str = "",
     prompt: str = "",
     completion: str = "",
@@ -113,7 +201,10 @@ def prepare(
     """Load, tokenize, split and pack a dataset, as docs/data.md describes. The result is deterministic.
 
     Args:
-        data: A file, a folder, a pattern such as `part-*.jsonl`, a data set of the hub, or rows in memory.
+        data: A file, a folder, a pattern such as `part-*.jsonl`, a data set of the hub, rows in memory, or a list of
+            such sources.
+        weights: The relative share of the tokens for each source. The data then ends with the first source that ends.
+        tokens: The number of training tokens after which to stop reading. By default everything is read.
         mapping: The `--map` option, which assigns columns to fields, as in `prompt=question,completion=answer`.
         prompt: The template of `--prompt`, such as `{story} {question}`.
         completion: The template of `--completion`.
@@ -130,7 +221,6 @@ def prepare(
     """
     if not 0 <= seq_len <= max_seq_len:
         raise ConfigError(f"the sequence length {seq_len} does not fit the model; choose 1 to {max_seq_len}")
-    share = parse_share(held_out)
     encoder = Encoder(tokenizer)
     report = DataReport()
     column_map = ColumnMap.parse(mapping, prompt=prompt, completion=completion, pairs=pairs, prompts=task is not None)
@@ -138,48 +228,47 @@ def prepare(
         column_map = replace(column_map, has_code=task.sampling.has_code, environment=task.sampling.environment)
 
     # Steps 1 to 3: load, parse and tokenize.
-    source = open_source(data)
-    stream = _read_train_files(source, column_map, encoder, report=report)
-    # Only supervised data is sharded, so pairs and prompts are read at once.
-    first_block = list(stream) if pairs or task else _take_block(stream)
-    next_row = next(stream, None)
-    held_out_rows = _read_held_out(
-        source, held_out if share is None else None, column_map, encoder=encoder, report=report
-    )
-    train_rows, held_out_rows = _apply_split_column(first_block, held_out_rows, report, may_hold_out=share is None)
+    # Only supervised data is sharded, so pairs and prompts are one block.
+    is_supervised = not (pairs or task)
+    block_tokens = BLOCK_TOKENS if is_supervised else math.inf
+    opened = open_sources(data)
+    is_mixture = len(opened) > 1
+    column_map = replace(column_map, is_optional=is_mixture and not column_map.templates)
+    sources = []
+    for files, share in zip(opened, _normalize_weights(weights, len(opened)), strict=True):
+        if tokens:  # The budget may end before the last file, and files are often sorted by topic or date.
+            random.Random(seed).shuffle(files.train)
+        size = min(share * block_tokens, max(share * (tokens or math.inf), _MIN_FIRST_BLOCK))
+        sources.append(_Source(files, held_out, column_map, share=share, size=size, encoder=encoder, report=report))
+        if parse_share(held_out) is None and get_data_name(held_out):
+            held_out = 0  # The user's validation set has been read with the first source, and serves all.
 
     # Steps 4 and 5: truncate and split.
-    name = get_data_name(data)
-    rows = train_rows + held_out_rows
-    if column_map.has_reset:
-        rows = _tell_copies_apart(rows, report)
-        train_rows, held_out_rows = rows[: len(train_rows)], rows[len(train_rows) :]
+    rows = [row for source in sources for row in source.rows + source.held_out_rows]
     completion_len = task.sampling.max_tokens if task else 0
     if not seq_len:
         seq_len = min(choose_seq_len(rows, max_seq_len, pairs=pairs) + completion_len, max_seq_len)
     truncate = partial(drop_long_pairs if pairs else truncate_examples, max_seq_len=max_seq_len, report=report)
     if task:
         truncate = partial(task.keep_gradable, encoder=encoder, report=report)
-    if held_out_rows:
-        validation = truncate(report.held_out_from, held_out_rows, seq_len)
-        train = _drop_held_out(truncate(name, train_rows, seq_len), validation, report)
-        if not train:
-            raise ConfigError(
-                f"everything in {name} is also in the held-out data {report.held_out_from}; hold out other data"
-            )
-    else:
-        ppm = DEFAULT_HELD_OUT_PPM if share is None else share
-        is_supervised = not (pairs or task)
-        pieces = cut_single_text(train_rows, seq_len, report) if is_supervised and ppm else []
-        groups = pieces or truncate(name, train_rows, seq_len)
-        train, validation = split_held_out(groups, ppm, seed)
-        report.misses_share = is_far_from(count_tokens(validation) * PPM, count_tokens(groups) * ppm)
-        if ppm and not validation:
-            more = "pairs for at least 2 different prompts" if pairs else "more text or at least 2 different examples"
-            raise ConfigError(f"{name} is too small for a validation split; provide {more}, or add --held-out 0")
+    held_out_streams = []
+    for source in sources:
+        part = source.split(truncate, seq_len, seed)
+        if part:
+            held_out_streams.append(Stream(source.held_out_from, iter(part), source.share))
+    if is_mixture:
+        report.held_out_from = ", ".join(stream.name for stream in held_out_streams)
+    validation = list(interleave(held_out_streams, keep_shares=bool(weights)))
+    streams = []
+    for source in sources:
+        groups = source.read_train(truncate, seq_len, validation)
+        if is_supervised:  # As one group, a book would overshoot its source's share.
+            groups = chain.from_iterable(map(divide_text, groups))
+        streams.append(Stream(source.name, groups, source.share))
+    mixture = interleave(streams, keep_shares=bool(weights), tokens=tokens)
 
     # Step 6: pack.
-    pack = pack_documents if packing else separate_documents
+    pack: Callable[..., Sequences] = partial(pack_documents, fill=bool(tokens)) if packing else separate_documents
     if pairs:
         pack = pack_pairs
     pack_part = partial(pack, seq_len=seq_len, seed=seed, padding_id=encoder.end_id)
@@ -187,32 +276,37 @@ def prepare(
         pack_part = partial(task.pack, seq_len=seq_len, seed=seed, columns=report.reward_columns)
 
     def pack_train(groups: list[DocumentGroup]) -> Sequences:
+        if report.tokens:
+            log.info("Tokenizing the data: %s tokens so far.", f"{report.tokens:,}")
         sequences = pack_part(groups)
         report.tokens += count_tokens(groups)
         report.trained_tokens += int(torch.count_nonzero(sequences.targets != IGNORED))
         return sequences
 
-    def pack_later_block(block: list[EncodedRow]) -> Sequences:
-        log.info("Tokenizing the data: %s tokens so far.", f"{report.tokens:,}")
-        if any(row.split in (None, "train") for row in first_block):  # Otherwise the column `split` is not used.
-            block = _drop_other_splits(block, report)
-        groups = []
-        with suppress(ConfigError):  # No row of this block is left, which the report shows.
-            groups = _drop_held_out(truncate(name, block, seq_len), validation, report)
-        return pack_train(groups)
-
     shards: tuple[str, ...] = ()
-    if next_row is None:
+    train = _take_block(mixture, block_tokens)
+    next_group = next(mixture, None)
+    if next_group is None:
         sequences = pack_train(train)
     else:
         # These iterators are lazy, so only one of the later blocks is in memory at a time.
-        later_blocks = iter(partial(_take_block, chain([next_row], stream)), [])
-        blocks = chain(map(pack_train, [train]), map(pack_later_block, later_blocks))
-        shards, sequences = write_shards(blocks, seq_len, seed=seed)
+        later_blocks = iter(partial(_take_block, chain([next_group], mixture), block_tokens), [])
+        shards, sequences = write_shards(map(pack_train, chain([train], later_blocks)), seq_len, seed=seed)
+    for source in sources:
+        source.reader.close()  # A reader that has not ended now reports what it has read.
+    missing = (column_map.main | column_map.companions).keys() - report.used_columns
+    if missing:
+        raise ConfigError(
+            f"no row of {get_data_name(data)} has a column {min(missing)} that fits this role; correct --map"
+        )
     corpus = Corpus(sequences, pack_part(validation), task.vocabulary if task else None, shards=shards)
     if task and task.sampling.environment:
         corpus = replace(corpus, tokenizer=tokenizer.backend_tokenizer.to_str().encode())
 
+    if is_mixture:
+        report.sources = [(stream.name, stream.tokens) for stream in streams]
+    if weights and not tokens:
+        report.left_out.append("what remains of the other sources when the first one ends")
     report.seq_len = seq_len
     report.sequences = corpus.num_rows
     report.held_out_tokens = count_tokens(validation)
@@ -251,22 +345,19 @@ def _find_tool_format(groups: list[DocumentGroup], encoder: Encoder, column_map:
         return None  # SFT and DPO can learn any format. Their metrics then get the calls as text.
 
 
-def _read_train_files(
-    source: DataSource, column_map: ColumnMap, encoder: Encoder, *, report: DataReport
-) -> Iterator[EncodedRow]:
-    report.left_out += source.left_out
-    yield from encode_files(source.name, source.train, column_map=column_map, encoder=encoder, report=report)
-    missing = sorted(column_map.companions.keys() - report.used_columns)
-    if missing:
-        raise ConfigError(f"no row of {source.name} has a column {missing[0]} that fits this role; correct --map")
+def _normalize_weights(weights: Sequence[float], num_sources: int) -> list[float]:
+    weights = weights or [1] * num_sources
+    if len(weights) != num_sources:
+        raise ConfigError(f"--data-weights needs one number for each source; give {num_sources}, not {len(weights)}")
+    return [weight / math.fsum(weights) for weight in weights]
 
 
-def _take_block(rows: Iterable[EncodedRow]) -> list[EncodedRow]:
+def _take_block(rows: Iterable[_Row], max_tokens: float) -> list[_Row]:
     block, num_tokens = [], 0
     for row in rows:
         block.append(row)
-        num_tokens += max(row.group.num_tokens, _MIN_ROW_TOKENS)
-        if num_tokens >= BLOCK_TOKENS:
+        num_tokens += max(row.num_tokens, _MIN_ROW_TOKENS)
+        if num_tokens >= max_tokens:
             break
     return block
 
@@ -278,25 +369,29 @@ def _read_held_out(
 
     `held_out` is None if the user asked for a fraction of the training rows. The data's own split is not used then.
     """
-    read = partial(encode_files, column_map=column_map, encoder=encoder, report=report)
+
+    def read(name: str, files: list[DataFile]) -> list[EncodedRow]:
+        with closing(encode_files(name, files, column_map=column_map, encoder=encoder, report=report)) as rows:
+            return _take_block(rows, MAX_HELD_OUT_TOKENS)
+
     # The first of these that has rows is held out: the user's choice, the validation files, the test files.
     held_out_rows: list[EncodedRow] = []
     opened = list(source.train)
     other_files = source.validation + source.test
     if held_out is not None and get_data_name(held_out):
-        held_out_source = open_source(held_out)
-        files = held_out_source.validation or held_out_source.test or held_out_source.train
-        held_out_rows = list(read(held_out_source.name, files))
-        report.held_out_from = held_out_source.name
-        opened += files
-        other_files += held_out_source.train + held_out_source.validation + held_out_source.test
-        report.left_out += held_out_source.left_out
+        report.held_out_from = get_data_name(held_out)
+        for given in open_sources(held_out):
+            files = given.validation or given.test or given.train
+            held_out_rows += read(given.name, files)
+            opened += files
+            other_files += given.train + given.validation + given.test
+            report.left_out += given.left_out
     for files in (source.validation, source.test):
         if files and not held_out_rows and held_out is not None:
             label = files[0].name + (f" and {len(files) - 1} more" if len(files) > 1 else "")
             opened += files
             try:
-                held_out_rows = list(read(label, files))
+                held_out_rows = read(label, files)
                 report.held_out_from = label
             except NoDataError as error:  # Test files often have no answers.
                 report.left_out.append(str(error))
@@ -309,10 +404,7 @@ def _read_held_out(
 def _apply_split_column(
     rows: list[EncodedRow], held_out_rows: list[EncodedRow], report: DataReport, *, may_hold_out: bool
 ) -> tuple[list[EncodedRow], list[EncodedRow]]:
-    """Return the training and held-out rows by their column `split`. Ignore it if it leaves no training row."""
-    if not any(row.split in (None, "train") for row in rows):
-        report.unused_columns.add("split")
-        return rows, held_out_rows
+    """Return the training and held-out rows by their column `split`."""
     for split in ("validation", "test"):
         if held_out_rows or not may_hold_out:
             break

@@ -38,8 +38,9 @@ class DataReport:
 
     Attributes:
         files: The number of files read, including held-out files.
-        rows: The number of rows read, including held-out and dropped rows. A plain text file is one row.
+        rows: The number of rows read, including held-out and dropped rows. Plain text has one for each MiB.
         tokens: The number of tokens in one epoch, without padding.
+        sources: If there are several, the name of each source and its part of `tokens`.
         trained_tokens: The number of tokens in one epoch that have a loss.
         sequences: The number of sequences in one epoch, each of `seq_len` positions.
         held_out_sequences: The number of validation sequences.
@@ -59,6 +60,7 @@ class DataReport:
     files: int = 0
     rows: int = 0
     tokens: int = 0
+    sources: list[tuple[str, int]] = field(default_factory=list)
     trained_tokens: int = 0
     held_out_tokens: int = 0
     held_out_sequences: int = 0
@@ -102,9 +104,11 @@ class DataReport:
     def sentences(self) -> list[str]:
         """Return the report in plain sentences, without the example. They are safe to print."""
         notes = sorted(self.notes.items(), key=lambda item: (-item[1], item[0]))
+        shares = [f"{100 * count / self.tokens:.1f} % of the tokens are from {name}." for name, count in self.sources]
         sentences = [
             f"Read {format_count(self.rows, 'row')} from {format_count(self.files, 'file')}.",
             *self._size_sentences(),
+            *_limit_sentences(shares),
             self._held_out_sentence(),
             *_limit_sentences([_drop_sentence(reason, locations) for reason, locations in self.drops_by_count()]),
             *_limit_sentences([f"In {format_count(rows, 'row')}, {note}." for note, rows in notes]),

@@ -20,7 +20,7 @@ from sentinel_market.train.config.spec import MAX_SHARDS, shard_bytes, shard_row
 from sentinel_market.train.data.corpus import Corpus, Sequences
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, MalformedError
-from sentinel_market.utils.files import cache_folder
+from sentinel_market.utils.files import cache_folder, disk_errors
 
 Fetch = Callable[[str], bytes | None]
 """Returns the blob with a digest, or None if it is absent. It may raise MalformedError if the blob is too large."""
@@ -45,6 +45,7 @@ class MissingShardError(ShardError):
         super().__init__(digest, "is missing")
 
 
+@disk_errors()
 def write_shards(blocks: Iterable[Sequences], seq_len: int, *, seed: int) -> tuple[tuple[str, ...], Sequences]:
     """Shuffle the rows of all blocks on disk, and cut them into shards.
 
@@ -53,6 +54,7 @@ def write_shards(blocks: Iterable[Sequences], seq_len: int, *, seed: int) -> tup
 
     Raises:
         ConfigError: The data needs more than `MAX_SHARDS` shards.
+        DiskError: The disk is full. Nothing stays on it.
     """
     size = shard_rows(seq_len)
     row_bytes = 8 * seq_len  # Each position has an int32 token and an int32 target.
@@ -61,7 +63,9 @@ def write_shards(blocks: Iterable[Sequences], seq_len: int, *, seed: int) -> tup
         for block in blocks:
             spill.write(np.stack([block.tokens, block.targets], axis=1).astype("<i4", copy=False).data)
             if spill.tell() > MAX_SHARDS * size * row_bytes:
-                raise ConfigError(f"the data has more than {MAX_SHARDS * size * seq_len:,} tokens; use fewer files")
+                raise ConfigError(
+                    f"the data has more than {MAX_SHARDS * size * seq_len:,} tokens; pass a smaller --tokens"
+                )
         spill.flush()
         # Unlike NumPy's newer generators, this one gives the same numbers in every version.
         order = np.random.RandomState(seed % 2**32).permutation(spill.tell() // row_bytes)

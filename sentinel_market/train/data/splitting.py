@@ -58,7 +58,7 @@ def split_held_out(
     wanted = max(1, count_tokens(groups) * ppm // PPM)
     train, held_out = _split_clusters(groups, wanted, seed)
     if is_far_from(count_tokens(held_out), wanted):
-        return _split_clusters([piece for group in groups for piece in _divide_text(group)], wanted, seed)
+        return _split_clusters([piece for group in groups for piece in divide_text(group)], wanted, seed)
     return train, held_out
 
 
@@ -96,7 +96,7 @@ def _split_clusters(
     return [group for cluster in clusters.values() for group in cluster], held_out
 
 
-def _divide_text(group: DocumentGroup) -> list[DocumentGroup]:
+def divide_text(group: DocumentGroup) -> list[DocumentGroup]:
     """Return a group for each piece of a text. The pieces of two copies of a text still form clusters."""
     if len(group.documents) == 1 or any(document.has_prompt for document in group.documents):
         return [group]

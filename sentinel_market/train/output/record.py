@@ -36,7 +36,9 @@ class RunSources:
 
     Attributes:
         model: The model's folder, or its name on the Hub.
-        data: The path or Hub name of the examples.
+        data: The path or Hub name of the examples, or one for each source.
+        data_weights: The weights of the sources, if any.
+        tokens: The budget up to which the sources were read, if any.
         map: The column mapping.
         prompt: The field template of `--prompt`, which has built the prompts from columns, if any.
         completion: The same for the completions.
@@ -50,11 +52,13 @@ class RunSources:
     """
 
     model: str = ""
-    data: str = ""
+    data: str | tuple[str, ...] = ""
+    data_weights: tuple[float, ...] = ()
+    tokens: int | None = None
     map: str = ""
     prompt: str = ""
     completion: str = ""
-    held_out: str = ""
+    held_out: str | tuple[str, ...] = ""
     chat: bool = False
     chat_template: str | dict[str, str] = ""
     saved_template: str | dict[str, str] = ""

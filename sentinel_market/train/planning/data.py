@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -12,7 +13,7 @@ from torch import Tensor
 from sentinel_market.train.config.objectives import OBJECTIVES, ObjectiveName
 from sentinel_market.train.config.spec import ModelSection, SamplingSection, TrainSpec
 from sentinel_market.train.data.corpus import Corpus
-from sentinel_market.train.data.loading.sources import Data, get_data_name
+from sentinel_market.train.data.loading.sources import Data, get_data_name, is_source_list
 from sentinel_market.train.data.prepare import PreparedData, prepare
 from sentinel_market.train.data.prompts import PromptTask
 from sentinel_market.train.data.shards import make_shard_reader, open_local_shards
@@ -38,6 +39,8 @@ def prepare_data(
     tokenizer: PreTrainedTokenizerBase,
     data: Data,
     *,
+    weights: Sequence[float] = (),
+    tokens: int | None = None,
     held_out: Data | float,
     mapping: str,
     prompt: str = "",
@@ -49,6 +52,8 @@ def prepare_data(
     """Turn data into the sequences of a model. A `seq_len` of 0 is chosen from the data.
 
     Args:
+        weights: The relative share of the tokens for each source.
+        tokens: The number of training tokens after which to stop reading.
         held_out: Separate examples for the held-out loss, or their share of the data.
         mapping: The meaning of the data's columns, as `--map` gives it.
         prompt: The template of `--prompt`.
@@ -64,6 +69,8 @@ def prepare_data(
     prepared = prepare(
         data,
         tokenizer,
+        weights=weights,
+        tokens=tokens,
         mapping=mapping,
         prompt=prompt,
         completion=completion,
@@ -115,6 +122,8 @@ def prepare_again(spec: TrainSpec, source: RunSources, *, reference_adapter: Ten
             model,
             load_tokenizer(folder, source.chat_template),
             source.data,
+            weights=source.data_weights,
+            tokens=source.tokens,
             held_out=source.held_out,
             mapping=source.map,
             prompt=source.prompt,
@@ -124,7 +133,9 @@ def prepare_again(spec: TrainSpec, source: RunSources, *, reference_adapter: Ten
             sampling=spec.training.sampling,
         )
         prepared = replace(prepared, corpus=replace(prepared.corpus, reference_adapter=reference_adapter))
-        inputs = source.data if reference_adapter is None else f"{source.data} or {source.adapter}"
+        inputs = get_data_name(source.data)
+        if reference_adapter is not None:
+            inputs += f" or {source.adapter}"
         problem = "" if prepared.corpus.digest == spec.data.digest else f"{inputs} has changed"
     except ConfigError as error:
         problem = str(error)
@@ -149,12 +160,14 @@ def measure_shape(corpus: Corpus, objective: ObjectiveName) -> DataShape:
     )
 
 
-def held_out_name(held_out: Data) -> str:
-    """Return the option `held_out` as a text that means the same in any folder."""
+def held_out_name(held_out: Data) -> str | tuple[str, ...]:
+    """Return the option `held_out` in a form that means the same in any folder."""
     return absolute_name(held_out) if parse_share(held_out) is None else str(held_out)
 
 
-def absolute_name(data: Data) -> str:
-    """Return a name by which the data can be found from any folder, if it is a file or a folder."""
+def absolute_name(data: Data) -> str | tuple[str, ...]:
+    """Return a name by which each source can be found from any folder, if it is a file or a folder."""
+    if is_source_list(data):
+        return tuple(str(absolute_name(source)) for source in data)
     name = get_data_name(data)
     return str(Path(name).resolve()) if name and Path(name).exists() else name

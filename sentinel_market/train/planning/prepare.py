@@ -87,6 +87,8 @@ def prepare_run(
         model,
         tokenizer,
         data,
+        weights=options.data_weights,
+        tokens=options.tokens,
         held_out=options.held_out,
         mapping=options.map,
         prompt=options.prompt,
@@ -110,6 +112,8 @@ def prepare_run(
     source = RunSources(
         model=model.name,
         data=absolute_name(data),
+        data_weights=tuple(options.data_weights),
+        tokens=options.tokens,
         map=options.map,
         prompt=options.prompt,
         completion=options.completion,

@@ -1,9 +1,9 @@
-"""Row readers for JSON, CSV, Parquet, Arrow and plain text, each with or without gzip.
+"""Row readers for JSON, CSV, Parquet, Arrow and plain text, which may be compressed with gzip or Zstandard.
 
 `loading.sources` calls `read_rows` for each file of the user's data. The file's suffix decides the format. A row is a
 dict from column names to values, which are called *cells*.
 
-Plain text and JSONL are read in chunks of whole lines, and Parquet and Arrow in batches. Other files are read at once.
+Plain text and JSON lines are read in chunks of lines, and Parquet and Arrow in batches. Other files are read at once.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import zlib
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from io import BufferedIOBase
+from io import BufferedIOBase, BufferedReader
 from pathlib import Path
 from typing import Any
 
@@ -27,24 +27,26 @@ from sentinel_market.utils.text import decode_text
 
 Row = dict[str, Any]
 
-CHUNK_BYTES = 1 << 26
+CHUNK_BYTES = 1 << 20
 """Files are read in chunks of about this size. Each chunk of a plain text becomes one row."""
-_JSONL_SUFFIXES = (".jsonl", ".ndjson")
-_JSON_SUFFIXES = (*_JSONL_SUFFIXES, ".json")
+_JSON_SUFFIXES = (".jsonl", ".ndjson", ".json")
 _CSV_SUFFIXES = (".csv", ".tsv")
 _ARROW_SUFFIXES = (".parquet", ".arrow")
+COMPRESSION_SUFFIX = re.compile(r"\.(gz|zstd?)$")
 _GZIP_MAGIC = b"\x1f\x8b"
 _DOCUMENT_MAGIC = (b"%PDF-", b"{\\rtf")  # These formats can be valid UTF-8.
 _LFS_POINTER = re.compile(rb"version \S+git-lfs\S+\s+oid sha256:")
 # This matches the start of a JSON object, also inside one or two arrays.
 _JSON_ROWS = re.compile(r'\s*(\[\s*){0,2}\{\s*"[^"\n]*"\s*:')
+# This matches a first line that is a whole JSON value, after any byte-order mark.
+_JSON_LINE = re.compile(rb'(\xef\xbb\xbf)?\s*(\{.*\}|\[.*\]|".*")\s*\n')
 # This matches a TSV cell that starts with a quotation mark, but is not a properly quoted CSV cell.
 _MISQUOTED_CELL = re.compile(r'(?:^|\t)"(?!(?:[^"\t\n]|"")*+"(?:\t|$))', re.MULTILINE)
 
 
 def get_format_suffix(path: Path) -> str:
-    """Return the lower-case format suffix, ignoring gzip: `.csv` for `A.CSV.gz`."""
-    return Path(path.name.lower().removesuffix(".gz")).suffix
+    """Return the lower-case format suffix, ignoring compression: `.csv` for `A.CSV.gz`."""
+    return Path(COMPRESSION_SUFFIX.sub("", path.name.lower())).suffix
 
 
 def is_table(path: Path) -> bool:
@@ -106,34 +108,39 @@ def _without_nulls(value: Any) -> Any:
 
 
 @contextmanager
-def _open(path: Path) -> Iterator[BufferedIOBase]:
-    """Open a file, with or without gzip. An error while it is read becomes a ConfigError."""
+def _open(path: Path) -> Iterator[BufferedReader | gzip.GzipFile]:
+    """Open and decompress a file. An error while it is read becomes a ConfigError."""
     try:
         with path.open("rb") as stored:
-            file = gzip.GzipFile(fileobj=stored) if _peek(stored).startswith(_GZIP_MAGIC) else stored
-            if _LFS_POINTER.match(_peek(file)):
+            file = gzip.GzipFile(fileobj=stored) if stored.peek().startswith(_GZIP_MAGIC) else stored
+            if _LFS_POINTER.match(file.peek(256)):
                 raise ConfigError(f"{path} is only a Git LFS pointer; get the data with `git lfs pull`")
+            if path.suffix.lower() in (".zst", ".zstd"):
+                import pyarrow
+
+                file = BufferedReader(pyarrow.CompressedInputStream(file, "zstd"))
             yield file
     except (gzip.BadGzipFile, EOFError, zlib.error):
         raise ConfigError(f"{path} is a damaged gzip file; copy or download it again") from None
     except OSError as error:
-        raise ConfigError(f"{path} cannot be read ({short_reason(error)}); check its permissions") from None
+        raise ConfigError(
+            f"{path} cannot be read ({short_reason(error)}); check its permissions, or copy it again"
+        ) from None
 
 
-def _peek(file: BufferedIOBase) -> bytes:
-    start = file.read(256)
-    file.seek(0)
-    return start
+def _can_read_in_chunks(path: Path, start: bytes) -> bool:
+    if get_format_suffix(path) in _JSON_SUFFIXES:  # Corpora such as C4 and Dolma have JSON lines in `.json` files.
+        return bool(_JSON_LINE.match(start))
+    return not is_table(path) and not start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
 
 
 def _read_chunks(path: Path, file: BufferedIOBase) -> Iterator[tuple[int, str]]:
     """Yield the number of each chunk's first line, and its text."""
-    is_utf16 = _peek(file).startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    has_lines = not is_table(path) or get_format_suffix(path) in _JSONL_SUFFIXES
-    chunk_bytes = CHUNK_BYTES if has_lines and not is_utf16 else -1  # -1 reads the whole file.
     first_line = 1
     is_empty = True
-    while data := file.read(chunk_bytes) + file.readline():
+    while data := file.read(CHUNK_BYTES) + file.readline():
+        if first_line == 1 and not _can_read_in_chunks(path, data):
+            data += file.read()
         text = _decode(path, data, first_line)
         if text and not text.isspace():
             is_empty = False
@@ -227,7 +234,7 @@ def _is_unquoted_tsv(text: str) -> bool:
     return len(tabs) == 1 and tabs != {0} and bool(_MISQUOTED_CELL.search(text))
 
 
-def _arrow_rows(path: Path, file: BufferedIOBase) -> Iterator[Row]:
+def _arrow_rows(path: Path, file: BufferedReader | gzip.GzipFile) -> Iterator[Row]:
     import pyarrow
     import pyarrow.parquet
 
@@ -235,7 +242,7 @@ def _arrow_rows(path: Path, file: BufferedIOBase) -> Iterator[Row]:
     try:
         if kind == "Parquet":
             batches = pyarrow.parquet.ParquetFile(file).iter_batches(batch_size=1024)
-        elif _peek(file).startswith(b"ARROW1"):
+        elif file.peek(6).startswith(b"ARROW1"):
             reader = pyarrow.ipc.open_file(file)
             batches = map(reader.get_batch, range(reader.num_record_batches))
         else:

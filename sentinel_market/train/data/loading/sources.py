@@ -1,8 +1,8 @@
 """Dataset discovery: find the files, and assign each to the train, validation or test split.
 
-`data.prepare` calls `open_source` with a file, a folder, a glob pattern, a data set of the Hugging Face hub, or rows in
-memory. A file's split is guessed from the words in its path. A *table* is a file with rows, such as JSONL or CSV. Any
-other file is one plain text.
+`data.prepare` calls `open_sources`. A *source* is a file, a folder, a glob pattern, a data set of the Hugging Face hub,
+or rows in memory. A file's split is guessed from the words in its path. A *table* is a file with rows, such as JSONL or
+CSV. Any other file is one plain text.
 """
 
 from __future__ import annotations
@@ -14,10 +14,11 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeGuard
 
 from sentinel_market.train.data.errors import short_reason
 from sentinel_market.train.data.loading.files import (
+    COMPRESSION_SUFFIX,
     ArrowRow,
     Row,
     as_row,
@@ -31,8 +32,11 @@ from sentinel_market.utils.files import expand_path
 if TYPE_CHECKING:
     import datasets
 
-Data: TypeAlias = "str | os.PathLike[str] | Sequence[Any] | datasets.Dataset | datasets.DatasetDict"
-"""A file, a folder, a pattern or a data set of the hub, or rows in memory."""
+Data: TypeAlias = (
+    "str | os.PathLike[str] | Sequence[Any] | datasets.Dataset | datasets.DatasetDict | datasets.IterableDataset"
+    " | datasets.IterableDatasetDict"
+)
+"""A file, a folder, a pattern or a data set of the hub, rows in memory, or a list of such sources."""
 Split = Literal["train", "validation", "test"]
 
 _SPLIT_WORDS: Final[dict[str, Split]] = {
@@ -66,8 +70,18 @@ class DataSource:
     left_out: list[str] = field(default_factory=list)
 
 
+def is_source_list(data: Data) -> TypeGuard[Sequence[Data]]:
+    """Return whether this is a list of sources. In a list of rows, each row is a dict or a list of messages."""
+    if not isinstance(data, list | tuple):
+        return False
+    # A `DatasetDict` is a dict too.
+    return any(isinstance(item, str | os.PathLike) or hasattr(item, "with_format") for item in data)
+
+
 def get_data_name(data: Data) -> str:
-    """Return the display name of a dataset: its path, or the type of an in-memory object."""
+    """Return the display name of a dataset: its paths, or the type of an in-memory object."""
+    if is_source_list(data):
+        return ", ".join(map(get_data_name, data))
     return os.fspath(data) if isinstance(data, str | os.PathLike) else f"the {type(data).__name__}"
 
 
@@ -84,14 +98,27 @@ def _splits_of_words(name: str) -> list[Split | None]:
     return [_SPLIT_WORDS.get(re.sub("(set|data|s)$", "", word)) for word in words]
 
 
-def open_source(data: Data) -> DataSource:
-    """Find the files of the data. No rows are read yet.
+def open_sources(data: Data) -> list[DataSource]:
+    """Find the files of each source. No rows are read yet.
 
     Raises:
         ConfigError: There is no such data.
     """
+    if not is_source_list(data):
+        return [open_source(data)]
+    try:
+        return [open_source(item, f" at index {index}") for index, item in enumerate(data)]
+    except ConfigError as error:
+        if isinstance(data, tuple):  # The command line passes a tuple, and cannot pass texts.
+            raise
+        raise ConfigError(f'{error} (strings in a list name sources, so pass texts as [{{"text": ...}}])') from None
+
+
+def open_source(data: Data, position: str = "") -> DataSource:
+    """Like `open_sources` for one source. `position` tells the names of objects in a list apart."""
     name = get_data_name(data)
     if not isinstance(data, str | os.PathLike):
+        name += position
         return _by_split(name, _open_in_memory(name, data), [])
     if not name:
         raise ConfigError("the dataset path is empty; pass a file or a folder")
@@ -111,7 +138,7 @@ def open_source(data: Data) -> DataSource:
             return _by_split(name, _open_in_memory(name, _load_from_hub(name)), [])
         similar = difflib.get_close_matches(path.name, [file.name for file in path.parent.glob("*")], n=1)
     except OSError as error:
-        raise ConfigError(f"{name} cannot be opened ({short_reason(error)}); check the path") from None
+        raise ConfigError(f"{name:.200} cannot be opened ({short_reason(error)}); check the path") from None
     advice = f"did you mean {path.with_name(similar[0])}?" if similar else "check the path"
     raise ConfigError(f"there is no file or folder {name}; {advice}")
 
@@ -201,7 +228,7 @@ def _split_of_path(relative: Path) -> Split | None:
     The first match counts: the last word of the file's name, a folder named exactly like a split, and, for a table,
     any other word of the path.
     """
-    stem = Path(relative.name.removesuffix(".gz")).stem
+    stem = Path(COMPRESSION_SUFFIX.sub("", relative.name)).stem
     guesses = _splits_of_words(stem)[-1:]
     guesses.append(_exact_split(relative.parent.parts))
     if is_table(relative):
@@ -221,12 +248,12 @@ def _open_file(file: Path) -> DataFile:
 # ---- the hub, and rows in memory
 
 
-def _load_from_hub(source: str) -> datasets.DatasetDict:
+def _load_from_hub(source: str) -> datasets.IterableDatasetDict:
     import datasets  # It is slow to import. Since version 4 it cannot run a data set's code.
 
     name, _, subset = source.partition(":")
     try:
-        return datasets.load_dataset(name, subset or None)
+        return datasets.load_dataset(name, subset or None, streaming=True)
     except Exception as error:  # noqa: BLE001 (the errors of the network, the hub and the readers share no base)
         raise ConfigError(
             f"there is no file or folder {source}, and no dataset of this name could be loaded from the Hub "
@@ -239,28 +266,32 @@ def _open_in_memory(name: str, data: Any) -> list[DataFile]:
         return [DataFile(name, _list_rows(name, data))]
     import datasets
 
-    if isinstance(data, datasets.Dataset):
+    if isinstance(data, datasets.Dataset | datasets.IterableDataset):
         return [DataFile(name, _dataset_rows(name, data))]
-    if isinstance(data, datasets.DatasetDict) and data:
+    if isinstance(data, datasets.DatasetDict | datasets.IterableDatasetDict) and data:
         names = {split: f"the split {split} of {name}" for split in sorted(map(str, data))}
         return [
             DataFile(label, _dataset_rows(label, data[split]), infer_split(split)) for split, label in names.items()
         ]
-    raise ConfigError(f"{name} cannot be read as data; pass a path, a list of dicts or a datasets.Dataset")
+    raise ConfigError(
+        f"{name} cannot be read as data; pass a path, a list of paths or of dicts, or a Dataset or IterableDataset"
+    )
 
 
 def _list_rows(name: str, rows: Iterable[Any]) -> Iterator[Row]:
     for number, row in enumerate(rows, 1):
-        if not isinstance(row, Mapping | str | list):
+        if not isinstance(row, Mapping | list):
             raise ConfigError(f"row {number} of {name} is a {type(row).__name__}; each example must be a dict")
         yield as_row(_as_json_types(row))
 
 
-def _dataset_rows(name: str, dataset: datasets.Dataset) -> Iterator[Row]:
+def _dataset_rows(name: str, dataset: datasets.Dataset | datasets.IterableDataset) -> Iterator[Row]:
     try:
-        if dataset.format["type"] != "custom":  # Keep a user's `set_transform`, but undo formats such as "torch".
+        # Keep a user's `set_transform`, but undo formats such as "torch".
+        if hasattr(dataset, "format") and dataset.format["type"] != "custom":
             dataset = dataset.with_format(None)
-        class_names = {column: kind.names for column, kind in dataset.features.items() if hasattr(kind, "int2str")}
+        features = dataset.features or {}  # A stream may not know them.
+        class_names = {column: kind.names for column, kind in features.items() if hasattr(kind, "int2str")}
         for row in map(ArrowRow, map(_as_json_types, dataset)):
             # A ClassLabel is stored as a number, and means its name. The number -1 means no class.
             for column in class_names.keys() & row.keys():
@@ -268,7 +299,9 @@ def _dataset_rows(name: str, dataset: datasets.Dataset) -> Iterator[Row]:
                     row[column] = class_names[column][row[column]] if row[column] >= 0 else None
             yield row
     except Exception as error:  # noqa: BLE001 (decoders and transforms can raise anything)
-        raise ConfigError(f"{name} cannot be read ({short_reason(error)}); keep only its text columns") from None
+        raise ConfigError(
+            f"{name} cannot be read ({short_reason(error)}); try again, or keep only its text columns"
+        ) from None
 
 
 def _as_json_types(value: Any) -> Any:

@@ -151,6 +151,7 @@ class ColumnMap:
         has_code: Whether a Python function grades the prompts. It may read any column.
         environment: The environment whose tools each prompt shows, if the run has one.
         text_columns: The result of `find_text_columns` for the file that is being read.
+        is_optional: Whether a file that has no column of `main` is read by the usual names, as in a mixture.
     """
 
     main: Layout = field(default_factory=dict)
@@ -162,6 +163,7 @@ class ColumnMap:
     has_code: bool = False
     environment: Environment | None = None
     text_columns: Sequence[str] = ()
+    is_optional: bool = False
 
     @property
     def has_reset(self) -> bool:

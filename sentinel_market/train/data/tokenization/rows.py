@@ -8,7 +8,7 @@ without examples is left out.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain, islice
 from pathlib import Path
@@ -31,6 +31,8 @@ from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
 
 _INSPECTED_ROWS: Final = 20
+_MAX_UNKNOWN_ROWS: Final = 10_000
+"""A file that begins with this many rows of an unknown format is given up, because a stream may never end."""
 
 
 @dataclass(frozen=True)
@@ -45,11 +47,18 @@ class EncodedRow:
     is_text: bool = False
     """Whether it is a text, from a file or from a table, and not a chat or token ids."""
 
+    @property
+    def num_tokens(self) -> int:
+        """The positions that its documents fill."""
+        return self.group.num_tokens
+
 
 def encode_files(
     name: str, files: Sequence[DataFile], *, column_map: ColumnMap, encoder: Encoder, report: DataReport
-) -> Iterator[EncodedRow]:
-    """Yield the tokenized rows of these files, and then update the report. `name` is the dataset's name in errors.
+) -> Generator[EncodedRow, None, None]:
+    """Yield the tokenized rows of these files. `name` is the dataset's name in errors.
+
+    The report is updated when the generator ends or is closed.
 
     Raises:
         NoDataError: No row can be used. The report is unchanged then.
@@ -78,6 +87,10 @@ def encode_files(
         except NoDataError as error:
             left_out.append(error)
             continue
+        except GeneratorExit:
+            own_report.add(file_report)
+            own_report.left_out.append(f"the rest of {name} is not needed")
+            break
         own_report.add(file_report)
         rows_in_file = num_rows - rows_before
         has_only_texts = rows_in_file > 0 and rows_in_file == num_texts - texts_before
@@ -104,12 +117,16 @@ def _encode_file(
     template_problem = ""
     # Row locations are uploaded with the data. Leave out the folder, which is private and would change the digest.
     public_name = Path(file.name).name if Path(file.name).is_file() else file.name
-    may_be_ambiguous = not (column_map.main or column_map.pairs or column_map.prompts)
     file_rows = iter(file.rows)
     first_rows = list(islice(file_rows, _INSPECTED_ROWS))
+    if column_map.is_optional and column_map.main.keys().isdisjoint(chain(*first_rows)):
+        column_map = replace(column_map, main={})
+    may_be_ambiguous = not (column_map.main or column_map.pairs or column_map.prompts)
     if not column_map.has_code:  # A Python reward or an environment gets all columns, so none is unused.
         column_map = replace(column_map, text_columns=find_text_columns(first_rows))
     for number, file_row in enumerate(chain(first_rows, file_rows), 1):
+        if number > _MAX_UNKNOWN_ROWS and not has_layout:
+            break
         report.rows += 1
         full_row = flatten_openai_input(file_row)
         location = file.name if file.is_plain_file else f"row {number} of {file.name}"

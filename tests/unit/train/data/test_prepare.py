@@ -183,7 +183,7 @@ def test_unknown_columns_get_a_mapping_that_works() -> None:
         ({"seq_len": 513}, "the sequence length 513 does not fit the model; choose 1 to 512"),
         ({"seq_len": 4}, "every prompt of a.csv is longer than 4 tokens; use longer sequences or shorter prompts"),
         ({"held_out": "100"}, "--held-out 100 "),
-        ({"held_out": "a.csv"}, "everything in a.csv is also in the held-out data a.csv; hold out other data"),
+        ({"held_out": "a.csv"}, "everything in a.csv is also in the held-out data; hold out other data"),
     ],
 )
 def test_a_setting_that_cannot_be_used(settings: dict[str, Any], sentence: str) -> None:
