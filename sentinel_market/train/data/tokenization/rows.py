@@ -118,7 +118,7 @@ def _encode_file(
     # Row locations are uploaded with the data. Leave out the folder, which is private and would change the digest.
     public_name = Path(file.name).name if Path(file.name).is_file() else file.name
     file_rows = iter(file.rows)
-    first_rows = list(islice(file_rows, _INSPECTED_ROWS))
+    first_rows = list(islice(file_rows, 1 if file.is_plain_file else _INSPECTED_ROWS))
     if column_map.is_optional and column_map.main.keys().isdisjoint(chain(*first_rows)):
         column_map = replace(column_map, main={})
     may_be_ambiguous = not (column_map.main or column_map.pairs or column_map.prompts)
