@@ -23,7 +23,7 @@ nav:
       - Dataset formats: data.md
       - GRPO: grpo.md
       - Agents and tools: agents.md
-      - Export and serve a model: use.md
+      - Evaluate and serve a model: use.md
       - Python API: python.md
   - Earn and operate:
       - Run a worker: earn.md

@@ -1,13 +1,15 @@
 """Sentinel Market: a trainer for language models, and an open market that runs it on untrusted machines.
 
-`tune` trains a model in one call, and `resume` continues one. Both import torch only when they are called, and the
-market only with `network=`.
+`tune` trains a model in one call, `resume` continues one, and `generate` and `evaluate` use one. They import torch only
+when they are called, and the market only with `network=`.
 """
 
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal, overload
+
+from sentinel_market.utils.errors import UserError
 
 if sys.platform == "win32":  # This comes first, because many modules import fcntl.
     sys.exit("Sentinel Market does not run on native Windows; run `wsl --install`, and install it inside WSL2.")
@@ -17,22 +19,30 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from sentinel_market.train.data.loading.sources import Data
+    from sentinel_market.train.evaluation.inference import Evaluation
+    from sentinel_market.train.planning.plan import TrainPlan
+    from sentinel_market.train.rewards.inputs import Completion
     from sentinel_market.train.tune import TuneResult
 
-__all__ = ["resume", "tune"]
+__all__ = ["UserError", "evaluate", "generate", "resume", "tune"]
 
 
+@overload
+def tune(model: str | Path, data: Data, *, dry_run: Literal[False] = False, **options: Any) -> TuneResult: ...
+@overload
+def tune(model: str | Path, data: Data, *, dry_run: Literal[True], **options: Any) -> TrainPlan: ...
 def tune(
     model: str | Path,
-    data: Data,
+    data: Data = "",  # With a default, a call with TRL's `train_dataset` gets advice instead of a TypeError.
     *,
     out: str | Path | None = None,
     merge: bool = False,
     report_to: Collection[str] = (),
     network: str | bool = False,
     key: str = "",
+    dry_run: bool = False,
     **options: Any,
-) -> TuneResult:
+) -> TuneResult | TrainPlan:
     """Fine-tune a model, and save the result. It prints the plan, a progress bar, and a few answers.
 
     Example:
@@ -43,13 +53,15 @@ def tune(
 
     Args:
         model: The name of a model on the Hugging Face Hub, or a folder.
-        data: A path, the name of a Hub dataset, a list of dicts, a `datasets.Dataset` or a `DatasetDict`.
+        data: A path, the name of a Hub dataset, a list of dicts, a `datasets.Dataset`, an `IterableDataset` or a
+            `DatasetDict`. A list of these is a mixture, with the option `data_weights`.
         out: A new or empty folder for the result. The default is `MODEL-tuned`.
         merge: Save the merged model instead of only the adapter.
         report_to: Any of "tensorboard" and "wandb", which then get the curves.
         network: The join line of a network to train on, or True for the one that you have joined. The job is paid
             without a confirmation, so it needs the option `budget`. By default this process trains, for free.
         key: The name of the key that pays, if you have several.
+        dry_run: Return the plan, or on a network the quote, without training or paying. Print it to read it.
         **options: Any of the training options, such as `epochs=3` or `objective="dpo"`.
 
     Returns:
@@ -64,13 +76,17 @@ def tune(
         from sentinel_market.submitter.tune import tune_on_network
 
         return tune_on_network(
-            model, data, options, network=network, key=key, out=out, merge=merge, report_to=report_to
+            model, data, options, network=network, key=key, out=out, merge=merge, report_to=report_to, dry_run=dry_run
         )
     from sentinel_market.train.tune import tune_locally
 
-    return tune_locally(model, data, options, out=out, merge=merge, report_to=report_to)
+    return tune_locally(model, data, options, out=out, merge=merge, report_to=report_to, dry_run=dry_run)
 
 
+@overload
+def resume(folder: str | Path, *, dry_run: Literal[False] = False, **options: Any) -> TuneResult: ...
+@overload
+def resume(folder: str | Path, *, dry_run: Literal[True], **options: Any) -> TrainPlan: ...
 def resume(
     folder: str | Path,
     *,
@@ -78,8 +94,9 @@ def resume(
     out: str | Path | None = None,
     merge: bool = False,
     report_to: Collection[str] = (),
+    dry_run: bool = False,
     **options: Any,
-) -> TuneResult:
+) -> TuneResult | TrainPlan:
     """Continue training a result on this machine, with its optimizer state and its position in the data.
 
     Args:
@@ -88,8 +105,9 @@ def resume(
         out: A new or empty folder for the new result.
         merge: Save the merged model instead of only the adapter.
         report_to: Any of "tensorboard" and "wandb", which then get the curves.
+        dry_run: Return the plan without training.
         **options: The options that differ from the earlier ones, such as `steps=50`. By default the remaining steps
-            are trained.
+            are trained. With `data`, and optionally `seq_len`, a second stage trains on other data.
 
     Returns:
         The folder of the new result, with its losses, metrics and sample answers.
@@ -100,4 +118,50 @@ def resume(
     """
     from sentinel_market.train.tune import resume_locally
 
-    return resume_locally(folder, options, best=best, out=out, merge=merge, report_to=report_to)
+    return resume_locally(folder, options, best=best, out=out, merge=merge, report_to=report_to, dry_run=dry_run)
+
+
+def generate(folder: str | Path, prompt: str, **options: Any) -> Completion:
+    """Answer a prompt with a result, in the format of its training. Each call loads the model.
+
+    A model that was trained on plain text continues the prompt, and an agent plays one episode.
+
+    Args:
+        folder: The result of a run or a job.
+        prompt: The user's message, or the beginning of a text.
+        **options: Any of `max_tokens`, `temperature` and `device`, and for an agent `row`, `environment_factory` and
+            `tools`. `sentinel generate --help` describes them.
+
+    Returns:
+        The `answer`, with the model's `reasoning` and an agent's `messages`.
+
+    Raises:
+        UserError: The folder is no result, the prompt or an option is wrong, or the model does not fit the device.
+    """
+    from sentinel_market.train.config.keywords import keyword_errors
+    from sentinel_market.train.evaluation.inference import generate_text
+
+    with keyword_errors():
+        return generate_text(folder, prompt, **options)
+
+
+def evaluate(model: str | Path, data: Data = "", **options: Any) -> Evaluation:
+    """Measure a model's loss, perplexity and task metrics on a dataset, without training.
+
+    Args:
+        model: The name of a model on the Hugging Face Hub, a model's folder, or a result.
+        data: One source, as in `tune`. If it has several splits, its validation split is read, or else its test split.
+        **options: Any of `tokens`, `seq_len`, `map`, `prompt`, `completion`, `metrics`, `metric_examples`,
+            `max_tokens` and `device`. `sentinel evaluate --help` describes them.
+
+    Returns:
+        The measurements, with notes on the rows that were truncated or left out.
+
+    Raises:
+        UserError: An option, the model or the data cannot be used.
+    """
+    from sentinel_market.train.config.keywords import keyword_errors
+    from sentinel_market.train.evaluation.inference import evaluate_model
+
+    with keyword_errors():
+        return evaluate_model(model, data, options)

@@ -120,7 +120,7 @@ def _join(
     if service:
         min_hold_period = context.reader.deployment.min_hold_period
         unit = install_unit(context.settings, consent, os.environ, min_hold_period=min_hold_period)
-        click.echo(f"{describe_unit(unit)}\nPause it, and let it work again:\n  sentinel pause\n  sentinel resume")
+        click.echo(f"{describe_unit(unit)}\nPause it, and let it work again:\n  sentinel pause\n  sentinel unpause")
         if admission is not None:
             click.echo(admission)
         return

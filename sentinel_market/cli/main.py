@@ -22,6 +22,7 @@ SECTIONS: Final[dict[str, CommandTable]] = {
     "Train a model": {
         "tune": ("sentinel_market.cli.tune:tune", "Fine-tune a public model on your data."),
         "generate": ("sentinel_market.cli.result:generate", "Send a prompt to a fine-tuned model."),
+        "evaluate": ("sentinel_market.cli.result:evaluate", "Measure a model's loss and metrics on a dataset."),
         "job": ("sentinel_market.cli.job:job_group", "Post, follow and collect training jobs."),
         "model": ("sentinel_market.cli.result:model", "Check a fine-tuned model, or add a base model to this machine."),
     },
@@ -30,7 +31,7 @@ SECTIONS: Final[dict[str, CommandTable]] = {
         "run": ("sentinel_market.cli.run:run", "Run a worker, verifier or coordinator that is set up."),
         "doctor": ("sentinel_market.cli.doctor:doctor", "Check a GPU or CPU before you stake with it."),
         "pause": ("sentinel_market.cli.pause:pause", "Finish the current work, and free this machine."),
-        "resume": ("sentinel_market.cli.pause:resume", "Take jobs again after a pause."),
+        "unpause": ("sentinel_market.cli.pause:unpause", "Take jobs again after a pause."),
     },
     "Money and keys": {
         "status": ("sentinel_market.cli.status:status", "Show your money, stake, programs and jobs."),
@@ -64,7 +65,8 @@ class LazyGroup(click.Group):
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Import a subcommand."""
-        del ctx
+        if cmd_name == "resume":
+            ctx.fail("use `sentinel job continue` to resume training, or `sentinel unpause` to take jobs again")
         if cmd_name not in self.table:
             return None
         module, attribute = self.table[cmd_name][0].split(":")

@@ -1,4 +1,4 @@
-"""`sentinel pause` and `sentinel resume`. They reach a program through its `PauseSwitch`."""
+"""`sentinel pause` and `sentinel unpause`. They reach a program through its `PauseSwitch`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from sentinel_market.node.pause import PauseSwitch
 @click.argument("name", required=False)
 @click.option("--wait", is_flag=True, help="Return only when the work is finished and the device is free.")
 def pause(context: CommandContext, name: str | None, *, wait: bool) -> None:
-    """Pause the workers and verifiers in SENTINEL_HOME, or only NAME, until `sentinel resume`.
+    """Pause the workers and verifiers in SENTINEL_HOME, or only NAME, until `sentinel unpause`.
 
     A worker finishes its round, leaves its slot with its deposit, and frees the device. A verifier finishes the jobs
     that it has accepted, and refuses new ones. The pause also applies to a service, and survives a restart.
@@ -33,15 +33,15 @@ def pause(context: CommandContext, name: str | None, *, wait: bool) -> None:
     _show_programs(context, names)
 
 
-@command("resume", example="sentinel resume\nsentinel resume alice")
+@command("unpause", example="sentinel unpause\nsentinel unpause alice")
 @click.argument("name", required=False)
-def resume(context: CommandContext, name: str | None) -> None:
+def unpause(context: CommandContext, name: str | None) -> None:
     """End the pause of the workers and verifiers in SENTINEL_HOME, or only of NAME. Working hours still apply."""
     from sentinel_market.cli.membership.control import select_programs
 
     names = select_programs(context.settings, name)
     for selected in names:
-        PauseSwitch.of(context.settings, selected).resume()
+        PauseSwitch.of(context.settings, selected).unpause()
     _show_programs(context, names)
 
 

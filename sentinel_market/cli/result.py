@@ -1,16 +1,20 @@
-"""`sentinel generate` and `sentinel model`, whose logic is in `train.output` and `submitter.verify`."""
+"""`sentinel generate`, `evaluate` and `model`, whose logic is in `train` and in `submitter.verify`."""
 
 from __future__ import annotations
 
 import json
 import re
 import shlex
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import click
 
 from sentinel_market.cli.common import DEFAULT_DEVICE_HELP, PATH, CommandContext, command, subcommand
+from sentinel_market.cli.options import OptionFlag, collect_values
+from sentinel_market.train.config.fields import get_options
+from sentinel_market.train.config.options import EVALUATE_OPTIONS, TrainOptions
 from sentinel_market.utils.errors import ChainMismatchError, ChainUnavailableError, ConfigError
 from sentinel_market.utils.text import escape_controls
 
@@ -48,57 +52,59 @@ def _parse_row(text: str) -> dict[str, Any]:
     help="Sampling temperature, or 0 for greedy decoding. Default: 0 for chat models, otherwise 0.7.",
 )
 @click.option("--row", type=_parse_row, default="{}", metavar="JSON", help="Columns for the environment's reset.")
-@click.option("--environment", "factory", metavar="FILE.py:CLASS", help="Environment to use instead of the saved one.")
+@click.option(
+    "--environment", "environment_factory", metavar="FILE.py:CLASS", help="Environment to use instead of the saved one."
+)
 @click.option(
     "--tool", "tools", multiple=True, metavar="FILE.py:FUNCTION", help="Tool to use instead of the saved ones."
 )
 @click.option("--device", help=DEFAULT_DEVICE_HELP)
-def generate(
-    context: CommandContext,
-    folder: Path,
-    prompt: str,
-    *,
-    max_tokens: int | None,
-    temperature: float | None,
-    row: dict[str, Any],
-    factory: str | None,
-    tools: tuple[str, ...],
-    device: str | None,
-) -> None:
+def generate(context: CommandContext, folder: Path, prompt: str, **flags: Any) -> None:
     """Generate text with a fine-tuned model.
 
     A chat model answers PROMPT, and a model that was trained on plain text continues it. Reasoning goes to stderr.
     An agent plays one episode. Its saved code runs in a sandbox. Files that you name run as ordinary Python, and
     replace all of that code, so name both the class and the tools if it has both.
     """
-    from sentinel_market.train.compute.device import choose_device
-    from sentinel_market.train.evaluation.generation import TextGenerator
-    from sentinel_market.train.rewards.environments import LoadedEnvironment, load_environment
+    from sentinel_market.train.evaluation.inference import generate_text
 
-    environment = load_environment(factory, tools)
-    generator = TextGenerator.from_result(folder, device=device or choose_device())
-    if temperature is None:
-        temperature = generator.default_temperature
-    trained = generator.sampling
-    if trained and trained.environment:
-        environment = environment or LoadedEnvironment(trained.environment)
-        max_tokens = max_tokens or trained.max_tokens
-    max_tokens = max_tokens or 200
-    if environment:
-        sample = generator.open_prompt(prompt, row, environment)
-        (completion,), _ = generator.play([sample], environment, max_tokens, temperature=temperature)
-    else:
-        (completion,) = generator.generate([generator.prompt(prompt)], max_tokens, temperature)
-    answer, reasoning = (completion.answer, completion.reasoning) if generator.source.chat else (completion.text, "")
-    if reasoning:
-        context.print_note(click.style(f"Reasoning: {_printable(reasoning)}\n", dim=True))
-    if not answer and not completion.finished:
-        context.print_note(f"The model has not answered within {max_tokens} tokens; raise --max-tokens.")
-    text = answer if generator.source.chat else prompt + answer
+    result = generate_text(folder, prompt, **flags)
+    if result.reasoning:
+        context.print_note(click.style(f"Reasoning: {_printable(result.reasoning)}\n", dim=True))
+    if not result.answer and not result.finished:
+        context.print_note("The model has not answered within the token limit; raise --max-tokens.")
     context.print_result(
-        {"prompt": prompt, "reasoning": reasoning, "answer": answer, "messages": completion.messages},
-        _printable(completion.transcript or text),
+        {"prompt": prompt, "reasoning": result.reasoning, "answer": result.answer, "messages": result.messages},
+        _printable(result.transcript or result.answer),
     )
+
+
+@command("evaluate", example="sentinel evaluate my-model test.jsonl --metric exact")
+@click.argument("model")
+@click.argument("data")
+def evaluate(context: CommandContext, model: str, data: str, **flags: Any) -> None:
+    """Measure the loss, the perplexity and task metrics of MODEL on DATA, without training.
+
+    MODEL is a result, a model on the Hugging Face Hub or a local directory. DATA is a file, a directory or a Hub
+    dataset. If it has several splits, its validation split is read, or else its test split.
+    """
+    from sentinel_market.train.evaluation.inference import evaluate_model
+
+    result = evaluate_model(model, data, collect_values(flags, None, TrainOptions))
+    lines = [
+        *result.notes,
+        f"Loss {result.loss:.4f}, perplexity {result.perplexity:.2f}, "
+        f"on {result.tokens:,} tokens in sequences of up to {result.seq_len}.",
+        *(f"Metric {name}: {score:.4g}" for name, score in result.metrics.items()),
+    ]
+    context.print_result(vars(result), "\n".join(lines))
+
+
+evaluate.params += [
+    OptionFlag(replace(option, description=EVALUATE_OPTIONS[name] or option.description))
+    for name, option in get_options(TrainOptions).items()
+    if name in EVALUATE_OPTIONS
+]
 
 
 @subcommand(model, "verify", example="sentinel model verify my-model")

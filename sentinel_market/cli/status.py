@@ -104,7 +104,7 @@ def describe_program(program: Program) -> str:
     if program.state == "pausing":
         return f"{process}; pausing once its current work is finished"
     if program.state == "paused":
-        return f"{process}; paused until `sentinel resume`"
+        return f"{process}; paused until `sentinel unpause`"
     if program.state == "off hours" and program.options is not None:
         return f"{process}; outside working hours until {program.options.working_hours.next_start(local_time())}"
     return process

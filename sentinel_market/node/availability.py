@@ -56,7 +56,7 @@ class Availability:
     def _update(self) -> None:
         switch, now = self._participant.pause_switch, local_time()
         if switch is not None and switch.is_paused:
-            reason, event = "its owner has paused it", "Paused: no new jobs until `sentinel resume`."
+            reason, event = "its owner has paused it", "Paused: no new jobs until `sentinel unpause`."
         elif not self._hours.is_open(now):
             reason, event = "its working hours are over", f"Outside working hours until {self._hours.next_start(now)}."
         else:

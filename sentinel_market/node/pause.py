@@ -40,12 +40,12 @@ class PauseSwitch:
         self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         self.path.touch(mode=0o600)
 
-    def resume(self) -> None:
+    def unpause(self) -> None:
         """End the pause, if there is one."""
         self.path.unlink(missing_ok=True)
 
     def report(self, *, is_idle: bool) -> None:
-        """Report whether the program has drained its work. This never creates the file, so it cannot undo `resume`."""
+        """Report whether the program has drained its work. This never creates the file, so it cannot undo `unpause`."""
         with suppress(OSError):
             if is_idle != self.is_idle:
                 with self.path.open("r+b") as file:

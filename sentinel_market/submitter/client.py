@@ -54,6 +54,7 @@ from sentinel_market.submitter.quoting.request import NetworkRules
 from sentinel_market.submitter.quoting.verifiers import order_by_load
 from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.submitter.store import JobStore
+from sentinel_market.train.config.keywords import require_model_name
 from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.output.curve import CurvePoint, read_curves
 from sentinel_market.train.output.record import RunRecord, RunSources
@@ -189,7 +190,9 @@ class Client:
                 adapter = replace(adapter, warnings=(*adapter.warnings, _UNKNOWN_TEMPLATE))
             # Workers read the adapter, so by default the new job allows only the workers that the earlier job allowed.
             options = replace(options, allowed_workers=options.allowed_workers or history.job.terms.allowed_workers)
-        return make_quote(prepare_run(str(model), data, options, adapter=adapter, store=self._store), rules)
+        return make_quote(
+            prepare_run(require_model_name(model), data, options, adapter=adapter, store=self._store), rules
+        )
 
     def quote_continuation(self, earlier: EarlierJob, **changes: Any) -> Quote:
         """Plan a job that continues from a checkpoint, with the same optimizer state and order of the data.

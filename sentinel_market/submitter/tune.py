@@ -16,6 +16,7 @@ from sentinel_market.submitter.client import Client, JobRefusedError
 from sentinel_market.submitter.cost import Cost
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.quote import Quote
+from sentinel_market.train.config.keywords import keyword_errors
 from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.evaluation.trackers import CurveReporter
 from sentinel_market.train.terminal import ProgressPrinter, Terminal
@@ -24,6 +25,7 @@ from sentinel_market.utils.errors import ConfigError, DivergedError, Recoverable
 from sentinel_market.utils.settings import Settings, load_settings
 
 
+@keyword_errors(Options)
 def tune_on_network(
     model: str | Path,
     data: Data,
@@ -34,18 +36,21 @@ def tune_on_network(
     out: str | Path | None,
     merge: bool,
     report_to: Collection[str],
-) -> TuneResult:
+    dry_run: bool,
+) -> TuneResult | Quote:
     """Join, quote, pay, follow and evaluate without a question. See `sentinel_market.tune`."""
     options, settings, terminal = Options.from_values(values), load_settings(), Terminal()
     require_outputs(out, report_to)
     if not network:
         raise ConfigError(f"network is {network!r}; pass a join line or True, or leave out `network` and `key`")
-    if options.budget is None:
+    if options.budget is None and not dry_run:
         raise ConfigError('a job on a network is paid without a confirmation; limit its cost, as with budget="5"')
     if isinstance(network, str):
         join_network(settings, network)
     with Client(key, settings) as client:
         quote = client.quote(model, data, options)
+        if dry_run:
+            return quote
         folder = choose_folder(quote, out)
         terminal.show_plan(quote, folder)
         if not key:

@@ -16,6 +16,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
+from sentinel_market.train.config.keywords import keyword_errors, require_model_name
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.evaluation.task_metrics import AnswerComparison, choose_shown, evaluate_result
@@ -51,6 +52,7 @@ class TuneResult:
     answers: tuple[AnswerComparison, ...] = field(default=(), repr=False)
 
 
+@keyword_errors()
 def tune_locally(
     model: str | Path,
     data: Data,
@@ -59,13 +61,17 @@ def tune_locally(
     out: str | Path | None,
     merge: bool,
     report_to: Collection[str],
-) -> TuneResult:
+    dry_run: bool,
+) -> TuneResult | TrainPlan:
     """Plan, train and evaluate a new run. See `sentinel_market.tune`."""
     options, settings = TrainOptions.from_values(values), load_settings()
     require_outputs(out, report_to)
-    return _run_plan(plan_run(model, data, options, settings), settings, out=out, merge=merge, report_to=report_to)
+    return _run_plan(
+        plan_run(model, data, options, settings), settings, out=out, merge=merge, report_to=report_to, dry_run=dry_run
+    )
 
 
+@keyword_errors()
 def resume_locally(
     folder: str | Path,
     changes: Mapping[str, Any],
@@ -74,12 +80,20 @@ def resume_locally(
     out: str | Path | None,
     merge: bool,
     report_to: Collection[str],
-) -> TuneResult:
+    dry_run: bool,
+) -> TuneResult | TrainPlan:
     """Plan, train and evaluate the continuation of a result. See `sentinel_market.resume`."""
     settings = load_settings()
     require_outputs(out, report_to)
     earlier = read_checkpoint(folder, settings, best=best)
-    return _run_plan(plan_continuation(earlier, changes, settings), settings, out=out, merge=merge, report_to=report_to)
+    return _run_plan(
+        plan_continuation(earlier, changes, settings),
+        settings,
+        out=out,
+        merge=merge,
+        report_to=report_to,
+        dry_run=dry_run,
+    )
 
 
 def require_outputs(out: str | Path | None, report_to: Collection[str]) -> None:
@@ -96,13 +110,13 @@ def plan_run(model: str | Path, data: Data, options: TrainOptions, settings: Set
         UserError: The model or the data cannot be used, or the run does not fit this machine.
     """
     local_device(options)  # A wrong device is reported before the first download.
-    run = prepare_run(str(model), data, options, store=RunStore(settings.data_dir))
+    run = prepare_run(require_model_name(model), data, options, store=RunStore(settings.data_dir))
     return plan_or_resume(run, settings.runs_dir)
 
 
 def read_checkpoint(folder: str | Path, settings: Settings, *, best: bool) -> EarlierRun:
     """Read the last or the best checkpoint of a result folder. Raises ConfigError."""
-    return read_earlier_run(expand_path(folder), RunStore(settings.data_dir), best=best)
+    return read_earlier_run(expand_path(require_model_name(folder)), RunStore(settings.data_dir), best=best)
 
 
 def plan_continuation(earlier: EarlierRun, changes: Mapping[str, Any], settings: Settings) -> LocalPlan:
@@ -198,8 +212,16 @@ def evaluate(plan: TrainPlan, folder: Path, terminal: Terminal) -> TuneResult:
 
 
 def _run_plan(
-    plan: LocalPlan, settings: Settings, *, out: str | Path | None, merge: bool, report_to: Collection[str]
-) -> TuneResult:
+    plan: LocalPlan,
+    settings: Settings,
+    *,
+    out: str | Path | None,
+    merge: bool,
+    report_to: Collection[str],
+    dry_run: bool,
+) -> TuneResult | TrainPlan:
+    if dry_run:
+        return plan
     terminal, folder = Terminal(), choose_folder(plan, out)
     terminal.show_plan(plan, folder)
     train(plan, folder, settings, terminal=terminal, merge=merge, report_to=report_to)

@@ -105,9 +105,12 @@ def _play(environment: LoadedEnvironment, rows: list[RewardRow]) -> tuple[Enviro
     batch = environment.start(rows, seeds=indices)
     texts: list[object] = [*batch.reset()]
     for schema in environment.spec.schemas:
-        properties = schema["function"]["parameters"]["properties"]
-        arguments = {name: _make_argument(parameter) for name, parameter in properties.items()}
-        call = {"function": {"name": schema["function"]["name"], "arguments": arguments}}
+        try:
+            properties = schema["function"]["parameters"]["properties"]
+            arguments = {name: _make_argument(parameter) for name, parameter in properties.items()}
+            call = {"function": {"name": schema["function"]["name"], "arguments": arguments}}
+        except (AttributeError, LookupError, TypeError):  # An inherited schema can be any JSON object.
+            raise ConfigError("the earlier run has a malformed tool schema; start a new run with --adapter") from None
         texts += batch.call({index: [call] for index in indices}).values()
     return batch, texts
 

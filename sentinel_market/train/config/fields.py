@@ -10,7 +10,7 @@ from __future__ import annotations
 import dataclasses
 import difflib
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cache, cached_property
 from pathlib import Path
@@ -21,15 +21,44 @@ from pydantic import ConfigDict, TypeAdapter, ValidationError
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import decode_text, escape_controls
 
-_SYNONYMS: Final = {
-    "reward_funcs": "rewards",
-    "num_generations": "group_size",
-    "max_completion_length": "max_tokens",
-    "chat_template_kwargs": "chat_template",
-    "max_steps": "steps",
-    "environment": "environment_factory",
-}
-"""The option to suggest for a name that users know from TRL or from a flag."""
+_SYNONYMS: Final = tomllib.loads("""
+adam_beta1 = "beta1"
+adam_beta2 = "beta2"
+adam_epsilon = "eps"
+args = "a keyword for each setting, such as epochs=3"
+bf16 = "precision"
+chat_template_kwargs = "chat_template, with a value such as 'enable_thinking=false'"
+chat_template_path = "chat_template"
+data_seed = "seed"
+dataset_text_field = "map, with a value such as 'text=COLUMN'"
+environment = "environment_factory"
+eval_dataset = "held_out in training, and data in an evaluation"
+gradient_accumulation_steps = "batch_size for a whole step, and microbatch_size for one pass"
+lr_scheduler_type = "schedule"
+max_completion_length = "max_tokens"
+max_length = "seq_len for the data, and max_tokens for an answer"
+max_new_tokens = "max_tokens"
+max_steps = "steps"
+num_generations = "group_size"
+num_train_epochs = "epochs"
+optim = "optimizer"
+optimizers = "the name of one as optimizer, and schedule"
+output_dir = "out"
+peft_config = "lora_rank, lora_alpha and target_modules"
+per_device_train_batch_size = "batch_size for a whole step, and microbatch_size for one pass"
+processing_class = "a model whose folder has this tokenizer"
+quantization_config = "quantization"
+resume_from_checkpoint = "sentinel_market.resume or `sentinel job continue`"
+reward_funcs = "rewards"
+reward_weights = "rewards, with pairs of a function and its weight"
+run_name = "name"
+tokenizer = "a model whose folder has this tokenizer"
+torch_compile = "compile"
+train_dataset = "data"
+use_cpu = "device"
+warmup_ratio = "warmup_steps"
+""")
+"""What to use in place of a name that users know from TRL, `transformers` or a flag."""
 
 # The sections of `--help` and of the reference page.
 COMMON: Final = "Common options"
@@ -164,14 +193,22 @@ def validate_values(options_class: type, values: Mapping[str, Any]) -> dict[str,
     if "beta" in values:  # TRL has it as an option of its own.
         objective_args = options["objective_args"].validate(values.get("objective_args", {}))
         values["objective_args"] = objective_args | {"beta": values.pop("beta")}
-    for name in values:
-        if name not in options:
-            shown = escape_controls(name[:80])
-            similar = difflib.get_close_matches(_SYNONYMS.get(name, name), options, n=1, cutoff=0.85)
-            if similar:
-                raise ConfigError(f"there is no option {shown}; did you mean {similar[0]}?")
-            raise ConfigError(f"{shown} is not an option of this run; remove it, or see `sentinel tune --help`")
+    require_names(values, options)
     return {name: options[name].validate(value) for name, value in values.items()}
+
+
+def require_names(names: Iterable[str], known: Collection[str]) -> None:
+    """Raise ConfigError for an unknown option. The message has our name for TRL's, or corrects a typo."""
+    for name in names:
+        if name in known:
+            continue
+        if name in _SYNONYMS:
+            raise ConfigError(f"there is no option {name}; use {_SYNONYMS[name]}")
+        shown = escape_controls(name[:80])
+        similar = difflib.get_close_matches(name, known, cutoff=0.85)
+        if similar:
+            raise ConfigError(f"there is no option {shown}; did you mean {similar[0]}?")
+        raise ConfigError(f"{shown} is not an option of this run; remove it, or see the help")
 
 
 def read_config(path: Path, options_class: type) -> dict[str, Any]:

@@ -42,6 +42,18 @@ _NOT_IN_RESULT: Final = (
     # Keeping checkpoints changes no step.
     "save_steps",
 )
+EVALUATE_OPTIONS: Final = {
+    "tokens": "Stop after this many target tokens, such as 500K. Default: all of the data.",
+    "seq_len": "Sequence length, at most the model's context. Default: a result's own, and otherwise 2,048.",
+    "map": "",
+    "prompt": "",
+    "completion": "",
+    "metrics": "Task metric to compute on greedy answers: any reward, such as exact or FILE.py:FUNCTION.",
+    "metric_examples": "Number of rows, from the start of the data, on which the metrics are computed.",
+    "max_tokens": "Maximum length of an answer. Default: as in a result's GRPO run, or based on the references.",
+    "device": "",
+}
+"""The options of `sentinel evaluate`, each with its description if that differs from the one for training."""
 _ONLY_FOR_GRPO: Final = (
     "rewards",
     "environment_factory",

@@ -56,14 +56,14 @@ def pack_documents(
         room -= len(document)
         if room >= shortest_length:
             bisect.insort(open_sequences, (room, index))
-    return _to_tensors(sequences, seq_len, padding_id)
+    return to_sequences(sequences, seq_len, padding_id)
 
 
 def separate_documents(groups: list[DocumentGroup], seq_len: int, *, seed: int, padding_id: int) -> Sequences:
     """Shuffle the documents, and pad each to its own sequence, for models that cannot mask document boundaries."""
     documents = [document for group in groups for document in group.documents]
     shuffled = random.Random(seed).sample(documents, len(documents))
-    return _to_tensors([[document] for document in shuffled], seq_len, padding_id)
+    return to_sequences([[document] for document in shuffled], seq_len, padding_id)
 
 
 def pack_pairs(groups: list[DocumentGroup], seq_len: int, *, seed: int, padding_id: int) -> Sequences:
@@ -72,10 +72,10 @@ def pack_pairs(groups: list[DocumentGroup], seq_len: int, *, seed: int, padding_
     The pairs are shuffled, because the held-out loss is measured only on the first sequences.
     """
     shuffled = random.Random(seed).sample(groups, len(groups))
-    return _to_tensors([group.documents for group in shuffled], seq_len, padding_id)
+    return to_sequences([group.documents for group in shuffled], seq_len, padding_id)
 
 
-def _to_tensors(sequences: list[list[Document]], seq_len: int, padding_id: int) -> Sequences:
+def to_sequences(sequences: list[list[Document]], seq_len: int, padding_id: int) -> Sequences:
     """Concatenate the documents of each sequence into tokens and next-token targets, shape [n, seq_len] each."""
     tokens = np.full((len(sequences), seq_len), padding_id, np.int32)
     targets = np.full_like(tokens, IGNORED)

@@ -321,7 +321,7 @@ def prepare(
     return PreparedData(
         corpus=corpus,
         report=report,
-        held_out=_make_samples(samples, encoder, pairs=pairs),
+        held_out=make_samples(samples, encoder, pairs=pairs),
         chat=bool(chats),
         tool_format=_find_tool_format(train + validation if task else validation, encoder, column_map),
         saved_template=make_saved_template(tokenizer, chats) if chats else tokenizer.chat_template or "",
@@ -381,7 +381,7 @@ def _read_held_out(
     if held_out is not None and get_data_name(held_out):
         report.held_out_from = get_data_name(held_out)
         for given in open_sources(held_out):
-            files = given.validation or given.test or given.train
+            files = given.held_out
             held_out_rows += read(given.name, files)
             opened += files
             other_files += given.train + given.validation + given.test
@@ -473,7 +473,8 @@ def _untruncated(groups: list[DocumentGroup], rows: list[EncodedRow]) -> list[Do
     ]
 
 
-def _make_samples(groups: list[DocumentGroup], encoder: Encoder, *, pairs: bool) -> list[Sample]:
+def make_samples(groups: list[DocumentGroup], encoder: Encoder, *, pairs: bool) -> list[Sample]:
+    """Return the prompts and the reference answers of the first 1,000 documents."""
     if pairs:
         documents = [group.documents[0] for group in groups]  # These are the chosen sides.
     else:

@@ -103,13 +103,19 @@ class DataReport:
 
     def sentences(self) -> list[str]:
         """Return the report in plain sentences, without the example. They are safe to print."""
-        notes = sorted(self.notes.items(), key=lambda item: (-item[1], item[0]))
         shares = [f"{100 * count / self.tokens:.1f} % of the tokens are from {name}." for name, count in self.sources]
         sentences = [
             f"Read {format_count(self.rows, 'row')} from {format_count(self.files, 'file')}.",
             *self._size_sentences(),
             *_limit_sentences(shares),
             self._held_out_sentence(),
+        ]
+        return [*map(escape_controls, sentences), *self.remarks()]
+
+    def remarks(self) -> list[str]:
+        """Return the sentences on the rows, columns and files that were changed or skipped. They are safe to print."""
+        notes = sorted(self.notes.items(), key=lambda item: (-item[1], item[0]))
+        sentences = [
             *_limit_sentences([_drop_sentence(reason, locations) for reason, locations in self.drops_by_count()]),
             *_limit_sentences([f"In {format_count(rows, 'row')}, {note}." for note, rows in notes]),
         ]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import gc
 import secrets
-from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -14,15 +14,18 @@ import torch
 
 from sentinel_market.train.compute.device import find_backend, free_device_memory, is_cpu, require_device
 from sentinel_market.train.config.spec import ModelSection, Precision, SamplingSection, TrainSpec
+from sentinel_market.train.data.packing import to_sequences
 from sentinel_market.train.data.parsing.examples import ChatExample
 from sentinel_market.train.data.parsing.messages import Message
 from sentinel_market.train.data.parsing.reward_rows import chat_as_row
 from sentinel_market.train.data.prepare import Sample
 from sentinel_market.train.data.texts import Texts
+from sentinel_market.train.data.tokenization.documents import Document
 from sentinel_market.train.data.tokenization.encoder import Encoder, prompt_tokens
 from sentinel_market.train.data.tokenization.tools import detect_tool_format, encode_open_prompt
 from sentinel_market.train.data.tokenizer import generation_config, load_tokenizer, saved_stop_ids
 from sentinel_market.train.data.vocabulary import make_vocabulary, read_completion
+from sentinel_market.train.engine.batches import Microbatch
 from sentinel_market.train.engine.completions import Prompts, pad_rows, unpad_rows
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.episodes import EnvironmentResponder
@@ -105,10 +108,11 @@ def plan_generation(
     )
 
 
+@dataclass
 class TextGenerator:
-    """A model with its tokenizer. It is loaded like a stage, and takes the device's memory only during `generate`.
+    """A model with its tokenizer. It is loaded like a stage, and takes the device's memory only while it computes.
 
-    Args:
+    Attributes:
         weights: All trained parameters as one flat vector, with the whole model as a single pipeline stage.
         source: The run's sources, which tell whether its data were chats.
         sampling: The settings of a GRPO run, with its environment and its limit on the turns.
@@ -116,31 +120,22 @@ class TextGenerator:
         precision: See `choose_precision`.
     """
 
-    def __init__(
-        self,
-        model: ModelSection,
-        tokenizer: PreTrainedTokenizerBase,
-        weights: torch.Tensor,
-        *,
-        source: RunSources,
-        sampling: SamplingSection | None = None,
-        stop_ids: Sequence[int] = (),
-        device: str = "cpu",
-        precision: Precision = "fp32",
-    ) -> None:
-        self.tokenizer = tokenizer
-        self.source = source
-        self.sampling = sampling
-        self._tool_format = source.tool_format
-        self._encoder = Encoder(tokenizer)
-        ends = generation_config(tokenizer, stop_ids, chat=source.chat)["eos_token_id"] + self._encoder.call_end_ids
-        self._stop_tokens = tuple(token for token in ends if token < model.vocab_size)
-        self._strips_answers = source.chat and not self._encoder.template.is_raw
-        self._max_length = max_seq_len(model)
-        self._section = replace(model, seq_len=memory.PREFILL_TOKENS)  # The decoder prefills one microbatch at a time.
-        self._weights = weights
-        self._device = device
-        self._precision = precision
+    model: ModelSection
+    tokenizer: PreTrainedTokenizerBase
+    weights: torch.Tensor
+    source: RunSources
+    sampling: SamplingSection | None = None
+    stop_ids: Sequence[int] = ()
+    device: str = "cpu"
+    precision: Precision = "fp32"
+
+    def __post_init__(self) -> None:
+        self.encoder = Encoder(self.tokenizer)
+        self.max_length = max_seq_len(self.model)
+        self._tool_format = self.source.tool_format
+        ends = generation_config(self.tokenizer, self.stop_ids, chat=self.source.chat)["eos_token_id"]
+        self._stop_tokens = tuple(token for token in ends + self.encoder.call_end_ids if token < self.model.vocab_size)
+        self._strips_answers = self.source.chat and not self.encoder.template.is_raw
 
     @classmethod
     def from_result(cls, folder: Path, *, device: str = "cpu") -> TextGenerator:
@@ -154,22 +149,16 @@ class TextGenerator:
         if model.is_lora:
             require_base_model(model)
         weights = flatten_tensors(model, read_tensors(folder, ADAPTER_FILE if model.is_lora else FULL_MODEL_FILES))
-        stop_ids = saved_stop_ids(folder)
         return cls(
             model,
             load_tokenizer(folder),
             weights,
             source=record.source,
             sampling=record.spec.training.sampling,
-            stop_ids=stop_ids,
+            stop_ids=saved_stop_ids(folder),
             device=device,
             precision=precision,
         )
-
-    @property
-    def default_temperature(self) -> float:
-        """Chats are decoded greedily. Texts are sampled, because a greedy text soon repeats itself."""
-        return 0.0 if self.source.chat else 0.7
 
     def prompt(self, text: str) -> list[int]:
         """Return the tokens of a prompt, in the format of the training data. Raises ConfigError."""
@@ -184,10 +173,10 @@ class TextGenerator:
             ConfigError: A prompt or the temperature is out of range, the model overflows, or see `plan_generation`.
         """
         for prompt in prompts:
-            if not 0 < len(prompt) < self._max_length:
-                raise ConfigError(f"the prompt has {len(prompt)} tokens; give one of 1 to {self._max_length - 1}")
+            if not 0 < len(prompt) < self.max_length:
+                raise ConfigError(f"the prompt has {len(prompt)} tokens; give one of 1 to {self.max_length - 1}")
         lengths = list(map(len, prompts))
-        batches = list(plan_batches(lengths, max_tokens, self._max_length))
+        batches = list(plan_batches(lengths, max_tokens, self.max_length))
         # Each batch has its own wave size. The plans count the model, so they are made before it is loaded.
         plans = [
             self._plan_sampling([lengths[index] for index in batch], limit, temperature) for limit, batch in batches
@@ -205,7 +194,7 @@ class TextGenerator:
                     "check its files with `sentinel model verify`, or train it with a lower --learning-rate"
                 )
             for index, row in zip(batch, unpad_rows(tokens), strict=True):
-                answer = read_completion(self._encoder.decode_answer, prompts[index], row, sampling)
+                answer = read_completion(self.encoder.decode_answer, prompts[index], row, sampling)
                 answers[index] = replace(answer, answer=answer.answer.strip()) if self._strips_answers else answer
         del model
         gc.collect()  # The model's modules form reference cycles, so only a collection frees its memory.
@@ -224,9 +213,9 @@ class TextGenerator:
         """
         tokens = [sample.prompt_tokens for sample in samples]
         lengths = [len(prompt) + max_tokens for prompt in tokens]  # A later turn's prompt is the episode so far.
-        if max(lengths) > self._max_length:
+        if max(lengths) > self.max_length:
             raise ConfigError(
-                f"the model reads only {self._max_length} tokens; shorten the prompt, or lower --max-tokens"
+                f"the model reads only {self.max_length} tokens; shorten the prompt, or lower --max-tokens"
             )
         sampling = replace(
             self._plan_sampling(lengths, max_tokens, temperature),
@@ -237,7 +226,7 @@ class TextGenerator:
         prompts = Prompts(
             pad_rows(tokens),
             Texts.from_list([sample.row.to_bytes() for sample in samples]),
-            make_vocabulary(self.tokenizer, self._section.vocab_size),
+            make_vocabulary(self.tokenizer, self.model.vocab_size),
             index=seed,
             tokenizer=self.tokenizer.backend_tokenizer.to_str().encode(),
             seeds=range(seed, seed + len(samples)),
@@ -254,6 +243,23 @@ class TextGenerator:
         ]
         return completions, responder.environments
 
+    def compute_losses(self, documents: Iterable[Document]) -> Iterator[float]:
+        """Yield the cross-entropy of each target token in nats. Each document gets its own forward pass.
+
+        Raises:
+            ConfigError: The model lacks a token.
+            NonFiniteError: A loss is NaN or Inf.
+        """
+        model = self._load_model()
+        for document in documents:
+            sequences = to_sequences([[document]], len(document), padding_id=0)
+            problem = sequences.find_problem(len(document), self.model.vocab_size)
+            if problem:
+                raise ConfigError(f"the data {problem}; use the model's own tokenizer")
+            (output,) = model.compute_outputs([Microbatch(*sequences.take([0]))], self._make_config(None), None)
+            assert output.losses is not None
+            yield from output.losses.tolist()
+
     def open_prompt(self, text: str, columns: dict[str, Any], environment: LoadedEnvironment) -> Sample:
         """Return a user's message for `play`, with the columns for `reset`. It adopts the format of these tools.
 
@@ -261,14 +267,14 @@ class TextGenerator:
             ConfigError: The chat template cannot show the tools.
         """
         chat = ChatExample((Message("user", text),), environment.spec.schemas)
-        self._tool_format = detect_tool_format(self._encoder, chat.tools, {})
+        self._tool_format = detect_tool_format(self.encoder, chat.tools, {})
         row = replace(chat_as_row(chat.messages, None), columns=columns, location="the columns of --row")
-        return Sample(encode_open_prompt(self._encoder, chat), text, answer="", num_answer_tokens=0, row=row)
+        return Sample(encode_open_prompt(self.encoder, chat), text, answer="", num_answer_tokens=0, row=row)
 
     def _plan_sampling(self, lengths: Sequence[int], max_tokens: int, temperature: float) -> SamplingSection:
         if not (temperature == 0 or temperature >= _MIN_TEMPERATURE):
             raise ConfigError(f"the temperature is {temperature:g}; give 0, or at least {_MIN_TEMPERATURE:g}")
-        plan = plan_generation(self._section, lengths, max_tokens, device=self._device, precision=self._precision)
+        plan = plan_generation(self.model, lengths, max_tokens, device=self.device, precision=self.precision)
         return SamplingSection(
             group_size=1,
             wave_size=plan.wave_size,
@@ -279,10 +285,11 @@ class TextGenerator:
             tool_format=self._tool_format,
         )
 
-    def _make_config(self, sampling: SamplingSection) -> TrainingConfig:
-        return TrainingConfig(steps=1, learning_rate=1, microbatch_size=1, precision=self._precision, sampling=sampling)
+    def _make_config(self, sampling: SamplingSection | None) -> TrainingConfig:
+        return TrainingConfig(steps=1, learning_rate=1, microbatch_size=1, precision=self.precision, sampling=sampling)
 
     def _load_model(self) -> StageModel:
-        model = StageModel(self._section, device=self._device, precision=self._precision)
-        model.load_weights(self._weights)
+        section = replace(self.model, seq_len=memory.PREFILL_TOKENS)  # The decoder prefills one microbatch at a time.
+        model = StageModel(section, device=self.device, precision=self.precision)
+        model.load_weights(self.weights)
         return model

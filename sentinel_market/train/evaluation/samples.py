@@ -7,7 +7,7 @@ from typing import Final
 
 from sentinel_market.train.compute.device import choose_device, is_cpu
 from sentinel_market.train.config.options import TrainOptions
-from sentinel_market.train.config.spec import ModelSection, TrainSpec
+from sentinel_market.train.config.spec import ModelSection, SamplingSection, TrainSpec
 from sentinel_market.train.data.prepare import Sample
 from sentinel_market.train.evaluation.generation import choose_precision, plan_generation
 from sentinel_market.train.models.architecture import max_seq_len
@@ -59,12 +59,12 @@ def choose_varied(references: Sequence[str], count: int) -> list[int]:
     return sorted(range(len(references)), key=is_repeat)[:count]
 
 
-def max_answer_tokens(spec: TrainSpec, samples: Sequence[Sample], options: TrainOptions) -> int:
+def max_answer_tokens(sampling: SamplingSection | None, samples: Sequence[Sample], options: TrainOptions) -> int:
     """Return the limit on an answer. An untrained model does not stop, so the default follows from the references."""
-    if spec.training.sampling is not None:
-        return spec.training.sampling.max_tokens
     if options.max_tokens:
         return options.max_tokens
+    if sampling:
+        return sampling.max_tokens
     if not any(sample.has_prompt for sample in samples):
         return _MAX_TEXT_TOKENS
     longest = max(sample.num_answer_tokens for sample in samples)
@@ -76,7 +76,8 @@ def require_answer_memory(spec: TrainSpec, samples: Sequence[Sample], options: T
     if not samples:
         return 0
     device, lengths = answer_device(options), [len(sample.prompt_tokens) for sample in samples]
-    max_tokens, precision = max_answer_tokens(spec, samples, options), choose_precision(spec, device)
+    max_tokens = max_answer_tokens(spec.training.sampling, samples, options)
+    precision = choose_precision(spec, device)
     return plan_generation(spec.model, lengths, max_tokens, device=device, precision=precision).device_bytes
 
 
@@ -101,7 +102,7 @@ def check_metrics(
     if not measured:
         raise ConfigError(
             f"--metric {graders[0].reward} needs held-out prompts with answers, and the data has none; pass them "
-            "with --held-out, or remove --metric"
+            "(in training with --held-out), or remove --metric"
         )
     warnings = []
     for grader in graders:

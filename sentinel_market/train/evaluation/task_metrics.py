@@ -12,12 +12,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from statistics import fmean
+from typing import Any
 
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.data.prepare import Sample
-from sentinel_market.train.data.tokenizer import load_tokenizer, saved_stop_ids
-from sentinel_market.train.evaluation.generation import TextGenerator, choose_precision
+from sentinel_market.train.data.tokenizer import load_tokenizer
+from sentinel_market.train.evaluation.generation import TextGenerator
 from sentinel_market.train.evaluation.samples import (
     SAMPLES_SHOWN,
     answer_device,
@@ -112,34 +113,27 @@ def evaluate_result(
         return []  # A few sample answers are not worth downloading the base model.
     announce(f"Answering {format_count(len(samples), 'held-out prompt')} before and after training ...")
 
-    device, max_tokens = answer_device(options), max_answer_tokens(record.spec, samples, options)
+    generator = TextGenerator.from_result(folder, device=answer_device(options))
+    max_tokens = max_answer_tokens(generator.sampling, samples, options)
 
     def answer(generator: TextGenerator) -> tuple[list[Completion], EnvironmentBatch | None]:
         if environment:
             return generator.play(samples, environment, max_tokens)
         return generator.generate([sample.prompt_tokens for sample in samples], max_tokens), None
 
-    before, environments_before = answer(_starting_model(record, start_blobs, device, saved_stop_ids(folder)))
-    after, environments_after = answer(TextGenerator.from_result(folder, device=device))
+    after, environments_after = answer(generator)
+    generator = _starting_model(generator, record, start_blobs)  # This frees the trained weights.
+    before, environments_before = answer(generator)
     state = TrainerState(record.end.steps, record.end.steps)  # Both models are scored by the same rule.
     comparisons = list(map(_compare, samples, before, after))
-    metric_graders = _by_name(load_graders(options.metrics))
+    metric_graders = name_graders(load_graders(options.metrics))
     metrics: tuple[TaskMetric, ...] = ()
     try:
-        for name, grader in (_by_name(graders) | metric_graders).items():
-            indices = [index for index, sample in enumerate(samples) if can_score(grader, sample)]
-            if not indices:
-                continue
-            rows = [samples[index].row for index in indices]
-            scores_before = grader.score(
-                rows, [before[index] for index in indices], environments=environments_before, trainer_state=state
-            )
-            scores_after = grader.score(
-                rows, [after[index] for index in indices], environments=environments_after, trainer_state=state
-            )
-            for index, first, second in zip(indices, scores_before, scores_after, strict=True):
-                if first is not None and second is not None:
-                    comparisons[index].scores[name] = first, second
+        for name, grader in (name_graders(graders) | metric_graders).items():
+            first = score_answers(grader, samples, before, environments=environments_before, trainer_state=state)
+            second = score_answers(grader, samples, after, environments=environments_after, trainer_state=state)
+            for index in first.keys() & second:
+                comparisons[index].scores[name] = first[index], second[index]
         metrics = tuple(_average(name, grader.reward, comparisons) for name, grader in metric_graders.items())
     finally:  # If a function fails, the user can still score the answers.
         if metric_graders or record.spec.training.sampling:
@@ -148,12 +142,21 @@ def evaluate_result(
     return comparisons
 
 
+def score_answers(
+    grader: Grader, samples: Sequence[Sample], answers: Sequence[Completion], **context: Any
+) -> dict[int, float]:
+    """Return the scores by the sample's index, without those that the grader skips. `Grader.score` gets `context`."""
+    indices = [index for index, sample in enumerate(samples) if can_score(grader, sample)]
+    scores = grader.score([samples[index].row for index in indices], [answers[index] for index in indices], **context)
+    return {index: score for index, score in zip(indices, scores, strict=True) if score is not None}
+
+
 def choose_shown(comparisons: Sequence[AnswerComparison]) -> list[AnswerComparison]:
     """Return a few comparisons to print."""
     return [comparisons[index] for index in choose_varied([item.expected for item in comparisons], SAMPLES_SHOWN)]
 
 
-def _starting_model(record: RunRecord, start_blobs: Sequence[bytes], device: str, stop_ids: list[int]) -> TextGenerator:
+def _starting_model(trained: TextGenerator, record: RunRecord, start_blobs: Sequence[bytes]) -> TextGenerator:
     """Return the base model, or the checkpoint from which the run started."""
     model = record.spec.model
     tokenizer = load_tokenizer(resolve_model(record.model)[1], record.source.chat_template)
@@ -164,20 +167,10 @@ def _starting_model(record: RunRecord, start_blobs: Sequence[bytes], device: str
         weights = flatten_tensors(model, trained_tensors(model, stages))
     else:
         weights = make_initial_weights(model, 0, 1, record.spec.seed)
-    precision = choose_precision(record.spec, device)
-    return TextGenerator(
-        model,
-        tokenizer,
-        weights,
-        source=record.source,
-        sampling=record.spec.training.sampling,
-        stop_ids=stop_ids,
-        device=device,
-        precision=precision,
-    )
+    return replace(trained, model=model, tokenizer=tokenizer, weights=weights)
 
 
-def _by_name(graders: Sequence[Grader]) -> dict[str, Grader]:
+def name_graders(graders: Sequence[Grader]) -> dict[str, Grader]:
     """Return graders by their names without a weight. Functions of the same name, such as lambdas, are numbered."""
     named: dict[str, Grader] = {}
     for number, grader in enumerate(graders, 1):

@@ -26,6 +26,7 @@ COORDINATOR_ONLY = f"--verifier 0x{'1' * 40} --verifier 0x{'2' * 40}"
 NEEDS_TORCH = {
     "tune",
     "generate",
+    "evaluate",
     "job continue",
     "job pull",
     "job watch",
@@ -98,7 +99,7 @@ def test_every_other_command_runs_without_torch(home: Path) -> None:
         f"send 1 {worker.account} --key alice --yes": 0,
         "status": 0,
         "pause": 2,  # No worker runs.
-        "resume": 2,
+        "unpause": 2,
         "job list": 0,
         "job show 1": 0,
         "job close 1 --key alice": 2,  # It is not her job.

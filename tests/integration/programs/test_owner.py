@@ -105,7 +105,7 @@ def test_a_pause_and_the_end_of_the_hours_keep_the_deposit(
         start_worker()
         market.wait_until(lambda: switch.is_idle)
         clock[0] = datetime.fromisoformat("2026-01-06 06:59:55")
-        switch.resume()
+        switch.unpause()
         market.wait_until(market.client.get_listings)
         assert not threading.Event().wait(2)
         assert len(processes) == 1
@@ -151,7 +151,7 @@ def test_an_idle_program_pauses_while_the_chain_is_away(
     monkeypatch.setattr(Participant, "maintenance_seconds", 0)
     market.start(market.party() if role == "worker" else market.verifier(), serve)
     market.wait_until(lambda: switch.is_idle)
-    switch.resume()
+    switch.unpause()
     monkeypatch.setattr(ChainClient, "confirmed_block", fail)
     assert has_failed.wait(30)
     switch.pause()

@@ -204,7 +204,7 @@ def test_a_result_runs_its_saved_source_unless_a_file_is_named(sentinel: Command
     assert sentinel_market.resume("model", steps=1).record.last_reward in (0, 1)
     assert sentinel_market.resume("model", steps=1, environment_factory="env.py:Guess").record.last_reward == 7
     edit_source("The guess.", "Any number.")
-    with pytest.raises(ConfigError, match="--adapter"):
+    with pytest.raises(ConfigError, match="with adapter"):
         sentinel_market.resume("model", steps=1, environment_factory="env.py:Guess")
 
 

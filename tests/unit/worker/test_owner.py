@@ -105,6 +105,6 @@ def test_a_pause_reaches_a_running_program_and_outlasts_it(tmp_path: Path) -> No
         switch.report(is_idle=True)
         assert sentinel.json("pause", "--wait")[0]["state"] == "paused"
     assert sentinel.json("pause", "alice")[0]["state"] == "paused"
-    assert sentinel.json("resume")[0]["state"] == "stopped"
+    assert sentinel.json("unpause")[0]["state"] == "stopped"
     switch.report(is_idle=True)
     assert not switch.is_paused

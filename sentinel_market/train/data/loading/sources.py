@@ -69,6 +69,11 @@ class DataSource:
     test: list[DataFile] = field(default_factory=list)
     left_out: list[str] = field(default_factory=list)
 
+    @property
+    def held_out(self) -> list[DataFile]:
+        """The files to read if the source is given for an evaluation."""
+        return self.validation or self.test or self.train
+
 
 def is_source_list(data: Data) -> TypeGuard[Sequence[Data]]:
     """Return whether this is a list of sources. In a list of rows, each row is a dict or a list of messages."""

@@ -86,7 +86,7 @@ def test_the_help_lists_the_common_options_first() -> None:
         ({"temperature": 0.5}, "--temperature is for GRPO"),
         ({"max_tool_calling_iterations": 3}, "--max-tool-calling-iterations is for GRPO"),
         ({"epoch": 1}, "there is no option epoch; did you mean epochs?"),
-        ({"num_generations": 4}, "there is no option num_generations; did you mean group_size?"),
+        ({"num_generations": 4}, "there is no option num_generations; use group_size"),
     ],
 )
 def test_a_bad_option_is_named_with_its_value_and_its_range(values: dict[str, Any], sentence: str) -> None:

@@ -1,0 +1,167 @@
+"""`evaluate`, `generate` and dry runs. With `-s`, the comparison with transformers prints its differences."""
+
+from __future__ import annotations
+
+import math
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+import torch
+from peft import PeftModel
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+from sentinel_market import UserError, evaluate, generate, resume, tune
+from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
+from tests.support.command_line import CommandLine
+from tests.support.models import ALL_CONFIGS, write_model
+from tests.unit.submitter.support import write_rows
+
+TEMPLATE = (
+    "{% for message in messages %}{{ message.role }}:{{ message.content }}{{ eos_token }}{% endfor %}"
+    "{% if add_generation_prompt %}assistant:{% endif %}"
+)
+TEXTS = [{"text": f"The number {number} is here. " * number} for number in range(1, 9)]
+CHATS = [{"prompt": f"Say {number}.", "completion": str(number) * number} for number in range(1, 9)]
+SEQ_LEN = 64
+
+
+@pytest.fixture(scope="module", autouse=True)
+def sentinel(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CommandLine]:
+    """Work in a folder with the model `base`, and its results `full` and `adapter`."""
+    folder = tmp_path_factory.mktemp("inference")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(folder)
+        patch.setenv("SENTINEL_HOME", str(folder / "home"))
+        with mock.patch.dict(ALL_CONFIGS["llama-3.2"], num_hidden_layers=2):
+            write_model(folder / "base")
+        tokenizer = byte_tokenizer()
+        tokenizer.chat_template = TEMPLATE
+        tokenizer.save_pretrained("base")
+        options: dict[str, Any] = {"steps": 3, "learning_rate": 0.01, "seq_len": SEQ_LEN, "held_out": 0}
+        tune("base", TEXTS, out="full", method="full", save_steps=2, **options)
+        # The system message becomes part of the result's template.
+        tune("base", [row | {"system": "Obey."} for row in CHATS], out="adapter", **options)
+        yield CommandLine(folder / "home")
+
+
+@torch.no_grad()
+def plain_losses(name: str, rows: list[dict[str, str]]) -> torch.Tensor:
+    """Return the loss of each target token, without any of our code."""
+    tokenizer: Any = AutoTokenizer.from_pretrained(name)
+    model: Any = AutoModelForCausalLM.from_pretrained("base" if name == "adapter" else name, dtype=torch.float32)
+    if name == "adapter":
+        model = PeftModel.from_pretrained(model, name)
+    losses = []
+    for row in rows:
+        if "text" in row:
+            ids = tokenizer.encode(row["text"] + tokenizer.eos_token)
+            num_masked = 0
+        else:
+            chat = [{"role": "user", "content": row["prompt"]}, {"role": "assistant", "content": row["completion"]}]
+            ids = tokenizer.apply_chat_template(chat)["input_ids"]
+            num_masked = len(tokenizer.apply_chat_template(chat[:1], add_generation_prompt=True)["input_ids"]) - 1
+        for start in range(0, len(ids) - 1, SEQ_LEN):
+            chunk = torch.tensor(ids[start : start + SEQ_LEN + 1])
+            logits = model(chunk[None, :-1]).logits[0]
+            losses.append(torch.nn.functional.cross_entropy(logits, chunk[1:], reduction="none")[num_masked:])
+    return torch.cat(losses).double()
+
+
+@pytest.mark.parametrize("kind", ["text", "chat"])
+@pytest.mark.parametrize("name", ["base", "full", "full/checkpoint-2", "adapter"])
+def test_the_loss_agrees_with_transformers(name: str, kind: str) -> None:
+    rows = TEXTS if kind == "text" else CHATS
+    losses = plain_losses(name, rows)
+    result = evaluate(name, rows, seq_len=SEQ_LEN if name == "base" else None)
+    difference = abs(result.loss - losses.mean().item())
+    print(f"{name}, {kind}: loss {result.loss:.6f} on {result.tokens} tokens, difference {difference:.1e}")  # noqa: T201
+    assert result.tokens == len(losses)
+    assert difference < 1e-4
+    assert result.perplexity == pytest.approx(math.exp(result.loss))
+
+
+def test_a_limit_stops_the_reading() -> None:
+    rows = [{"text": ""}, *TEXTS * 10, object()]  # Reading the last row is an error.
+    result = evaluate("full", rows, tokens=100)
+    assert result.tokens == 100
+    assert result.loss == pytest.approx(plain_losses("full", TEXTS)[:100].mean().item())
+    assert "row 1 " in result.notes[0]
+
+
+def test_metrics_score_the_answers_of_generate() -> None:
+    answers = []
+
+    def is_first(completions: list[str], prompts: list[str], **_: object) -> list[float]:
+        answers[:] = completions
+        return [float("1" in prompt) for prompt in prompts]
+
+    result = evaluate("adapter", CHATS, metrics=[is_first], metric_examples=4, max_tokens=3)
+    assert result.metrics == {"is_first": 0.25}
+    assert result.loss == evaluate("adapter", CHATS).loss
+    assert answers[0] == generate("adapter", "Say 1.", max_tokens=3).text
+
+
+def test_the_command_reads_the_held_out_split_and_reports_dropped_rows(sentinel: CommandLine, tmp_path: Path) -> None:
+    write_rows(tmp_path / "train.jsonl", TEXTS)
+    write_rows(tmp_path / "test.jsonl", [*CHATS, {"prompt": "long " * 20, "completion": "1"}])
+    loss = evaluate("adapter", CHATS).loss
+    assert sentinel.json("evaluate", "adapter", tmp_path, "--tokens", "1K")["loss"] == loss
+    output = sentinel("evaluate", "adapter", tmp_path, "--metric", "exact", "--max-tokens", 1).stdout
+    assert f"{loss:.4f}" in output
+    assert "row 9 " in output
+    assert "exact" in output
+
+
+@pytest.mark.parametrize(
+    ("rows", "options", "named"),
+    [(CHATS, {"seq_len": 8}, "seq_len"), (CHATS, {"epochs": 2}, "epochs"), (TEXTS, {"metrics": "exact"}, "metrics")],
+)
+def test_a_useless_evaluation_is_refused(rows: list[object], options: dict[str, object], named: str) -> None:
+    with pytest.raises(UserError, match=named):
+        evaluate("full", rows, **options)
+
+
+def test_a_folder_without_weights_is_refused() -> None:
+    shutil.copytree("base", "empty", ignore=shutil.ignore_patterns("*.safetensors*"))
+    with pytest.raises(UserError, match="empty has no weights"):
+        evaluate("empty", TEXTS)
+
+
+def test_a_token_that_the_model_lacks_is_refused() -> None:
+    tokenizer = byte_tokenizer()
+    tokenizer.add_tokens([f"<{number}>" for number in range(1000)])
+    tokenizer.save_pretrained(shutil.copytree("base", "extended"))
+    with pytest.raises(UserError, match="vocabulary"):
+        evaluate("extended", [{"text": "It is <999>."}])
+
+
+def test_a_text_is_continued(sentinel: CommandLine) -> None:
+    completion = generate("full", "The", max_tokens=3, temperature=0)
+    assert completion.transcript == "The" + completion.answer
+    assert sentinel("generate", "full", "The", "--max-tokens", 3).stdout.startswith("The")
+    with pytest.raises(UserError, match="use max_tokens"):
+        generate("full", "The", max_new_tokens=3)
+
+
+def test_a_dry_run_returns_the_plan_and_writes_no_result() -> None:
+    assert tune("base", CHATS, steps=5, out="planned", dry_run=True).spec.training.steps == 5
+    assert resume("full", steps=2, out="planned", dry_run=True).spec.start.steps == 3
+    assert not Path("planned").exists()
+
+
+def test_a_dry_run_on_a_network_only_quotes() -> None:
+    with mock.patch("sentinel_market.submitter.tune.Client") as client_class:
+        quote = tune("base", CHATS, network=True, dry_run=True)
+    client = client_class.return_value.__enter__.return_value
+    assert quote is client.quote.return_value
+    assert client.method_calls == [mock.call.quote("base", CHATS, mock.ANY)]
+
+
+def test_resume_on_the_command_line_names_both_meanings(sentinel: CommandLine) -> None:
+    output = sentinel("resume", "full", code=2).output
+    assert "sentinel job continue" in output
+    assert "sentinel unpause" in output
