@@ -67,6 +67,8 @@ _MIN_ROW_TOKENS: Final = 64
 # A sample of plain text has no prompt of its own, so its first tokens, up to this many, are the prompt.
 _TEXT_PROMPT_LEN: Final = 16
 _MAX_SAMPLES: Final = 1000
+_MAX_PRETRAINING_SEQ_LEN: Final = 8192
+"""The longest default. A configuration with a longer context describes a model that was extended after pretraining."""
 
 _Row = TypeVar("_Row", EncodedRow, DocumentGroup)
 _Truncate: TypeAlias = "Callable[[str, list[EncodedRow], int], list[DocumentGroup]]"
@@ -196,6 +198,7 @@ def prepare(
     seed: int = 0,
     pairs: bool = False,
     packing: bool = True,
+    from_scratch: bool = False,
     task: PromptTask | None = None,
 ) -> PreparedData:
     """Load, tokenize, split and pack a dataset, as docs/data.md describes. The result is deterministic.
@@ -214,6 +217,7 @@ def prepare(
             is the data's own validation or test split, or else 5 %.
         pairs: Whether each row is a preference pair. It then gets a sequence of its own; see docs/train.md.
         packing: Whether documents may share a sequence. Turn it off for recurrent layers, which leak state across them.
+        from_scratch: Whether the model has no weights. Text then fills its sequences, by default to the context length.
         task: For GRPO. Each row is then a prompt with a reference answer, in its own sequence; see docs/grpo.md.
 
     Raises:
@@ -246,7 +250,10 @@ def prepare(
     # Steps 4 and 5: truncate and split.
     rows = [row for source in sources for row in source.rows + source.held_out_rows]
     completion_len = task.sampling.max_tokens if task else 0
-    if not seq_len:
+    is_pretraining = from_scratch and not all(row.group.documents[0].has_prompt for row in rows)
+    if not seq_len and is_pretraining:
+        seq_len = min(max_seq_len, _MAX_PRETRAINING_SEQ_LEN)
+    elif not seq_len:
         seq_len = min(choose_seq_len(rows, max_seq_len, pairs=pairs) + completion_len, max_seq_len)
     truncate = partial(drop_long_pairs if pairs else truncate_examples, max_seq_len=max_seq_len, report=report)
     if task:
@@ -268,7 +275,9 @@ def prepare(
     mixture = interleave(streams, keep_shares=bool(weights), tokens=tokens)
 
     # Step 6: pack.
-    pack: Callable[..., Sequences] = partial(pack_documents, fill=bool(tokens)) if packing else separate_documents
+    pack: Callable[..., Sequences] = (
+        partial(pack_documents, fill=is_pretraining or bool(tokens)) if packing else separate_documents
+    )
     if pairs:
         pack = pack_pairs
     pack_part = partial(pack, seq_len=seq_len, seed=seed, padding_id=encoder.end_id)

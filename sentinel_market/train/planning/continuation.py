@@ -35,7 +35,7 @@ from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
 
 _SCHEDULE_OPTIONS: Final = (*LENGTH_OPTIONS, "schedule", "decay_steps", "learning_rate", "min_learning_rate")
-_SOURCE_OPTIONS: Final = ("map", "prompt", "completion", "held_out")
+_SOURCE_OPTIONS: Final = ("data_weights", "map", "prompt", "completion", "held_out")
 _SAVED_CODE: Final = (
     "The run uses saved copies of the earlier run's Python code. They have none of your later edits, and run in the "
     "sandbox, which lacks most libraries. To use your files, repeat each --reward, --environment and --tool."
@@ -110,6 +110,7 @@ def prepare_continuation(
     if "objective_args" in changes:
         changes["objective_args"] = spec.training.objective_args | changes["objective_args"]
     values, start = _plan_schedule(earlier, inherited, changes, is_second_stage=is_second_stage)
+    options = options_class(**values)
 
     if is_second_stage:
         if data is None:
@@ -117,14 +118,16 @@ def prepare_continuation(
             if not data:
                 raise ConfigError("the source of the earlier run's data is unknown; name it with --data")
             values = {name: getattr(earlier.source, name) for name in _SOURCE_OPTIONS} | values
+            # These values serve only to read the data. Without the earlier budget, a stream might never end.
+            values |= {"steps": None, "epochs": None, "tokens": options.tokens or earlier.source.tokens}
         run = _prepare_second_stage(earlier, data, options_class(**values))
         start = replace(start, sequences=0)
     else:
-        run = _prepare_same_data(earlier, options_class(**values))
+        run = _prepare_same_data(earlier, options)
     request = run.request
     # A step keeps its number of sequences, but the option counts examples.
     batch_size = changes.get("batch_size", request.shape.examples_in(spec.training.batch_size))
-    request = replace(request, start=start, options=replace(request.options, batch_size=batch_size))
+    request = replace(request, start=start, options=replace(options, batch_size=batch_size))
     return replace(run, request=request, start_blobs=earlier.blobs)
 
 

@@ -80,6 +80,7 @@ def prepare_data(
         seed=seed,
         pairs=OBJECTIVES[objective].uses_pairs,
         packing=not get_family(model).is_recurrent,
+        from_scratch=not model.is_pretrained,
         task=task,
     )
     tokenizer_size = max(tokenizer.get_vocab().values()) + 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import shutil
 from contextlib import closing
 from dataclasses import replace
@@ -83,6 +84,24 @@ def test_a_budget_sets_the_steps_and_the_plan_shows_the_recipe(replicas: int) ->
         assert planned.spec.training.batch_size == 2
         for phrase in ("64 tokens in a step", "1,920 in all", "until step 2", "decay to 0.001 after step 24"):
             assert phrase in summary_text(planned)
+
+
+@pytest.mark.parametrize(("context", "seq_len"), [(512, 512), (131_072, 8192)])
+def test_text_from_scratch_gets_one_epoch_of_full_sequences_at_the_configs_length(context: int, seq_len: int) -> None:
+    configure(max_position_embeddings=context)
+    spec = plan_first(seq_len=None, batch_size=1, warmup_steps=0).spec
+    assert spec.model.seq_len == seq_len
+    assert spec.training.steps == math.ceil(400 * 8 / seq_len)
+    chats = plan("base", rows=chat_rows(30))
+    assert chats.spec.model.seq_len < 128
+    assert "(3.0 epochs)" in summary_text(chats)
+
+
+def test_a_run_that_continues_past_the_first_budget_is_warned_of_repeated_data() -> None:
+    first = plan_first(tokens=640)
+    assert not plan_after(first, 4).warnings
+    assert "repeats data" in summary_text(plan_after(first, 4, tokens=640))
+    assert not plan_after(first, 4, tokens=256, data="b.txt", held_out=0).warnings
 
 
 def test_wsd_holds_the_peak_and_decays_linearly() -> None:
@@ -174,9 +193,11 @@ def test_a_second_stage_on_other_data_and_twice_the_context_keeps_the_optimizer(
 
 
 def test_another_length_alone_reads_the_earlier_sources_for_an_epoch() -> None:
-    second = plan_after(plan_first(steps=4), 4, seq_len=64)
-    assert second.data == plan_first(seq_len=64).data
-    assert second.spec.training.steps == 25
+    mixture = RECIPE | {"rows": ["a.jsonl", "b.txt"], "data_weights": [3, 1], "tokens": 640}
+    first = plan("base", **mixture)
+    second = plan_after(first, first.spec.training.steps, seq_len=64)
+    assert second.data == plan("base", **mixture, seq_len=64).data
+    assert second.spec.training.steps == math.ceil(second.request.shape.sequences / 2)
 
 
 def test_a_second_stage_keeps_an_adapter_and_its_template(tmp_path: Path) -> None:
