@@ -16,7 +16,7 @@ Start at `solo.SoloRound.advance`, or at `swarm.SwarmRound.advance`. Each tells 
 | a swarm's update is drawn after its record, and replayed | `draws.OpenDraws`, and `replays` |
 | a worker is awaited, and dropped | `drops.DropCheck`, with the clocks of `timeouts` |
 | a wait is traced to the coordinator's storage | `obstacles.StorageCheck` |
-| a shard of the data is awaited, or ends the job | `shards.ShardCheck` |
+| a shard of the data is awaited, or is malformed | `shards.ShardCheck` |
 | the steps to pay and the next roster are chosen | `decision.decide_round_ends` |
 | the other verifiers' audits are awaited, and their findings weighed | `peers.Peers` |
 | the round record is signed and sent | `round.Round._vote` and `votes`; then contracts/Market.sol pays |

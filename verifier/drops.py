@@ -190,6 +190,8 @@ class DropCheck:
         return worker if job.time >= job.holders[worker].claimed_at + min_hold_period else None
 
     def _list_newcomer_waits(self) -> list[Wait]:
+        if self._state.shards.missing:  # No qualifying step is checked meanwhile.
+            return []
         newcomers = self._state.newcomers.list_awaited(self._state.snapshot)
         return [Wait(worker=worker, deadline=self._find_deadline(worker, None, has_left=False)) for worker in newcomers]
 

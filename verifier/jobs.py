@@ -6,6 +6,8 @@
 | accepted | it waits for the acceptance record, and then for a complete replica | a read of the chain in each poll |
 | queued | it waits for room, in the order of `capacity.queue_position` | the same |
 | preparing, working | `loop.JobVerifier` checks its steps | a thread, and a child process with the model |
+| starved | it waits for a shard of the data, see `shards` | the same |
+| suspended | it waits for that shard without workers | a request to the coordinator in each poll |
 """
 
 from __future__ import annotations
@@ -75,6 +77,7 @@ class _Entry:
         status: The state and reason that the `JobTable` publishes. A job's verifying thread publishes its own.
         statuses: The other participants' statuses. They are read only while jobs compete for room.
         idle_record: The record after which the job was last found to have nothing to verify.
+        missing_shard: The digest of the shard for which a suspended job waits.
         stopping: Ends the task.
         retry_at: No task starts before this time.
     """
@@ -85,6 +88,7 @@ class _Entry:
     inspection: Inspection | None = None
     voter: IdleJobVoter | None = None
     idle_record: str | None = None
+    missing_shard: str | None = None
     task: _Task | None = None
     outcome: Future[None] | None = None
     stopping: threading.Event = field(default_factory=threading.Event)
@@ -98,6 +102,8 @@ class _Entry:
     @property
     def needs_model(self) -> bool:
         """Whether the job can train now, or may have steps that no record has paid yet."""
+        if self.missing_shard:
+            return False
         job = self.job
         # Training starts only after the second record, which names the first roster.
         return has_complete_replica(job) or (job.rounds > 1 and job.newest_record != self.idle_record)
@@ -169,6 +175,12 @@ class JobTable:
         else:
             for entry in self._entries.values():
                 entry.statuses = ()
+
+        for job_id, entry in self._entries.items():
+            if entry.missing_shard and self._participant.coordinator.has_blob(job_id, entry.missing_shard):
+                entry.missing_shard = entry.idle_record = None
+                # A worker that has not seen the new status yet may still leave, and must not be blamed for that.
+                entry.retry_at = self._clock.now() + self._contact_seconds
 
     def _has_draws(self, job_id: str) -> bool:
         return find_draws_file(self._participant, job_id).exists()
@@ -327,9 +339,11 @@ class JobTable:
                     audit_seconds=inspection.audit_seconds,
                     replay_thread=thread,
                 )
-                entry.idle_record = JobVerifier(context).run()
+                loop = JobVerifier(context)
+                entry.idle_record = loop.run()
         if entry.idle_record is not None:
-            log.info("Job %d: waiting for workers.", job.number)
+            entry.missing_shard = loop.missing_shard
+            log.info("Job %d: waiting for %s.", job.number, "the submitter's data" if loop.missing_shard else "workers")
 
     def _start_task(self, entry: _Entry, task: _Task, function: Callable[[Participant], None]) -> None:
         outcome: Future[None] = Future()
@@ -394,7 +408,7 @@ class JobTable:
             entries = {job_id: entry for job_id, entry in self._entries.copy().items() if entry.task != "verify"}
             sent = {job_id: previous for job_id, previous in sent.items() if job_id in entries}
             for job_id, entry in entries.items():
-                status = entry.status
+                status: tuple[State, str] = ("suspended", "") if entry.missing_shard else entry.status
                 sent_status, renew_at = sent.get(job_id, (None, 0.0))
                 is_up_to_date = status == sent_status and self._clock.now() < renew_at
                 if entry.task == "verify" or is_up_to_date:

@@ -62,11 +62,16 @@ class JobVerifier:
         # The error that kept the job's process from restarting in the last iteration.
         self._obstacle: str | None = None
 
+    @property
+    def missing_shard(self) -> str | None:
+        """The digest of the shard for which the job waits, or None."""
+        return self._state.shards.missing
+
     def run(self) -> str | None:
         """Verify until the job has ended or is idle, or `stopping` is set.
 
         Returns:
-            For an idle job, the digest of its newest record. An idle job has no complete replica and no unpaid step.
+            For an idle job, the digest of its newest record. An idle job cannot train, and has no unpaid step.
 
         Raises:
             MalformedError: A recorded checkpoint or roster does not fit the job.
@@ -97,7 +102,7 @@ class JobVerifier:
             session.wait()
         except ShardError as error:
             self._state.clocks.observe(snapshot.job, is_watching=False)
-            self._presence.set("queued", str(error))
+            self._presence.set("starved")
             self._warnings.warn(error)
             session.wait()
         except ProcessFailedError as error:
@@ -227,9 +232,12 @@ class JobVerifier:
             snapshot.job, presence.statuses, ["working"], account=account, contact_seconds=self._contact_seconds
         )
         can_vote = self._session.is_connected and self._refusal is None and not self._state.checkpoints.is_awaited
-        return can_vote and presence.is_current and has_verifiers
+        return can_vote and presence.is_current and has_verifiers and not self._state.shards.is_suspended
 
     def _publish_status(self, current: AnyRound, snapshot: JobSnapshot) -> None:
+        if self._state.shards.is_suspended:
+            self._presence.set("suspended")
+            return
         obstacle = self._obstacle or self._refusal or self._state.checkpoints.obstacle
         if obstacle is not None:
             self._presence.set("queued", obstacle)
@@ -260,7 +268,7 @@ class JobVerifier:
     def _is_idle(self, current: AnyRound, snapshot: JobSnapshot) -> bool:
         """Return whether a job for which no record is due has had nothing to verify for a while."""
         is_busy = (
-            has_complete_replica(snapshot.job)
+            (has_complete_replica(snapshot.job) and not self._state.shards.is_suspended)
             or any(current.drops.find_wait(tracker) for tracker in current.trackers)
             or not self._session.is_connected
             or not self._state.evaluator.is_idle

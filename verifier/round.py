@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import logging
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import replace
@@ -87,18 +88,26 @@ class Round(ABC, Generic[TrackerT]):
         return len(self.process_failures) < MAX_PROCESS_FAILURES
 
     def read_shards(self) -> None:
-        """Read the data of all awaited steps, or note why that fails. Raises as `ShardCheck.find_failure` does."""
+        """Read the data of all awaited steps, or note why that fails. Raises MissingShardError in a starved job."""
         shards, snapshot = self._state.shards, self._state.snapshot
+        shards.check_missing(snapshot.job)
         first_failure = None
         if self._state.newcomers.list_awaited(snapshot):
             first_failure = shards.find_failure(QUALIFYING_BATCHES, snapshot.job)
         for tracker in self.trackers:
-            tracker.lacks_data = False
+            tracker.lacks_data = shards.is_suspended
             if tracker.is_open:
                 failure = shards.find_failure(tracker.batches, snapshot.job)
                 tracker.lacks_data = failure is not None
                 first_failure = first_failure or failure
-        self._shard_failure = first_failure
+        # A shard that can still arrive does not end the job.
+        self._shard_failure = None if shards.missing else first_failure
+        if shards.missing and not any(map(self._may_earn, self.trackers)):
+            shards.is_suspended = True
+
+    def _may_earn(self, tracker: TrackerT) -> bool:
+        """Return whether a replica has unpaid steps, or is still at work."""
+        return tracker.result().steps > 0 or self.drops.find_wait(tracker) is not None
 
     # Check the steps.
 
@@ -225,7 +234,8 @@ class Round(ABC, Generic[TrackerT]):
             expected=expected,
             compute_ms=compute_ms,
             failure=self._find_failure(),
-            seconds=self._clock.now() - self._began_at,
+            # The wait for a shard has used up the round's time, so the finished steps are paid now.
+            seconds=math.inf if self._state.shards.missing else self._clock.now() - self._began_at,
         )
 
     def _is_payable(self, tracker: TrackerT) -> bool:

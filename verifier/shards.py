@@ -1,4 +1,12 @@
-"""Fetch the shards of each awaited step, so that no worker is blamed for a shard that is missing or malformed."""
+"""Fetch the shards of each awaited step, so that no worker is blamed for a shard that is missing or malformed.
+
+The submitter uploads the shards during training. A malformed shard ends the job, and a missing one goes this way:
+
+1. The job is *starved*. The round and the workers' clocks stand still for `SHARD_WAIT_SECONDS`.
+2. The round goes on without the replicas that lack data, until a record has paid the finished steps.
+3. The job is *suspended*. Its workers leave without blame, and the loop ends, which unloads the model.
+4. `verifier.jobs` resumes the job when the shard arrives. The contract closes it after a day without any worker.
+"""
 
 from __future__ import annotations
 
@@ -13,43 +21,60 @@ from sentinel_market.train.engine.inputs import list_shards
 from verifier.replica import JobContext
 
 SHARD_WAIT_SECONDS: Final = 600
-"""A job ends when a shard has been missing for this long. Its submitter uploads the shards during training."""
+"""A job keeps its workers for this long while a shard is missing."""
 
 
 class ShardCheck:
-    """The shards that one verifier has read in a round, or waits for."""
+    """The shards that one verifier has read in a round, or waits for.
+
+    Attributes:
+        missing: The digest of the awaited shard, or None.
+        is_suspended: Whether the workers may leave. They rely on that, so the shard's arrival does not undo it.
+    """
 
     def __init__(self, context: JobContext) -> None:
+        self.missing: str | None = None
+        self.is_suspended = False
         self._context = context
+        self._clock = context.session.participant.clock
         self._checked: set[str] = set()
         self._complete: set[range] = set()  # All shards of these batches are checked.
         self._lost: set[str] = set()
-        self._awaited: str | None = None
         self._deadline = 0.0
 
     def begin_round(self) -> None:
         """Forget which shards were read, because their copies on the disk are deleted."""
         self._checked.clear()
         self._complete.clear()
-        self._awaited = None
+        if self._clock.now() < self._deadline:  # The other verifiers have gone on, so the shard may not be needed.
+            self.missing = None
+
+    def check_missing(self, job: Job) -> None:
+        """Look for the awaited shard. Raises MissingShardError while the job is starved."""
+        if self.missing is None:
+            return
+        if job.is_closed or (not self.is_suspended and self._is_stored(self.missing)):
+            self.missing = None
+            self.is_suspended = False
+        elif self._clock.now() < self._deadline:
+            raise MissingShardError(self.missing)
 
     def find_failure(self, batches: range, job: Job) -> Reason | None:
-        """Read the shards of these batches. Return the reason to end the job, or None.
+        """Read the shards of these batches. Return the reason why that fails, or None.
 
         Raises:
-            MissingShardError: A shard may still be uploaded. A closed job does not wait, since it must pay in time.
+            MissingShardError: The wait for a shard begins. A closed job does not wait, since it must pay in time.
             CoordinatorUnavailableError: The coordinator does not answer.
         """
         if batches in self._complete:
             return None
-        clock = self._context.session.participant.clock
         try:
             with ThreadPoolExecutor(PARALLEL_DOWNLOADS, "shards") as pool:
                 list(pool.map(self._read, self._list_shards(batches)))
         except MissingShardError as error:
-            if self._awaited is None:
-                self._awaited, self._deadline = error.digest, clock.now() + SHARD_WAIT_SECONDS
-            if clock.now() < self._deadline and not job.is_closed:
+            if self.missing is None and not job.is_closed:
+                self.missing = error.digest
+                self._deadline = self._clock.now() + SHARD_WAIT_SECONDS
                 raise
             return Reason.from_error(error)
         except ShardError as error:
@@ -82,5 +107,3 @@ class ShardCheck:
         self._context.corpus.read_shard(digest)
         self._checked.add(digest)
         self._lost.discard(digest)
-        if digest == self._awaited:
-            self._awaited = None

@@ -108,7 +108,7 @@ class SwarmRound(Round["SwarmTracker"]):
 
     def _check_replicas(self) -> bool:
         state = self._state
-        newcomers = [] if self._shard_failure else state.newcomers.check(state.snapshot)
+        newcomers = [] if self._shard_failure or state.shards.missing else state.newcomers.check(state.snapshot)
         state.clocks.excuse(newcomers)
         self._has_seen_cut = find_cut(self._session, state.snapshot) is not None
         has_progressed = bool(newcomers) or self._has_seen_cut != self._is_cut
@@ -141,6 +141,10 @@ class SwarmRound(Round["SwarmTracker"]):
 
     def _summarize(self) -> RoundState:
         summary = super()._summarize()
+        if self._state.shards.missing:
+            # Wait only for the replicas that have data, and start no further round: the others would become laggards.
+            working = [member for tracker in filter(self._may_earn, self.trackers) for member in tracker.members]
+            summary = replace(summary, expected=working, eligible=())
         compute_ms = dict(summary.compute_ms)
         late = set()
         for tracker in self.trackers:

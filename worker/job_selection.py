@@ -82,7 +82,7 @@ class Standstill:
         missing: The workers that its replica lacks. With 0, the job is queued.
         waiting: The workers that its replica has, including this worker.
         seconds: The time since its claim.
-        full_verifiers: The job's verifiers that have no room for it.
+        full_verifiers: The job's verifiers that have no room for it, or lack its data.
     """
 
     number: int
@@ -218,7 +218,7 @@ def should_switch(own: Standstill, other: Opening, *, max_wait_seconds: int, has
 
 def _find_full_verifiers(job: Job, statuses: Sequence[SeenStatus]) -> frozenset[str]:
     verifiers = verifier_statuses(job, statuses)
-    return frozenset(account for account, seen in verifiers.items() if seen.status.state == "queued")
+    return frozenset(account for account, seen in verifiers.items() if seen.status.state in ("queued", "starved"))
 
 
 def _is_queued(job: Job, full_verifiers: Collection[str]) -> bool:

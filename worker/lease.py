@@ -26,7 +26,7 @@ from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.protocol.messages import VERDICTS_TOPIC, FindingMessage
 from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.protocol.status import RENEWALS_PER_CONTACT_PERIOD, SeenStatus
-from sentinel_market.protocol.waits import CONTACT_PERIODS_TO_LEAVE, Wait, verifier_silence
+from sentinel_market.protocol.waits import CONTACT_PERIODS_TO_LEAVE, Wait, awaits_data, verifier_silence
 from sentinel_market.utils.errors import JobUnavailableError, RecoverableError, StoppedError, TransactionRejectedError
 from sentinel_market.utils.text import format_duration
 from worker.job_selection import Standstill, find_standstill
@@ -35,6 +35,7 @@ from worker.pay_tracker import JobNotWorthwhileError, PayTracker
 log = logging.getLogger(__name__)
 
 OTHER_REWARDS: Final = "a reward or the environment gives its verifiers another result than this machine"
+AWAITS_DATA: Final = "it waits for the submitter's data"
 ASKED_TO_LEAVE: Final = f"this worker is asked to leave, because {SENTENCES[Cause.LAGGARD]}"
 
 
@@ -151,6 +152,10 @@ class LeaseManager:
         has_verifiers = statuses is not None and verifier_silence(job, statuses) <= self._contact_seconds
 
         # Each of these checks may find a reason to leave.
+        if self._hold_seconds_left == 0 and awaits_data(job, statuses or (), self._contact_seconds, ["suspended"]):
+            self.leave(JobIdleError(AWAITS_DATA))
+            if not self._is_held:  # If the job resumes before the chain shows the departure, the round is still owed.
+                self.excuse()
         if self.lease.id in snapshot.laggards:
             self.leave(JobNotWorthwhileError(ASKED_TO_LEAVE))
         if standstill is not None:

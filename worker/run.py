@@ -118,7 +118,7 @@ class TrainingRun:
     def read_batch(self) -> Batch:
         """Return the current step's batch. Verifiers derive the same batch from the job and the cursor."""
         shards: dict[str, Sequences] = {}
-        if self._corpus.shards:  # If the verifiers cannot get a shard either, they wait too, or end the job.
+        if self._corpus.shards:  # If the verifiers cannot get a shard either, they blame nobody.
             self.retry(partial(self._download_shards, shards))
         corpus = replace(self._corpus, read_shard=shards.__getitem__)
         return train_batch(
@@ -295,10 +295,17 @@ class TrainingRun:
         """Add the current step's missing shards to `shards`, by digest. An error keeps the shards before it."""
         spec, corpus = self._session.spec, self._corpus
         assert corpus.read_shard is not None
-        batches = spec.remaining_batches(self._replica.replica, self.cursor)[: self.config.local_steps]
-        missing = [digest for digest in list_shards(spec, corpus, batches) if digest not in shards]
+        batches = spec.remaining_batches(self._replica.replica, self.cursor)
+        steps = self.config.local_steps
+        missing = [digest for digest in list_shards(spec, corpus, batches[:steps]) if digest not in shards]
         with ThreadPoolExecutor(PARALLEL_DOWNLOADS, "shards") as pool:
             shards.update(zip(missing, pool.map(corpus.read_shard, missing), strict=True))
+
+        # Prefetch the next step's first shards into the reader's cache. That step repeats any download that fails.
+        prefetcher = ThreadPoolExecutor(1, "prefetch")
+        for digest in list_shards(spec, corpus, batches[steps : 2 * steps])[:PARALLEL_DOWNLOADS]:
+            prefetcher.submit(corpus.read_shard, digest)
+        prefetcher.shutdown(wait=False)
 
     def _wait(self) -> None:
         """Wait for a change on the chain or in the feed, unless the run has ended."""

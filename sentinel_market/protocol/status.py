@@ -21,7 +21,7 @@ MAX_SKIPPING_WORKERS: Final = 32
 RENEWALS_PER_CONTACT_PERIOD: Final = 6
 """A status is renewed this often within the network's `contact_seconds`."""
 
-State = Literal["checking", "refused", "accepted", "queued", "preparing", "working", "skipping"]
+State = Literal["checking", "refused", "accepted", "queued", "preparing", "working", "starved", "suspended", "skipping"]
 """A participant's state in a job.
 
 - checking, refused: A verifier is deciding whether to accept the job, or will not.
@@ -29,6 +29,7 @@ State = Literal["checking", "refused", "accepted", "queued", "preparing", "worki
 - queued: A verifier has no room for the job yet, which is nobody's fault.
 - preparing: It is loading the model or the data.
 - working: It trains or verifies, or is ready to.
+- starved, suspended: A verifier waits for the submitter's data. Workers leave a suspended job.
 - skipping: A worker does not take the job, or has left it.
 """
 

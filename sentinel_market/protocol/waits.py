@@ -16,7 +16,7 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.rounds import max_record_seconds
-from sentinel_market.protocol.status import Awaited, SeenStatus
+from sentinel_market.protocol.status import Awaited, SeenStatus, State
 from sentinel_market.utils.text import format_count, short_address
 
 CONTACT_PERIODS_TO_LEAVE: Final = 3
@@ -137,6 +137,11 @@ def describe_wait(
     is_absence_blocking = is_staffed or verifier_silence(job, statuses) > contact_seconds
     if len(serving) < job.terms.threshold and is_absence_blocking:
         return _describe_absence(job, verifiers, serving, contact_seconds)
+    if awaits_data(job, statuses, contact_seconds):
+        return (
+            f"Waiting for the submitter's data. To upload it, keep `sentinel job watch {job.number}` running on the "
+            "machine that posted the job. Otherwise its workers leave, and it closes within a day after that."
+        )
     if not is_staffed:
         return _describe_vacancy(job, statuses)
     unready = [seen for seen in serving.values() if seen.status.state != "working"]
@@ -194,6 +199,15 @@ def verifier_silence(job: Job, statuses: Iterable[SeenStatus]) -> int:
     if len(ages) < job.terms.threshold:
         return job.time - job.accepted_at
     return sorted(ages)[job.terms.threshold - 1]
+
+
+def awaits_data(
+    job: Job, statuses: Iterable[SeenStatus], contact_seconds: int, states: Sequence[State] = ("starved", "suspended")
+) -> bool:
+    """Return whether some verifiers wait for a shard in one of these states, and the rest cannot sign without them."""
+    present = [seen for seen in verifier_statuses(job, statuses).values() if seen.age <= contact_seconds]
+    num_waiting = sum(seen.status.state in states for seen in present)
+    return num_waiting > 0 and len(present) - num_waiting < job.terms.threshold
 
 
 def workers_by_stage(job: Job) -> list[int]:

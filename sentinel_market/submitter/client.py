@@ -312,7 +312,7 @@ class Client:
         Args:
             quote: The job to post.
             wait: With False, return after the upload. `follow` then reports the acceptance, or raises the refusal.
-                It also uploads the shards of a large corpus, without which the job ends early.
+                It also uploads the shards of a large corpus, for which the job waits up to a day.
 
         Returns:
             The number of the job, for `follow` and `result`.
@@ -691,6 +691,8 @@ class Client:
             )
             raise FatalError(f"{ended}, because the verifiers could not continue: {history.failure}{way_out}")
         if job.closes_for_lack_of_workers:
+            if any(seen.status.state == "suspended" for seen in statuses):
+                raise FatalError(f"{ended}, because it waited a day for its data; resume with `sentinel job continue`")
             raise FatalError(f"{ended}, because it had no worker for a day; offer more with --highest-price")
         cause = "reached its deadline" if job.closes_at >= job.terms.deadline else "was closed"
         raise FatalError(f"{ended}, because it {cause}")

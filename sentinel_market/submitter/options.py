@@ -125,7 +125,8 @@ class Options(TrainOptions):
 
     deadline_hours: Annotated[float, Field(gt=0, le=1_000_000)] | None = option(
         None,
-        "Time after which the job is closed. Default: ten times the estimate, and at least 24.",
+        "Time after which the job is closed. Default: ten times the estimate, plus 24 for a large dataset, and at "
+        "least 24.",
         group=_ROUNDS,
         inherit="never",
     )

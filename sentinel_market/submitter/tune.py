@@ -99,7 +99,7 @@ def train_on_network(
         except KeyboardInterrupt:
             terminal.print(f"\nJob {number} keeps running in the background.")
             if client.is_uploading(number):
-                terminal.print("Its data is not all uploaded. Follow it again soon, or it ends early.")
+                terminal.print("Its data is not all uploaded. It waits up to a day for you to follow it again.")
             terminal.print(f"  follow it:      sentinel job watch {number} {key}\n{pull}")
             terminal.print(f"  stop it:        sentinel job close {number} {key}")
             raise

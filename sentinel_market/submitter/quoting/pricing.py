@@ -49,7 +49,8 @@ def plan_terms(plan: JobPlan, options: Options, rules: NetworkRules) -> Terms:
     asked_verifier_price = max(verifier_price(plan, listing, rules) for listing in plan.verifiers)
 
     max_duration = rules.bounds.max_duration
-    default_duration = min(max_duration, max(24 * _HOUR, 10 * plan.seconds))
+    wait_for_data = 24 * _HOUR if spec.data.shards else 0
+    default_duration = min(max_duration, max(24 * _HOUR, 10 * plan.seconds + wait_for_data))
     duration = math.ceil(default_duration if options.deadline_hours is None else options.deadline_hours * _HOUR)
     terms = Terms(
         job_file="",

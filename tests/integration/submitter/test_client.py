@@ -7,6 +7,8 @@ import re
 import shutil
 import subprocess
 import sys
+import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, replace
@@ -14,6 +16,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
+import httpx
 import pytest
 from click.testing import CliRunner
 
@@ -23,7 +26,7 @@ from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.costs.storage import sharded_bytes
 from sentinel_market.protocol.listing import ListedRole
-from sentinel_market.protocol.market import GAP, NO_CHECKPOINT, RoundRecord
+from sentinel_market.protocol.market import GAP, MAX_IDLE_SECONDS, NO_CHECKPOINT, LeaseId, RoundRecord
 from sentinel_market.protocol.status import Status
 from sentinel_market.submitter import Client, JobRefusedError, Options, Quote
 from sentinel_market.submitter.books import acceptance_fees
@@ -424,6 +427,51 @@ def test_a_swarm_trains_on_shards_that_are_uploaded_after_its_acceptance(
     list(sam.client.follow(number, interval=0.5))
 
     assert sam.client.result(number, "model").steps == 8
+
+
+@pytest.mark.soak
+@pytest.mark.live
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("sam", [{"contact_seconds": 20}], indirect=True)
+def test_a_job_whose_submitter_sleeps_for_an_hour_has_the_bits_of_its_local_run(
+    sam: Submitter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sentinel_market.train.config.spec.SHARD_TOKENS", 256)
+    monkeypatch.setattr("sentinel_market.train.data.prepare.BLOCK_TOKENS", 8192)
+    monkeypatch.setattr("verifier.shards.SHARD_WAIT_SECONDS", 5)  # It runs on the machine's clock.
+    write_rows(Path("rows.jsonl"), [{"text": f"This is row {number}. " * 10} for number in range(300)])
+    shape = {"steps": 10, "seq_len": 64, "batch_size": 4}
+    market, quote = sam.market, sam.quote(Options(**shape))
+    assert quote.terms.deadline > MAX_IDLE_SECONDS
+    market.start_verifier(sam.verifier)
+    job_id = sam.client.history(sam.post(quote)).job.id
+    market.wait_for_acceptance(job_id)
+    reports = sam.client.follow(1, interval=0)
+    for _ in range(4):  # Each report uploads at most one shard. Then the submitter falls asleep.
+        next(reports)
+    market.start_worker(sam.worker)
+    market.wait_until(lambda: market.job(job_id).recorded_steps and not market.job(job_id).holders)
+    market.wait_until(lambda: all(thread.name != "verify job 1" for thread in threading.enumerate()))
+
+    market.net.advance_time(3600)
+    sam.coordinator.stop()  # This breaks the submitter's connections.
+    sam.coordinator.start()
+    time.sleep(10)  # The worker has time to claim the slot again, which it must not do.
+    job = market.job(job_id)
+    assert not job.is_closed
+    assert not job.holders
+    assert job.recorded_steps < 10
+    assert "the submitter's data" in httpx.get(f"{sam.coordinator.url}/api/jobs/1").text
+
+    market.wait_until(lambda: "the submitter's data" in (next(reports).wait or ""))
+    market.wait_until(lambda: next(reports, None) is None, timeout=400)
+    record = sam.client.result(1, "model")
+    assert market.job(job_id).slots[0].newest.id == LeaseId(0, 2)
+    assert not any(entry.dropped for entry in market.records(job_id))  # Only a drop burns a deposit.
+    plan = plan_run(tiny_model(), "rows.jsonl", TrainOptions(**shape), load_settings())
+    with closing(LocalRun(replace(plan, spec=record.spec), load_settings().runs_dir)) as run:
+        list(run.train())
+        assert record.end == run.write_result(Path("local")).end
 
 
 @pytest.mark.live

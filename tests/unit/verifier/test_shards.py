@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import replace
 from typing import Any
 
 import pytest
 import torch
 
+from sentinel_market.node.policy import JobPolicy
+from sentinel_market.protocol.market import LeaseId
+from sentinel_market.protocol.waits import describe_wait
 from sentinel_market.submitter import transfers
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.data.corpus import Corpus, Sequences
@@ -16,10 +21,14 @@ from sentinel_market.train.data.shards import make_shard_reader
 from sentinel_market.train.engine.batches import shuffled_rows
 from sentinel_market.train.engine.inputs import list_shards
 from sentinel_market.utils.blobs import digest_blob
-from tests.support.in_memory import JOB
+from tests.support.in_memory import CONTACT_SECONDS, JOB, MIN_HOLD_SECONDS
 from tests.support.scripted_job import ROUNDS, ScriptedJob, StartJob, Verifier
-from tests.unit.worker.holder import Holder
+from tests.unit.worker.holder import Holder, make_availability
+from tests.unit.worker.test_service import make_worker
 from verifier import shards
+from verifier.jobs import JobTable
+from worker.lease import JobIdleError
+from worker.run import TrainingRun
 
 WAIT_SECONDS = 300
 """It is longer than a worker may take for a step."""
@@ -44,6 +53,16 @@ def post_shards(post_job: StartJob, lora: ModelSection, monkeypatch: pytest.Monk
         return job, list_shards(job.spec, job.corpus, range(8))
 
     return post
+
+
+def end_the_wait(job: ScriptedJob) -> None:
+    job.clock.advance(WAIT_SECONDS)
+    job.wait(10)
+
+
+def describe(job: ScriptedJob) -> str:
+    statuses = job.parties[0].coordinator.get_statuses(JOB)
+    return describe_wait(job.chain.get_job(), statuses, contact_seconds=CONTACT_SECONDS) or ""
 
 
 def test_the_submitter_uploads_the_lost_shards_of_a_replica_that_lags(
@@ -95,16 +114,145 @@ def test_a_late_shard_is_awaited(post_shards: PostShards) -> None:
     assert job.dropped == set()
 
 
-def test_a_missing_shard_ends_a_swarm_and_the_other_replica_is_paid(post_shards: PostShards) -> None:
-    job, order = post_shards(replicas=2, local_steps=2, rounds=replace(ROUNDS, steps=2))
-    del job.storage.blobs[order[3]]
-    job.start().train(replica=0)
+@pytest.mark.parametrize(("stages", "num_verifiers"), [(1, 3), (2, 1)])
+def test_a_job_without_data_pays_its_workers_and_goes_on_with_others(
+    post_shards: PostShards, stages: int, num_verifiers: int
+) -> None:
+    job, order = post_shards(stages=stages, num_verifiers=num_verifiers)
+    late = job.storage.blobs.pop(order[1])
+    job.start().train(1)
+    assert "the submitter's data" in describe(job)
+    end_the_wait(job)
+    assert job.paid_steps() == 1
+    assert "the submitter's data" in describe(job)
 
-    assert job.wait_for_record() >= WAIT_SECONDS - 5
-    assert job.records[-1].last
-    assert job.records[-1].cursors == (2, 0)
+    job.wait(CONTACT_SECONDS // 2 + 2)  # Even workers that keep their slots do not keep the model loaded.
+    assert not any(verifier.is_active for verifier in job.verifiers)
+
+    job.storage.blobs[order[1]] = late
+    for lease in list(job.workers):
+        job.leave(lease)
+        successor = job.claim(lease.slot)
+    for number in range(num_verifiers):
+        job.restart_verifier(number)
+    job.settle()
+    job.train(4)
+    assert job.paid_steps(successor) == 4
     assert job.dropped == set()
-    assert order[3][:16] in job.failure
+
+
+def test_a_worker_leaves_only_a_suspended_job_and_returns_with_the_data(post_shards: PostShards) -> None:
+    job, order = post_shards()
+    job.chain.terms = replace(job.chain.terms, deposit=1)
+    late = job.storage.blobs.pop(order[0])
+    holder = Holder(job.start())
+    holder.verifier_state = None
+    job.wait(MIN_HOLD_SECONDS)
+    assert holder.update()
+    assert holder.holds_slot
+
+    end_the_wait(job)
+    assert holder.update()
+    assert not holder.update()
+    assert not holder.holds_slot
+    assert isinstance(holder.lease_manager.reason, JobIdleError)
+
+    search = make_worker(holder.participant, machine=None)._search
+    assert not search.find_candidates([JOB])
+    job.restart_verifier()
+    job.wait(20)
+    assert not search.find_candidates([JOB])
+    job.storage.blobs[order[0]] = late
+    job.wait(20)
+    assert search.find_candidates([JOB])
+    assert job.dropped == set()
+
+
+def test_a_submitter_cannot_time_its_upload_to_get_a_leaving_worker_dropped(post_shards: PostShards) -> None:
+    job, order = post_shards()
+    late = job.storage.blobs.pop(order[1])
+    job.start().train(1)
+    end_the_wait(job)
+    job.storage.blobs[order[1]] = late
+    job.settle()
+    job.leave()
+    job.worker_states.clear()
+    job.wait(2 * CONTACT_SECONDS)
+    job.restart_verifier()
+    job.wait(2 * CONTACT_SECONDS)
+
+    assert job.dropped == set()
+
+
+def test_a_suspended_job_resumes_once_its_workers_can_know_of_the_data(post_shards: PostShards) -> None:
+    job, order = post_shards()
+    late = job.storage.blobs.pop(order[0])
+    job.start().chain.list_jobs = lambda **_: [JOB]
+    with closing(JobTable(job.parties[0], JobPolicy(), make_availability(job.parties[0]))) as table:
+        table.refresh(job.chain.confirmed_block())
+        entry = table._entries[JOB]
+        entry.missing_shard = job.verifiers[0].loop.missing_shard
+        table.refresh(job.chain.confirmed_block())
+        assert not entry.needs_model
+
+        job.storage.blobs[order[0]] = late
+        table.refresh(job.chain.confirmed_block())
+        assert entry.needs_model
+        assert not entry.is_ready(job.clock.now() + CONTACT_SECONDS / 2)
+        assert entry.is_ready(job.clock.now() + CONTACT_SECONDS)
+
+
+def test_one_verifier_of_three_cannot_send_the_workers_away(post_shards: PostShards) -> None:
+    job, _ = post_shards(num_verifiers=3)
+    holder = Holder(job.start())
+    job.clock.advance(MIN_HOLD_SECONDS)
+    job.settle()
+    holder.verifier_state = "suspended"
+    holder.update()
+
+    assert holder.holds_slot
+
+
+def test_a_swarm_pays_the_replica_that_has_data_and_then_waits(post_shards: PostShards) -> None:
+    job, order = post_shards(replicas=2, local_steps=2, rounds=replace(ROUNDS, steps=2))
+    late = job.storage.blobs.pop(order[3])
+    end_the_wait(job.start())
+    job.train(replica=0)
+    assert job.records[-1].cursors == (2, 0)
+    assert job.snapshot.plan.replicas == ()
+    assert "the submitter's data" in describe(job)
+
+    job.storage.blobs[order[3]] = late
+    job.restart_verifier()
+    job.settle()
+    job.train_round()
+    assert job.records[-1].cursors == (4, 2)
+    assert job.dropped == set()
+
+
+def test_a_newcomer_is_not_overdue_while_a_swarm_finishes_its_round_without_data(post_shards: PostShards) -> None:
+    job, order = post_shards(replicas=2)
+    del job.storage.blobs[order[1]]
+    job.start().leave(LeaseId(1, 1))
+    del job.worker_states[job.claim(1)]
+    end_the_wait(job)
+    job.wait(CONTACT_SECONDS)
+    job.train(replica=0)
+
+    assert job.paid_steps() == 1
+    assert job.dropped == set()
+
+
+def test_a_worker_prefetches_the_shards_of_its_next_step(post_shards: PostShards) -> None:
+    job, order = post_shards()
+    context = Holder(job.start()).make_context()
+    TrainingRun(context, job.snapshot, job.snapshot.plan.replicas[0]).read_batch()
+    for thread in threading.enumerate():
+        if thread.name.startswith("prefetch"):
+            thread.join()
+    job.storage.lose()
+
+    assert len(context.corpus.read_shard(order[1])) == 2
 
 
 def test_a_closed_job_does_not_wait_for_a_shard_before_it_pays(post_shards: PostShards) -> None:
@@ -134,7 +282,7 @@ def test_nobody_is_blamed_for_a_lost_shard_that_the_verifier_has_read(
     del job.storage.blobs[order[0]]
     job.wait(ROUNDS.step_seconds + ROUNDS.timeout_seconds + WAIT_SECONDS + 20)
 
-    assert job.records[-1].last
+    assert "the submitter's data" in describe(job)
     assert job.dropped == set()
 
 
