@@ -86,6 +86,11 @@ def test_weights_are_shares_of_tokens_and_nothing_far_beyond_the_budget_is_read(
     assert "% of the tokens are from the IterableDataset at index 2." in report_text(prepared)
 
 
+def test_a_row_that_is_longer_than_the_budget_gets_only_its_share() -> None:
+    sources = [write("book.jsonl", jsonl(make_rows("a", 1, words=300))), write("b.jsonl", jsonl(make_rows("b", 20)))]
+    assert run(sources, tokens=1280, held_out=0).report.sources == [("book.jsonl", 640), ("b.jsonl", 640)]
+
+
 def test_a_source_that_ends_early_is_named_only_if_it_has_a_share_of_a_budget() -> None:
     sources = [write("a.jsonl", jsonl(make_rows("a", 100))), write("b.jsonl", jsonl(make_rows("b", 20)))]
     with pytest.raises(ConfigError, match=r"b\.jsonl ends after 1,216 .* 2,000"):
