@@ -43,7 +43,7 @@ def tune(
     dry_run: bool = False,
     **options: Any,
 ) -> TuneResult | TrainPlan:
-    """Fine-tune a model, and save the result. It prints the plan, a progress bar, and a few answers.
+    """Fine-tune or pretrain a model, and save the result. It prints the plan, a progress bar, and a few answers.
 
     Example:
         ```python
@@ -52,7 +52,7 @@ def tune(
         ```
 
     Args:
-        model: The name of a model on the Hugging Face Hub, or a folder.
+        model: The name of a model on the Hugging Face Hub, or a folder. One without weights is pretrained.
         data: A path, the name of a Hub dataset, a list of dicts, a `datasets.Dataset`, an `IterableDataset` or a
             `DatasetDict`. A list of these is a mixture, with the option `data_weights`.
         out: A new or empty folder for the result. The default is `MODEL-tuned`.

@@ -1,21 +1,28 @@
 #!/usr/bin/env bash
-# Pretrain a small Llama from random weights on this project's documentation, with four replicas and local steps
-# (DiLoCo, arXiv 2311.08105). They take turns on this machine. docs/swarm.md takes such a run to a network.
+# Pretrain a small Llama on this project's guides and code, cool it down at twice the context, and evaluate it.
+# Four replicas take turns on this machine (DiLoCo, arXiv 2311.08105). docs/swarm.md takes such a run to a network.
 set -euo pipefail
 
-STEPS=${STEPS:-800}
-LOCAL_STEPS=${LOCAL_STEPS:-20}
 OUT=${OUT:-runs/swarm}
 here=$(dirname "$0")
+root=$here/../..
 
-# A folder with a configuration and a tokenizer, but no weights, is trained from scratch. Its local steps use Muon.
+# A folder with a configuration and a tokenizer, but no weights, is trained from scratch.
 python -c 'import sys
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 byte_tokenizer().save_pretrained(sys.argv[1])' "$OUT/small"
 cp "$here/config.json" "$OUT/small"
-cat "$here"/../../docs/*.md >"$OUT/corpus.txt"
 
-# --steps counts the steps of all replicas: 800 are 10 rounds, in which each of the 4 replicas takes 20.
-sentinel tune "$OUT/small" "$OUT/corpus.txt" --seq-len 64 --batch-size 4 \
-  --replicas 4 --local-steps "$LOCAL_STEPS" --bits 4 --steps "$STEPS" --out "$OUT/model" --local --yes
+# Each quoted pattern is one source.
+sentinel tune "$OUT/small" "$root/docs/**/*.md" "$root/worker/*.py" --config "$here/recipe.toml" \
+  ${TOKENS:+--tokens "$TOKENS"} --out "$OUT/stable" --local --yes
+
+# The second stage keeps the optimizer state, and its learning rate falls linearly from the peak.
+sentinel job continue "$OUT/stable" --data "$root/docs/*.md" --seq-len 128 --tokens "${TOKENS:-160K}" \
+  --schedule wsd --out "$OUT/model" --local --yes
+
+# Neither stage has read this file.
+for result in stable model; do
+  sentinel evaluate "$OUT/$result" "$root/CONTRIBUTING.md" --seq-len 64
+done
 sentinel generate "$OUT/model" "The verifier" --max-tokens 40

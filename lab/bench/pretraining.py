@@ -59,7 +59,8 @@ def write_inputs(folder: Path, text_bytes: int) -> None:
         vocab_size=_VOCAB_SIZE, special_tokens=["<|end|>"], initial_alphabet=alphabet, show_progress=False
     )
     bpe.train([str(folder / "train.txt")], trainer)
-    PreTrainedTokenizerFast(tokenizer_object=bpe, eos_token="<|end|>").save_pretrained(folder / "model")
+    tokenizer = PreTrainedTokenizerFast(tokenizer_object=bpe, eos_token="<|end|>")  # type: ignore[no-untyped-call]
+    tokenizer.save_pretrained(folder / "model")
     AutoConfig.for_model("llama", **_CONFIG).save_pretrained(folder / "model")
 
 

@@ -20,7 +20,7 @@ CommandTable = dict[str, tuple[str, str]]
 """Each command's name, with its `module:attribute` and one line of help."""
 SECTIONS: Final[dict[str, CommandTable]] = {
     "Train a model": {
-        "tune": ("sentinel_market.cli.tune:tune", "Fine-tune a public model on your data."),
+        "tune": ("sentinel_market.cli.tune:tune", "Fine-tune or pretrain a model on your data."),
         "generate": ("sentinel_market.cli.result:generate", "Send a prompt to a fine-tuned model."),
         "evaluate": ("sentinel_market.cli.result:evaluate", "Measure a model's loss and metrics on a dataset."),
         "job": ("sentinel_market.cli.job:job_group", "Post, follow and collect training jobs."),

@@ -27,6 +27,7 @@ sentinel tune HuggingFaceTB/SmolLM2-135M-Instruct chat.jsonl --epochs 2 --out my
 sentinel tune HuggingFaceTB/SmolLM2-135M-Instruct chat.jsonl --config run.toml --dry-run
 sentinel tune HuggingFaceTB/SmolLM2-135M-Instruct sums.jsonl --objective grpo --reward number --max-tokens 16
 sentinel tune HuggingFaceTB/SmolLM2-135M-Instruct chat.jsonl --network https://market.example:8700#DIGEST --budget 5
+sentinel tune my-config "web/*.jsonl.zst" code.jsonl --data-weights 3,1 --tokens 10B --schedule wsd
 """,
     command_class=TrainCommand,
 )
@@ -37,10 +38,11 @@ sentinel tune HuggingFaceTB/SmolLM2-135M-Instruct chat.jsonl --network https://m
     "--offline", is_flag=True, help="Train a tiny random model instead of MODEL, without downloading anything."
 )
 def tune(context: CommandContext, *, model: str, data: tuple[str, ...], offline: bool, **flags: Any) -> None:
-    """Fine-tune MODEL on DATA, after showing the plan with its estimated time, and on a network its price.
+    """Fine-tune or pretrain MODEL on DATA, after showing the plan with its time, and on a network its price.
 
-    MODEL is a model on the Hugging Face Hub or a local directory. DATA is a file, a directory or a Hub dataset with
-    conversations, prompt-completion pairs or plain text.
+    MODEL is a model on the Hugging Face Hub or a local directory. To pretrain, pass a directory with a config.json and
+    a tokenizer but no weights. DATA is a file, a directory, a quoted pattern or a Hub dataset with conversations,
+    prompt-completion pairs or plain text. Several are mixed.
     """
     run, options_class, values = _parse(context, flags)
     options = options_class(**values)

@@ -65,7 +65,8 @@ def mark_models_as_public(hub_folder: Path, cache_home: Path) -> None:
 def write_reader_files(folder: Path) -> None:
     """Write the files of a checkout that the pages use, with smaller datasets. A page must create any other."""
     (folder / ".venv").symlink_to(sys.prefix)
-    shutil.copytree(ROOT / "examples", folder / "examples")
+    for name in ("examples", "docs", "contracts"):
+        shutil.copytree(ROOT / name, folder / name)
 
     answers = {f"What is {number} + 1?": str(number + 1) for number in range(6)}
     answers |= {f"Paint door {number}.": "Done." for number in range(6)}

@@ -99,15 +99,17 @@ def test_agent() -> None:
 
 
 def test_swarm(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("STEPS", "16")
-    monkeypatch.setenv("LOCAL_STEPS", "2")
+    monkeypatch.setenv("TOKENS", "20K")
 
-    run_example(EXAMPLES / "swarm" / "run.sh")
+    output = run_example(EXAMPLES / "swarm" / "run.sh")
 
-    record = read_record(Path("out/model"))
-    assert record.steps == 16
-    assert record.spec.parallelism.replicas == 4
-    assert record.spec.training.local_steps == 2
+    stable = read_record(Path("out/stable"))
+    cooled = read_record(Path("out/model"))
+    assert stable.source.data_weights == (3, 1)
+    assert cooled.spec.start.checkpoint == stable.checkpoint
+    assert cooled.spec.model.seq_len == 2 * stable.spec.model.seq_len
+    assert cooled.spec.parallelism.replicas == 4
+    assert output.count(", perplexity ") == 2
 
 
 def test_tool_calls() -> None:
