@@ -199,11 +199,11 @@ def _files_source(name: str, folder: Path, files: list[Path], left_out: list[str
     if not files:
         raise ConfigError(f"the folder {name} has no files; put your texts or examples in it")
     data_files = [replace(_open_file(file), split=_split_of_path(file.relative_to(folder))) for file in files]
-    text_splits = {data_file.split for data_file in data_files if data_file.is_plain_file}
-    if "train" not in text_splits or text_splits <= {"train", None}:
-        # A name such as driving-test.txt can contain a split word by chance.
-        # Unless the texts have both a training and a held-out split,
-        # only exact names such as test.txt and test/ count.
+    text_splits = [data_file.split for data_file in data_files if data_file.is_plain_file]
+    few_name_a_split = text_splits.count(None) > 0.9 * len(text_splits)
+    if "train" not in text_splits or set(text_splits) <= {"train", None} or few_name_a_split:
+        # A name such as driving-test.txt can contain a split word by chance. So unless the texts look like a training
+        # and a held-out split, only exact names such as test.txt and test/ count.
         for index, file in enumerate(files):
             if not is_table(file):
                 relative = file.relative_to(folder)
