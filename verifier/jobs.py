@@ -293,7 +293,7 @@ class JobTable:
         )
         # Until the statuses have been read, assume that the other verifiers are ready.
         is_unknown = not entry.statuses
-        has_verifiers = is_unknown or are_enough(["checking", "accepted", "queued", "preparing", "working"])
+        has_verifiers = is_unknown or are_enough(["checking", "accepted", "queued", "preparing", "working", "starved"])
         return Candidate(
             job_id=entry.job.id,
             demand=inspection.demand,

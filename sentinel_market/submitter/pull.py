@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from shutil import rmtree
 
+from safetensors import SafetensorError
 from torch import Tensor
 
 from sentinel_market.network.transport.progress import show_transfer
@@ -36,7 +37,7 @@ from sentinel_market.train.output.folder import prepare_base, require_empty_fold
 from sentinel_market.train.output.record import BEST_FOLDER, CHECKPOINT_PREFIX, RunRecord, RunSources, read_record
 from sentinel_market.train.output.rollouts import copy_rollouts
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.errors import ConfigError, SentinelError
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +59,7 @@ def pull_result(
         folder: A new or empty folder.
         source: The submitter's names for the model and the data.
         merge: Write the full model in place of an adapter.
-        record: The number of the record whose checkpoint is written. The default is the newest, and with it come
+        record: The number of the record whose checkpoint is written. The default is the newest, and after it come
             the checkpoints of `save_steps`.
         chat_template: A value of `--chat-template`, which replaces the template of `source`.
         rollouts: The folder in which a `SampleReader` has saved episodes of the job.
@@ -81,15 +82,20 @@ def pull_result(
     run = _make_run_record(history, receipt, source)
     with staging_folder(folder) as staging:
         _save_checkpoint(history, staging, number)
-        for round_ in history.rounds:
-            if record is None and is_saved(history.spec, round_.record):
-                name = f"{CHECKPOINT_PREFIX}{history.spec.start.steps + round_.record.total_steps}"
-                _write_subfolder(history, staging / name, round_.number, source=source, base_folder=base_folder)
         best_steps = _write_best(history, staging / BEST_FOLDER, run, base_folder=base_folder)
         run = run.model_copy(update={"best_steps": best_steps, "merged": merge and run.model.is_lora})
         receipt.write(staging)
         copy_rollouts(rollouts, staging)
         write_result(staging, run, history.metrics_until(number), base_folder=base_folder)
+    # The result is complete by now, so a full disk or a broken connection cannot take it away.
+    for round_ in history.rounds:
+        if record is None and is_saved(history.spec, round_.record):
+            target = folder / f"{CHECKPOINT_PREFIX}{history.spec.start.steps + round_.record.total_steps}"
+            try:
+                _write_subfolder(history, target, round_.number, source=source, base_folder=base_folder)
+            except (SentinelError, OSError, SafetensorError) as error:
+                log.warning("%s is left out (%s). `job pull --record %d` gets it.", target, error, round_.number)
+                rmtree(target, ignore_errors=True)
     return read_record(folder)
 
 

@@ -425,7 +425,7 @@ class LocalRun:
         blobs = self._trained.to_blobs()
         state = self._make_state(blobs)
         source, base_folder = prepare_base(self.spec, self._source, merge=merge)
-        with staging_folder(folder) as staging:
+        with staging_folder(folder, allow_checkpoints=True) as staging:
             copy_rollouts(self._rollouts, staging)
             best_steps = None
             if with_best:
@@ -523,7 +523,7 @@ def plan_or_resume(run: PreparedRun, runs_folder: Path) -> LocalPlan:
 
 
 def _find_saved_run(plan: LocalPlan, runs_folder: Path) -> SavedRun:
-    """Return where a run saves its checkpoints. Repeating a command gives the same place, also after an upgrade."""
+    """Return where a run saves its checkpoints. Repeating a command gives the same place, on any device."""
     spec = plan.spec
 
     def locate(precision: Precision) -> SavedRun:

@@ -125,7 +125,7 @@ class TrainOptions(spec.Hyperparameters):
 
     data_weights: _Weights = option(
         (),
-        "Relative share of the tokens for each source, such as 3,1. Default: equal shares, until a source ends.",
+        "Relative share of the tokens for each source, such as 3,1. Default: equal shares of all that have rows.",
         group=DATA,
         inherit="fixed",
         metavar="WEIGHT",

@@ -65,6 +65,7 @@ MAX_UPDATE_TOKENS: Final = 1 << 27
 GradientBits = Literal[2, 4, 8, 32]
 Method = Literal["lora", "full"]
 Optimizer = Literal["adamw", "muon"]
+Schedule = Literal["cosine", "constant", "wsd"]
 
 # The options share these ranges with the spec.
 RunName = Annotated[
@@ -302,12 +303,12 @@ class Hyperparameters:
         flag="--objective-arg",
         metavar="NAME=NUMBER",
     )
-    schedule: Literal["cosine", "constant", "wsd"] = option(
+    schedule: Annotated[Schedule, Field(exclude_if=lambda name: name == "cosine")] = option(
         "cosine",
         "Learning rate schedule after the warmup. wsd (warmup-stable-decay) holds the peak, and then decays linearly.",
         group=OPTIMIZER,
     )
-    decay_steps: Steps | None = option(
+    decay_steps: Annotated[Steps | None, Field(exclude_if=operator.not_)] = option(
         None,
         "Number of final steps in which cosine or wsd decays. Default: 20 % for wsd, and all for cosine.",
         group=OPTIMIZER,
@@ -485,7 +486,7 @@ class StartSection:
     steps: Annotated[int, Field(ge=0, le=2**40)] = 0
     sequences: Annotated[int, Field(ge=0, le=2**50)] = 0
     tokens: Annotated[int, Field(ge=0, le=2**62, exclude_if=operator.not_)] = field(default=0, compare=False)
-    earliest_decay: Annotated[int, Field(ge=0, le=2**40)] = 0
+    earliest_decay: Annotated[int, Field(ge=0, le=2**40, exclude_if=operator.not_)] = 0
 
 
 @with_config(STRICT)
@@ -548,7 +549,7 @@ class TrainSpec:
         return range(replica, self.training.steps, self.parallelism.replicas)[cursor:]
 
     def to_bytes(self) -> bytes:
-        """Return the spec as JSON. Equal specs give equal bytes."""
+        """Return the spec as JSON. The same values give the same bytes."""
         return _json_adapter(type(self)).dump_json(self, indent=1, warnings=False)
 
     def digest(self) -> str:

@@ -24,7 +24,14 @@ from sentinel_market.train.config.spec import PPM
 from sentinel_market.train.config.tool_format import ToolFormat
 from sentinel_market.train.data.corpus import IGNORED, Corpus, Sequences
 from sentinel_market.train.data.errors import NoDataError
-from sentinel_market.train.data.loading.sources import Data, DataFile, DataSource, get_data_name, open_sources
+from sentinel_market.train.data.loading.sources import (
+    Data,
+    DataFile,
+    DataSource,
+    get_data_name,
+    open_sources,
+    require_no_held_out_file,
+)
 from sentinel_market.train.data.mixing import Stream, interleave
 from sentinel_market.train.data.packing import pack_documents, pack_pairs, separate_documents
 from sentinel_market.train.data.parsing.columns import ColumnMap
@@ -131,13 +138,15 @@ class _Source:
         report.left_out += files.left_out
         self.reader = encode_files(files.name, files.train, column_map=column_map, encoder=encoder, report=report)
         rows = _take_block(self.reader, size)
+        if not _has_training_rows(rows):  # Test rows may come first, and fill the block of a small budget.
+            rows += _take_block(self.reader, share * BLOCK_TOKENS)
         # The later blocks are smaller, so that little is read beyond the budget.
         later_blocks: Iterator[list[EncodedRow]] = iter(partial(_take_block, self.reader, size / 16), [])
         ppm = parse_share(held_out)
         held_out_rows = _read_held_out(
             files, held_out if ppm is None else None, column_map, encoder=encoder, report=report
         )
-        if any(row.split in (None, "train") for row in rows):
+        if _has_training_rows(rows):
             rows, held_out_rows = _apply_split_column(rows, held_out_rows, report, may_hold_out=ppm is None)
             later_blocks = (_drop_other_splits(block, report) for block in later_blocks)
         else:
@@ -176,8 +185,9 @@ class _Source:
     def read_train(self, truncate: _Truncate, seq_len: int, validation: list[DocumentGroup]) -> Iterator[DocumentGroup]:
         """Yield the training groups of all blocks, except those that are in the validation set of any source."""
         report = self._report
-        # If the whole validation set was split off the first block, the two have no overlap.
-        yield from _drop_held_out(self._train, validation, report) if report.held_out_from else self._train
+        # A lone source that has split its own validation set off has no overlap with it.
+        may_overlap = self.share < 1 or self.held_out_rows
+        yield from _drop_held_out(self._train, validation, report) if may_overlap else self._train
         for block in self._later_blocks:
             with suppress(ConfigError):  # No row of this block is left, which the report shows.
                 yield from _drop_held_out(truncate(self.name, block, seq_len), validation, report)
@@ -240,6 +250,8 @@ def prepare(
     column_map = replace(column_map, is_optional=is_mixture and not column_map.templates)
     sources = []
     for files, share in zip(opened, _normalize_weights(weights, len(opened)), strict=True):
+        if is_mixture:
+            require_no_held_out_file(files)
         if tokens:  # The budget may end before the last file, and files are often sorted by topic or date.
             random.Random(seed).shuffle(files.train)
         size = min(share * block_tokens, max(share * (tokens or math.inf), _MIN_FIRST_BLOCK))
@@ -422,6 +434,10 @@ def _apply_split_column(
             report.held_out_from = f"the rows of the {split} split"
             rows = [row for row in rows if row.split != split]
     return _drop_other_splits(rows, report), held_out_rows
+
+
+def _has_training_rows(rows: list[EncodedRow]) -> bool:
+    return any(row.split in (None, "train") for row in rows)
 
 
 def _drop_other_splits(rows: list[EncodedRow], report: DataReport) -> list[EncodedRow]:

@@ -62,14 +62,16 @@ def require_empty_folder(folder: Path, *, allow_checkpoints: bool = False) -> No
     """Raise ConfigError unless a result can be written there: the folder is new or empty, and not read-only.
 
     Args:
-        allow_checkpoints: Whether it may have the subfolders of `save_steps`.
+        allow_checkpoints: Whether it may have the subfolders of `save_steps`, and the files that a user has put beside
+            them during the run.
     """
     try:
         leftover = next(folder.glob(f"{_UNFINISHED}*"), None)
         if leftover:
             raise ConfigError(f"{leftover} is from a command that was stopped or still runs; delete it, and try again")
-        allowed = folder.glob(f"{CHECKPOINT_PREFIX}*") if allow_checkpoints else ()
-        if folder.exists() and (not folder.is_dir() or set(folder.iterdir()).difference(allowed)):
+        is_in_progress = any(folder.glob(f"{CHECKPOINT_PREFIX}*")) and not (folder / RECORD_FILE).exists()
+        is_used = folder.exists() and (not folder.is_dir() or any(folder.iterdir()))
+        if is_used and not (allow_checkpoints and is_in_progress):
             raise ConfigError(f"{folder} already exists; name a new or empty folder")
         nearest_existing = next(path for path in (folder, *folder.absolute().parents) if path.exists())
         tempfile.TemporaryFile(dir=nearest_existing).close()  # This tests for write permission.
@@ -88,13 +90,13 @@ def find_unused_folder(preferred: Path) -> Path:
 
 
 @contextmanager
-def staging_folder(folder: Path) -> Iterator[Path]:
+def staging_folder(folder: Path, *, allow_checkpoints: bool = False) -> Iterator[Path]:
     """Give a temporary folder to write into. Its files move to `folder` when all are written, the record last.
 
     Raises:
         ConfigError: The folder is in use, or cannot be written.
     """
-    require_empty_folder(folder, allow_checkpoints=True)
+    require_empty_folder(folder, allow_checkpoints=allow_checkpoints)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         with _staging(folder) as staging:

@@ -247,9 +247,15 @@ def _as_list(value: Any) -> Any:
 def _plan_schedule(
     earlier: EarlierRun, inherited: dict[str, Any], changes: dict[str, Any], *, is_second_stage: bool
 ) -> tuple[dict[str, Any], StartSection]:
-    """Return the values of all options, and the start. A changed schedule has the current rate as its peak."""
+    """Return the values of all options, and the start. A changed schedule has the current rate as its peak.
+
+    Args:
+        inherited: The earlier run's options, without its length.
+        changes: The options that the user gives now, which override those.
+    """
     config, start = training_config(earlier.spec), earlier.start
     position = start.steps - config.steps_before
+    # These values would simply finish the earlier run. A given length, in any unit, replaces its remaining steps.
     unchanged = inherited | {"steps": config.steps - position}
     values = (inherited if changes.keys() & LENGTH_OPTIONS else unchanged) | changes
     if values.get("steps") == 0:

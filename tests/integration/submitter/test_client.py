@@ -14,7 +14,7 @@ from contextlib import closing
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import httpx
 import pytest
@@ -522,6 +522,12 @@ def test_saved_checkpoints_wait_for_the_submitter_and_have_the_local_bits(sam: S
         assert read_record(folder).end == read_record(Path("local", folder.name)).end
         sentinel("model", "verify", str(folder), "--chain")
     sentinel("model", "verify", "model", "--chain")
+
+    with (
+        patch("sentinel_market.submitter.pull._write_best", return_value=None),
+        patch("sentinel_market.submitter.pull._write_subfolder", side_effect=OSError("The disk is full")),
+    ):
+        assert sam.client.result(1, "small-disk").steps == 16
 
 
 @pytest.mark.soak

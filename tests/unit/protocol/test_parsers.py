@@ -99,6 +99,11 @@ def test_a_job_of_another_version_says_who_must_update() -> None:
         replace(make_spec(), version=PROTOCOL_VERSION + 1).checked()
 
 
+def test_new_fields_leave_the_bytes_of_an_old_job_file_as_they_are() -> None:
+    file = (Path(__file__).parents[2] / "vectors" / "job-21.json").read_bytes().rstrip()
+    assert JobSpec.from_bytes(file).version == 21
+
+
 def test_a_job_of_an_earlier_version_is_read_but_not_served(tmp_path: Path) -> None:
     spec = replace(make_spec(), version=PROTOCOL_VERSION - 1)
     assert spec.checked() == spec

@@ -217,6 +217,7 @@ def test_saved_checkpoints_are_results_that_survive_a_crash(monkeypatch: pytest.
     assert find_changes(Path("model/checkpoint-2")) == []
     assert not Path("model/checkpoint-4").exists()
     Path("model/checkpoint-4.unfinished/unfinished-1").mkdir(parents=True)  # SIGKILL would leave this.
+    Path("model/scores.txt").write_text("The user has evaluated a checkpoint.")
     with pytest.raises(ConfigError, match="model already exists"):
         tune.choose_folder(plan(save_steps=2, seed=1), "model")
 
@@ -225,6 +226,7 @@ def test_saved_checkpoints_are_results_that_survive_a_crash(monkeypatch: pytest.
     whole = train(again, str(tune.choose_folder(again, "model")))
     assert list_checkpoints("model") == ["checkpoint-2", "checkpoint-4"]
     shutil.rmtree("model/checkpoint-4")
+    Path("model/scores.txt").unlink()
     assert find_changes(Path("model")) == []
 
     earlier = tune.read_checkpoint("model/checkpoint-2", load_settings(), best=False)

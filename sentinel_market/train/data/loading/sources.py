@@ -119,6 +119,16 @@ def open_sources(data: Data) -> list[DataSource]:
         raise ConfigError(f'{error} (strings in a list name sources, so pass texts as [{{"text": ...}}])') from None
 
 
+def require_no_held_out_file(source: DataSource) -> None:
+    """Raise ConfigError if a source of a mixture is a file such as test.jsonl, which a shell's pattern can add."""
+    path = Path(source.name)
+    if path.is_file() and _split_of_path(Path(path.name)) in ("validation", "test"):
+        raise ConfigError(
+            f"{path} is named like held-out data; pass it with --held-out, quote your pattern, or rename it to train "
+            "on it"
+        )
+
+
 def open_source(data: Data, position: str = "") -> DataSource:
     """Like `open_sources` for one source. `position` tells the names of objects in a list apart."""
     name = get_data_name(data)

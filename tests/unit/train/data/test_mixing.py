@@ -125,6 +125,18 @@ def test_a_row_that_one_source_holds_out_is_not_trained_on_from_another() -> Non
     assert set(marked_texts(corpus.validation, TOKENIZER)).isdisjoint(marked_texts(corpus.train, TOKENIZER))
 
 
+def test_a_test_file_that_a_shell_has_expanded_is_not_trained_on() -> None:
+    sources = [write(name, jsonl(make_rows("a", 9))) for name in ("train.jsonl", "test.jsonl")]
+    with pytest.raises(ConfigError, match=r"test\.jsonl is named"):
+        run(sources)
+
+
+def test_test_rows_at_the_start_do_not_fill_a_small_budget() -> None:
+    rows = [row | {"split": "test"} for row in make_rows("t", 50)]
+    rows += [row | {"split": "train"} for row in make_rows("a", 50)]
+    assert measure_shares(run(rows, tokens=1000).corpus.train).keys() == {"a"}
+
+
 def test_a_map_applies_to_the_sources_that_have_its_columns() -> None:
     sources = [write("a.jsonl", jsonl(make_rows("a", 9))), make_rows("b", 9, column="content")]
     assert measure_shares(run(sources, mapping="text=content").corpus.train).keys() == {"a", "b"}

@@ -142,6 +142,12 @@ def test_a_story_about_a_test_is_no_split() -> None:
     assert run("d").report.held_out_from == ""
 
 
+def test_two_titles_among_many_are_no_pair_of_splits() -> None:
+    for index, name in enumerate(["night-train", "driving-test", *range(30)]):
+        write(f"d/{name}.txt", f"A #file{index}")
+    assert run("d").report.files == 32
+
+
 def test_a_topic_is_no_split() -> None:
     for name in ("sales", "dog_training"):
         write(f"d/{name}.jsonl", jsonl(rows_about(name)))
