@@ -10,7 +10,7 @@ from typing import Final
 from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.train.config.spec import ModelSection, TrainSpec
 from sentinel_market.train.models.adapters import get_experts
-from sentinel_market.train.models.architecture import get_meta_model
+from sentinel_market.train.models.architecture import get_meta_model, max_seq_len
 from sentinel_market.train.models.layout import has_frozen_embedding
 from sentinel_market.train.output.record import BEST_FOLDER, RunRecord
 from sentinel_market.train.output.weights import loads_with_wrapper
@@ -32,7 +32,7 @@ To use it, install {packages}. Then, in this folder:
 from transformers import {imports}
 
 {loading}
-settings = GenerationConfig.from_pretrained(".", max_new_tokens=64)
+settings = GenerationConfig.from_pretrained(".", max_new_tokens={max_new_tokens})
 print(model({prompt!r}, generation_config=settings))
 ```
 
@@ -90,6 +90,7 @@ def model_card(record: RunRecord) -> str:
         warnings="\n\n".join(f"**Warning.** {warning}" for warning in record.warnings),
         **_loading_fields(model, is_adapter=is_adapter),
         prompt=[{"role": "user", "content": "Your question"}] if record.source.chat else "The start of a text",
+        max_new_tokens=min(64, max_seq_len(model) // 2),  # Learned positions fail beyond the context.
         adapter_note=_ADAPTER_NOTE if is_adapter else "",
         best_note=_BEST_NOTE if record.has_best else "",
         table="\n".join(f"| {name} | {value} |" for name, value in rows.items()),

@@ -94,9 +94,10 @@ def prepare_data(
             for digest in corpus.shards:
                 read_shard(digest)
         except ConfigError:
+            advice = "use the model's own tokenizer" if model.is_pretrained else "raise vocab_size in its config.json"
             raise ConfigError(
                 f"the tokenizer of {model.name} has {tokenizer_size} tokens, and the model only {model.vocab_size}; "
-                "use the model's own tokenizer"
+                f"{advice}"
             ) from None
     return prepared
 

@@ -119,11 +119,14 @@ def _describe_training(spec: TrainSpec, shape: DataShape) -> list[str]:
 
 def _describe_schedule(spec: TrainSpec) -> str:
     config = training_config(spec)
-    peak = f"The peak learning rate is {config.learning_rate:g}, with a warm-up until step {config.warmup_steps:,}"
+    warmup = "no warm-up"
+    if config.warmup_steps > config.steps_before:
+        warmup = f"a warm-up until step {config.warmup_steps:,}"
+    peak = f"The peak learning rate is {config.learning_rate:g}, with {warmup}"
     if config.schedule == "constant" or config.min_learning_rate == config.learning_rate:
         return f"{peak} and no decay."
     start = max(config.warmup_steps, config.decay_start)
-    return f"{peak} and a {config.schedule} decay to {config.min_learning_rate:g} after step {start:,}."
+    return f"{peak} and a {config.schedule} decay to {config.min_learning_rate:g} that begins after step {start:,}."
 
 
 def _describe_merges(spec: TrainSpec) -> str:

@@ -289,7 +289,8 @@ def _open_in_memory(name: str, data: Any) -> list[DataFile]:
             DataFile(label, _dataset_rows(label, data[split]), infer_split(split)) for split, label in names.items()
         ]
     raise ConfigError(
-        f"{name} cannot be read as data; pass a path, a list of paths or of dicts, or a Dataset or IterableDataset"
+        f"{name} cannot be read as data; pass a path, a list of paths or of dicts, or a Dataset or IterableDataset, "
+        "such as IterableDataset.from_generator(function)"
     )
 
 

@@ -75,7 +75,8 @@ class Encoder:
     def __init__(self, tokenizer: PreTrainedTokenizerBase) -> None:
         if not tokenizer.is_fast or tokenizer.eos_token_id is None:
             raise ConfigError(
-                f"the model {tokenizer.name_or_path} needs a tokenizer.json with an end-of-text token; choose another"
+                f"the model {tokenizer.name_or_path} needs a tokenizer.json with an end-of-text token; "
+                "save its tokenizer with an eos_token, or choose another model"
             )
         self._tokenizer = tokenizer
         self.template = ChatTemplate(tokenizer)

@@ -74,9 +74,10 @@ def test_no_name_of_trl_gets_a_look_alike() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "ours"), [("train_dataset", "data"), ("output_dir", "out"), ("lr_scheduler_type", "schedule")]
+    ("name", "ours"),
+    [("train_dataset", "data"), ("output_dir", "out"), ("lr_scheduler_type", "schedule"), ("max_iters", "steps")],
 )
-def test_a_name_of_trl_gets_ours(name: str, ours: str) -> None:
+def test_a_name_of_another_trainer_gets_ours(name: str, ours: str) -> None:
     tune: Any = sentinel_market.tune
     with pytest.raises(UserError, match=f"use {ours}$"):
         tune(model="model", **{name: "value"})

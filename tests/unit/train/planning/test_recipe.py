@@ -82,7 +82,7 @@ def test_a_budget_sets_the_steps_and_the_plan_shows_the_recipe(replicas: int) ->
     for planned in (plan("base", rows="a.jsonl", **options), quote("base", rows="a.jsonl", **options)):
         assert planned.spec.training.steps == 30
         assert planned.spec.training.batch_size == 2
-        for phrase in ("64 tokens in a step", "1,920 in all", "until step 2", "decay to 0.001 after step 24"):
+        for phrase in ("64 tokens in a step", "1,920 in all", "until step 2", "0.001 that begins after step 24"):
             assert phrase in summary_text(planned)
 
 
@@ -102,6 +102,26 @@ def test_a_run_that_continues_past_the_first_budget_is_warned_of_repeated_data()
     assert not plan_after(first, 4).warnings
     assert "repeats data" in summary_text(plan_after(first, 4, tokens=640))
     assert not plan_after(first, 4, tokens=256, data="b.txt", held_out=0).warnings
+
+
+def test_the_plan_shows_no_warm_up_that_is_over() -> None:
+    first = plan_first(steps=20)
+    assert "with a warm-up until step 2" in summary_text(plan_after(first, 1))
+    assert "with no warm-up" in summary_text(plan_after(first, 2))
+
+
+def test_a_vocabulary_that_is_too_small_names_its_setting() -> None:
+    configure(vocab_size=256)
+    with pytest.raises(ConfigError, match=r"has 260 tokens.*raise vocab_size"):
+        plan_first()
+
+
+def test_the_code_of_the_model_card_fits_a_short_context(monkeypatch: pytest.MonkeyPatch) -> None:
+    config = {"model_type": "gpt2", "vocab_size": 260, "n_embd": 32, "n_layer": 1, "n_head": 2, "n_positions": 64}
+    Path("base/config.json").write_text(json.dumps(config))
+    train(plan_first(steps=3, learning_rate=1e-6), "result")
+    monkeypatch.chdir("result")
+    exec(Path("README.md").read_text().split("```")[1].removeprefix("python"), {})
 
 
 def test_wsd_holds_the_peak_and_decays_linearly() -> None:
