@@ -43,7 +43,7 @@ def quote(base: Path, data: Any = ROWS, **options: Any) -> Quote:
 
 
 def test_the_quote_shows_a_tenth_of_the_rate_of_sft(base: Path) -> None:
-    assert "learning rate is 0.0003." in summary_text(quote(base))
+    assert "learning rate is 0.0003," in summary_text(quote(base))
 
 
 def test_the_data_has_each_prompt_with_its_reference_answer(base: Path) -> None:
