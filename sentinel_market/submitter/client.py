@@ -690,9 +690,12 @@ class Client:
                 else ""
             )
             raise FatalError(f"{ended}, because the verifiers could not continue: {history.failure}{way_out}")
+        if any(seen.status.state == "suspended" for seen in statuses):
+            raise FatalError(
+                f"{ended}, while it waited for its data; resume any recorded steps with `sentinel job continue`, and "
+                "keep that command running"
+            )
         if job.closes_for_lack_of_workers:
-            if any(seen.status.state == "suspended" for seen in statuses):
-                raise FatalError(f"{ended}, because it waited a day for its data; resume with `sentinel job continue`")
             raise FatalError(f"{ended}, because it had no worker for a day; offer more with --highest-price")
         cause = "reached its deadline" if job.closes_at >= job.terms.deadline else "was closed"
         raise FatalError(f"{ended}, because it {cause}")

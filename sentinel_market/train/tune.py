@@ -13,6 +13,7 @@ from collections.abc import Collection, Mapping
 from contextlib import closing
 from dataclasses import dataclass, field
 from itertools import islice
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +25,7 @@ from sentinel_market.train.evaluation.trackers import CurveReporter, require_tra
 from sentinel_market.train.loop import LocalRun, plan_or_resume
 from sentinel_market.train.output.curve import read_curves
 from sentinel_market.train.output.folder import find_unused_folder, require_empty_folder
-from sentinel_market.train.output.record import RunRecord, read_record
+from sentinel_market.train.output.record import CHECKPOINT_PREFIX, RECORD_FILE, RunRecord, read_record
 from sentinel_market.train.output.store import RunStore
 from sentinel_market.train.planning.continuation import EarlierRun, prepare_continuation, read_earlier_run
 from sentinel_market.train.planning.local import LocalPlan, local_device
@@ -131,6 +132,13 @@ def choose_folder(plan: TrainPlan, out: str | Path | None) -> Path:
     """Return the folder of the result, by default the run's name. Raises ConfigError unless it can be written."""
     folder = find_unused_folder(Path(plan.spec.name)) if out is None else expand_path(out)
     require_empty_folder(folder, allow_checkpoints=plan.is_resumed)
+    # Whole specs cannot be compared, because a resumed run adapts its spec to the machine.
+    identify = attrgetter(
+        "seed", "start", "data.digest", "model.architecture", "training.steps", "training.learning_rate"
+    )
+    for saved in folder.glob(f"{CHECKPOINT_PREFIX}*/{RECORD_FILE}"):
+        if identify(read_record(saved.parent).spec) != identify(plan.spec):
+            raise ConfigError(f"{saved.parent} is from another run; name a new or empty folder")
     return folder
 
 

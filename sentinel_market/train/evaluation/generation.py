@@ -272,8 +272,8 @@ class TextGenerator:
         return Sample(encode_open_prompt(self.encoder, chat), text, answer="", num_answer_tokens=0, row=row)
 
     def _plan_sampling(self, lengths: Sequence[int], max_tokens: int, temperature: float) -> SamplingSection:
-        if not (temperature == 0 or temperature >= _MIN_TEMPERATURE):
-            raise ConfigError(f"the temperature is {temperature:g}; give 0, or at least {_MIN_TEMPERATURE:g}")
+        if not isinstance(temperature, int | float) or not (temperature == 0 or temperature >= _MIN_TEMPERATURE):
+            raise ConfigError(f"the temperature is {temperature!r}; give 0, or at least {_MIN_TEMPERATURE:g}")
         plan = plan_generation(self.model, lengths, max_tokens, device=self.device, precision=self.precision)
         return SamplingSection(
             group_size=1,

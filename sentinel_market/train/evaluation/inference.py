@@ -74,7 +74,7 @@ def generate_text(
     if not isinstance(prompt, str):
         raise ConfigError(f"the prompt is {prompt!r:.80}; pass one string")
     options = TrainOptions(max_tokens=max_tokens, device=device)  # This validates both.
-    environment = load_environment(environment_factory, tools)
+    environment = load_environment(environment_factory, tools or ())
     generator = TextGenerator.from_result(expand_path(require_model_name(folder)), device=answer_device(options))
     if temperature is None:  # Texts are sampled, because a greedy text soon repeats itself.
         temperature = 0.0 if generator.source.chat else 0.7
@@ -102,7 +102,7 @@ def evaluate_model(model: str | Path, data: Data, values: Mapping[str, Any]) -> 
     generator = _load_generator(require_model_name(model), answer_device(options))
     seq_len = min(options.seq_len or generator.model.seq_len or 2048, generator.max_length)
 
-    report = DataReport()
+    report = DataReport(left_out=source.left_out)
     rows = encode_files(source.name, source.held_out, column_map=column_map, encoder=generator.encoder, report=report)
     first_rows: list[EncodedRow] = []
     notes: list[str] = []

@@ -31,7 +31,7 @@ class _Tracker:
 
 def require_trackers(names: Collection[str]) -> None:
     """Raise ConfigError if a tracker is unknown, or its package is missing."""
-    if isinstance(names, str):
+    if isinstance(names, str) or not isinstance(names, Collection):
         raise ConfigError(f"report_to is {names!r:.60}; it must be a list, such as ['tensorboard']")
     for name in names:
         if name not in ("tensorboard", "wandb"):

@@ -223,7 +223,7 @@ def find_base(model: ModelSection, base: Path | None = None) -> tuple[ModelSecti
         The model with the name that it has on this machine, and the folder of its tokenizer.
     """
     require_valid_architecture(model)
-    way_out = "name a copy of the run's model with --base FOLDER"
+    way_out = "restore the run's model, or, if the command has that option, name a copy with --base FOLDER"
     named = replace(model, name=str(base), revision="") if base else model
     if not named.revision and not Path(named.name).is_dir():
         raise ConfigError(f"the model's folder {named.name} is not on this machine; {way_out}")

@@ -20,9 +20,11 @@ from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.config.spec import SamplingSection, StartSection, TrainSpec
 from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.data.shards import has_local_shards
+from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.engine.inputs import read_corpus, training_config
 from sentinel_market.train.models.architecture import normalize_architecture
 from sentinel_market.train.output.blobs import read_checkpoint_blobs
+from sentinel_market.train.output.folder import find_base
 from sentinel_market.train.output.record import BEST_FOLDER, RunSources, read_record
 from sentinel_market.train.output.store import RunStore
 from sentinel_market.train.planning.data import prepare_again, rebuild_data
@@ -67,13 +69,18 @@ def read_earlier_run(folder: Path, store: RunStore, *, best: bool = False) -> Ea
         best: Take the checkpoint with the best held-out result instead of the last one.
 
     Raises:
-        ConfigError: The folder is damaged.
+        ConfigError: The folder is damaged, or that of its base model has changed.
     """
     if best and read_record(folder).has_best:
         folder = folder / BEST_FOLDER
     record = read_record(folder)
     blobs = read_checkpoint_blobs(folder, record.spec, record.checkpoint)
     source = store.read_source(record.spec) or record.source
+    base = Path(source.model)
+    if source.model and base.is_dir():  # The new run reads this folder, which the user may have edited since.
+        find_base(record.spec.model, base)
+        if load_tokenizer(base).get_vocab() != load_tokenizer(folder).get_vocab():
+            raise ConfigError(f"the tokenizer of the base model has changed; restore it from {folder}")
     data = store.read(record.spec.data.digest)
     return EarlierRun(spec=record.spec, source=source, data=data, start=record.end, blobs=tuple(blobs))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import math
 from collections.abc import Sequence
 from dataclasses import replace
@@ -168,8 +169,12 @@ def held_out_name(held_out: Data) -> str | tuple[str, ...]:
 
 
 def absolute_name(data: Data) -> str | tuple[str, ...]:
-    """Return a name by which each source can be found from any folder, if it is a file or a folder."""
+    """Return a name by which each source can be found from any folder, if it is a path or a pattern."""
     if is_source_list(data):
         return tuple(str(absolute_name(source)) for source in data)
     name = get_data_name(data)
-    return str(Path(name).resolve()) if name and Path(name).exists() else name
+    if name and Path(name).exists():
+        return str(Path(name).resolve())
+    if glob.glob(name, recursive=True):  # noqa: PTH207 (the pattern may be absolute)
+        return str(Path(glob.escape(str(Path.cwd())), name))
+    return name

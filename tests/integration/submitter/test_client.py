@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, replace
+from itertools import islice
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
@@ -472,6 +473,47 @@ def test_a_job_whose_submitter_sleeps_for_an_hour_has_the_bits_of_its_local_run(
     with closing(LocalRun(replace(plan, spec=record.spec), load_settings().runs_dir)) as run:
         list(run.train())
         assert record.end == run.write_result(Path("local")).end
+
+
+@pytest.mark.soak
+@pytest.mark.live
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("sam", [{"contact_seconds": 20}], indirect=True)
+def test_a_new_client_resumes_the_upload_and_a_day_without_data_closes_the_job(
+    sam: Submitter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sentinel_market.train.config.spec.SHARD_TOKENS", 256)
+    monkeypatch.setattr("sentinel_market.train.data.prepare.BLOCK_TOKENS", 8192)
+    monkeypatch.setattr("verifier.shards.SHARD_WAIT_SECONDS", 5)
+    write_rows(Path("rows.jsonl"), [{"text": f"This is row {number}. " * 10} for number in range(300)])
+    market = sam.market
+    quote = sam.quote(Options(steps=10, seq_len=64, batch_size=4))
+    market.start_verifier(sam.verifier)
+    job_id = sam.client.history(sam.post(quote)).job.id
+    market.wait_for_acceptance(job_id)
+
+    def upload_until_suspended(num_shards: int) -> None:
+        before = market.job(job_id).recorded_steps
+        with Client() as client:
+            list(islice(client.follow(1, interval=0), num_shards))
+        if not before:
+            market.start_worker(sam.worker)
+        market.wait_until(
+            lambda: market.job(job_id).recorded_steps > before and not market.job(job_id).holders, timeout=400
+        )
+
+    upload_until_suspended(3)
+    upload_until_suspended(4)
+    market.wait_until(lambda: all(thread.name != "verify job 1" for thread in threading.enumerate()))
+    wallet = sam.wallet()
+    market.net.advance_time(MAX_IDLE_SECONDS)
+    market.wait_until(lambda: market.job(job_id).has_ended)
+
+    assert "while it waited for its data" in sentinel("job", "watch", "1", code=4)
+    job = market.job(job_id)
+    assert job.refunded
+    assert f"{10 - job.recorded_steps} steps" in sentinel("job", "continue", "1", "--dry-run")
+    assert sam.wallet() > wallet
 
 
 @pytest.mark.live

@@ -196,7 +196,8 @@ def test_the_best_checkpoint_survives_a_crash_and_can_be_continued(monkeypatch: 
     assert best.steps == 2
     assert find_changes(Path("model")) == []
     monkeypatch.setattr(loop, "evaluate", lambda *_, **__: HeldOutMetrics(1.0, None))
-    assert sentinel_market.resume("model", best=True, steps=1).record.spec.start == best.end
+    start = sentinel_market.resume("model", best=True, steps=1).record.spec.start
+    assert start == replace(best.end, earliest_decay=2)
 
 
 def list_checkpoints(folder: str) -> list[str]:
@@ -220,6 +221,8 @@ def test_saved_checkpoints_are_results_that_survive_a_crash(monkeypatch: pytest.
     Path("model/scores.txt").write_text("The user has evaluated a checkpoint.")
     with pytest.raises(ConfigError, match="model already exists"):
         tune.choose_folder(plan(save_steps=2, seed=1), "model")
+    with pytest.raises(ConfigError, match="checkpoint-2 is from another run"):
+        tune.choose_folder(replace(plan(save_steps=2, seed=1), is_resumed=True), "model")
 
     again = plan(save_steps=4, eval_steps=6)
     tune.require_outputs("model", ())

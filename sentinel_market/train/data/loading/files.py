@@ -73,8 +73,8 @@ def read_rows(path: Path) -> Iterator[Row]:
                 yield from _csv_rows(path, text)
             elif first_line == 1 and _JSON_ROWS.match(text):
                 raise NoDataError(
-                    f"{path} contains JSON but is named like a text file; rename it to .jsonl, or put it in a text "
-                    "column to train on the JSON itself"
+                    f"{path} contains JSON but is named like a text file; rename it to .jsonl (before any .zst), or "
+                    "put it in a text column to train on the JSON itself"
                 )
             else:
                 yield {"text": text}

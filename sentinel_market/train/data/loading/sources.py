@@ -132,6 +132,8 @@ def require_no_held_out_file(source: DataSource) -> None:
 def open_source(data: Data, position: str = "") -> DataSource:
     """Like `open_sources` for one source. `position` tells the names of objects in a list apart."""
     name = get_data_name(data)
+    if is_source_list(data):
+        raise ConfigError(f'[{name:.200}] is a list of sources; pass one source, or texts as [{{"text": ...}}]')
     if not isinstance(data, str | os.PathLike):
         name += position
         return _by_split(name, _open_in_memory(name, data), [])
@@ -154,6 +156,8 @@ def open_source(data: Data, position: str = "") -> DataSource:
         similar = difflib.get_close_matches(path.name, [file.name for file in path.parent.glob("*")], n=1)
     except OSError as error:
         raise ConfigError(f"{name:.200} cannot be opened ({short_reason(error)}); check the path") from None
+    if re.fullmatch(r"the \w+", name):  # A run records only the `get_data_name` of an object.
+        raise ConfigError(f"{name} was only in the memory of an earlier run; pass --data and any --held-out again")
     advice = f"did you mean {path.with_name(similar[0])}?" if similar else "check the path"
     raise ConfigError(f"there is no file or folder {name}; {advice}")
 

@@ -165,3 +165,18 @@ def test_resume_on_the_command_line_names_both_meanings(sentinel: CommandLine) -
     output = sentinel("resume", "full", code=2).output
     assert "sentinel job continue" in output
     assert "sentinel unpause" in output
+
+
+def test_arguments_of_the_wrong_type_get_a_sentence() -> None:
+    with pytest.raises(UserError, match="is a list of sources"):
+        evaluate("full", ["a.txt", "b.txt"])
+    with pytest.raises(UserError, match="the temperature is '1'"):
+        generate("full", "The", temperature="1", tools=None)
+    with pytest.raises(UserError, match="report_to is None"):
+        resume("full", report_to=None)
+
+
+def test_an_evaluation_names_the_files_that_it_skips(tmp_path: Path) -> None:
+    write_rows(tmp_path / "a.jsonl", TEXTS[:1])
+    write_rows(tmp_path / ".b.jsonl", TEXTS[:1])
+    assert ".b.jsonl is hidden" in " ".join(evaluate("full", tmp_path).notes)

@@ -236,3 +236,32 @@ def test_learned_positions_cannot_grow() -> None:
     Path("base/config.json").write_text(json.dumps(config))
     with pytest.raises(ConfigError, match=r"at most 32.*learned positions"):
         plan_after(plan_first(), 2, seq_len=64)
+
+
+def test_a_pattern_names_the_same_files_from_another_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    Path("run [1]").mkdir()
+    monkeypatch.chdir("run [1]")
+    Path("own.txt").write_text(" ".join(map(str, range(99))))
+    first = plan(tmp_path / "base", rows="*.txt", **RECIPE)
+    here = plan_after(first, 1, seq_len=16)
+    monkeypatch.chdir(tmp_path)
+    assert plan_after(first, 1, seq_len=16).data == here.data
+
+
+def test_another_length_asks_for_data_that_was_in_memory() -> None:
+    with pytest.raises(ConfigError, match="the list was only in the memory of an earlier run"):
+        plan_after(plan_first(held_out=[{"text": "other"}]), 1, seq_len=16)
+
+
+def test_an_edited_base_is_refused_before_the_training() -> None:
+    train(plan_first(steps=2), "first")
+    path = Path("base/tokenizer.json")
+    tokenizer = json.loads(path.read_text())
+    ids = tokenizer["model"]["vocab"]
+    ids["a"], ids["b"] = ids["b"], ids["a"]
+    path.write_text(json.dumps(tokenizer))
+    with pytest.raises(ConfigError, match="tokenizer of the base model has changed"):
+        plan_from("first", data="b.txt")
+    configure(max_position_embeddings=64)
+    with pytest.raises(ConfigError, match=r"different config\.json"):
+        plan_from("first", steps=1)
