@@ -51,7 +51,6 @@ from sentinel_market.train.planning.prepare import with_base_digest
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, DivergedError, MalformedError, RewardError, SentinelError
 from sentinel_market.utils.files import lock_file, write_atomically
-from sentinel_market.utils.memory import release_free_memory, reuse_freed_memory
 
 log = logging.getLogger(__name__)
 
@@ -175,7 +174,6 @@ class LocalRun:
             self._make_responder = partial(EnvironmentResponder, graders=plan.graders, environment=plan.environment)
             self._corpus = read_corpus(spec, plan.data)
             require_base_model(spec.model)
-            reuse_freed_memory(of_any_size=False)
             self._stages, memory, self._layer_runner = _build_stages(spec, plan)
             self._trained = self._restore(plan.start_blobs)
             self._optimizer_device = plan.device if memory.device_optimizer else "cpu"
@@ -285,7 +283,6 @@ class LocalRun:
         if self._stages:
             self._stages = []
             gc.collect()  # The stages' modules form reference cycles, so only a collection frees their memory.
-            release_free_memory()
 
     def _read_progress(self, steps: int, metrics: dict[int, StepMetrics]) -> TrainProgress:
         before = self.spec.start.steps
