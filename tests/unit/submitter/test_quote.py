@@ -53,15 +53,16 @@ def test_defaults(epochs: int) -> None:
     assert plan(epochs=epochs).spec.training == training
 
 
-def test_long_examples_do_not_set_the_size_of_all_steps() -> None:
+def test_long_examples_do_not_set_the_size_of_all_steps(tmp_path: Path) -> None:
+    model = sparse_model(tmp_path, hidden_size=64, intermediate_size=128)  # From scratch, a batch counts sequences.
     long_rows = [{"prompt": f"Count {number}.", "completion": "one two " * 120} for number in range(12)]
-    quoted = plan(rows=[*ROWS, *long_rows])
+    quoted = plan(model, rows=[*ROWS, *long_rows])
     corpus = read_corpus(quoted.spec, quoted.data)
     batches = [train_batch(quoted.spec, corpus, 0, cursor) for cursor in range(21)]
     tokens = sorted(sum(microbatch.tokens.numel() for microbatch in batch.microbatches) for batch in batches)
     assert quoted.spec.model.seq_len > 960
     assert tokens[10] < 300
-    assert quoted.spec.training.steps >= plan().spec.training.steps
+    assert quoted.spec.training.steps >= plan(model).spec.training.steps
 
 
 def test_a_slow_uplink_enlarges_the_step_and_then_takes_fewer_bits(base: Path) -> None:
