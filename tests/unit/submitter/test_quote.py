@@ -54,7 +54,7 @@ def test_defaults(epochs: int) -> None:
 
 
 def test_long_examples_do_not_set_the_size_of_all_steps(tmp_path: Path) -> None:
-    model = sparse_model(tmp_path, hidden_size=64, intermediate_size=128)  # From scratch, a batch counts sequences.
+    model = sparse_model(tmp_path, max_position_embeddings=1024)  # From scratch, a batch counts sequences.
     long_rows = [{"prompt": f"Count {number}.", "completion": "one two " * 120} for number in range(12)]
     quoted = plan(model, rows=[*ROWS, *long_rows])
     corpus = read_corpus(quoted.spec, quoted.data)
