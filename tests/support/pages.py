@@ -72,7 +72,8 @@ def _split_commands(language: str, code: str) -> list[str]:
     if language == "python":
         return [f"python -c {shlex.quote(code)}"]
     if language != "sh":
-        assert language in ("text", "json", "toml", "mermaid"), f"mark this block as sh, python or text:\n{code}"
+        is_data = language in ("text", "json", "toml", "yaml", "mermaid")
+        assert is_data, f"mark this block as sh, python or text:\n{code}"
         return []
     lines = code.replace("\\\n", " ").splitlines()
     commands = [re.sub(r"(^|\s+)# .*", "", line) for line in lines]
