@@ -67,9 +67,10 @@ def tune_locally(
     """Plan, train and evaluate a new run. See `sentinel_market.tune`."""
     options, settings = TrainOptions.from_values(values), load_settings()
     require_outputs(out, report_to)
-    return _run_plan(
-        plan_run(model, data, options, settings), settings, out=out, merge=merge, report_to=report_to, dry_run=dry_run
-    )
+    plan = plan_run(model, data, options, settings)
+    if dry_run:
+        return plan
+    return _run_plan(plan, settings, out=out, merge=merge, report_to=report_to)
 
 
 @keyword_errors()
@@ -87,14 +88,10 @@ def resume_locally(
     settings = load_settings()
     require_outputs(out, report_to)
     earlier = read_checkpoint(folder, settings, best=best)
-    return _run_plan(
-        plan_continuation(earlier, changes, settings),
-        settings,
-        out=out,
-        merge=merge,
-        report_to=report_to,
-        dry_run=dry_run,
-    )
+    plan = plan_continuation(earlier, changes, settings)
+    if dry_run:
+        return plan
+    return _run_plan(plan, settings, out=out, merge=merge, report_to=report_to)
 
 
 def require_outputs(out: str | Path | None, report_to: Collection[str]) -> None:
@@ -220,16 +217,8 @@ def evaluate(plan: TrainPlan, folder: Path, terminal: Terminal) -> TuneResult:
 
 
 def _run_plan(
-    plan: LocalPlan,
-    settings: Settings,
-    *,
-    out: str | Path | None,
-    merge: bool,
-    report_to: Collection[str],
-    dry_run: bool,
-) -> TuneResult | TrainPlan:
-    if dry_run:
-        return plan
+    plan: LocalPlan, settings: Settings, *, out: str | Path | None, merge: bool, report_to: Collection[str]
+) -> TuneResult:
     terminal, folder = Terminal(), choose_folder(plan, out)
     terminal.show_plan(plan, folder)
     train(plan, folder, settings, terminal=terminal, merge=merge, report_to=report_to)
