@@ -3,6 +3,9 @@
 The text is Python's standard library. Each trainer tokenizes it, draws its own initial weights and its own order of
 batches, and saves a model. Plain transformers then measures both models on the same held-out files. The two trainers
 run at the same time, with one thread each, so that a change of the machine's speed affects both.
+
+Those two draws move the loss by more than the trainers differ. So `Trainer` runs once more, with our initial weights
+and our batches.
 """
 
 from __future__ import annotations
@@ -70,36 +73,73 @@ def read_rows(folder: Path, name: str) -> torch.Tensor:
     return torch.tensor(tokenizer((folder / name).read_text())["input_ids"]).unfold(0, _SEQ_LEN, _SEQ_LEN)
 
 
+def make_recipe(steps: int, seed: int) -> dict[str, Any]:
+    """Return the options of `sentinel_market.tune`. Its defaults quantize each gradient to 8 bits."""
+    return {
+        "held_out": 0,
+        "seed": seed,
+        "steps": steps,
+        "batch_size": _BATCH_SIZE,
+        "microbatch_size": _MICROBATCH_SIZE,
+        "learning_rate": _LEARNING_RATE,
+        "schedule": "wsd",
+        "warmup_steps": steps // 10,
+        "decay_steps": steps // 5,
+        "min_learning_rate": 0.0,
+        "device": "cpu",
+    }
+
+
 def train_with_sentinel(folder: Path, out: Path, steps: int, seed: int) -> None:
-    """Train with the defaults of a local run, which quantize each gradient to 8 bits."""
-    sentinel_market.tune(
-        folder / "model",
-        folder / "train.txt",
-        out=out,
-        held_out=0,
-        seed=seed,
-        steps=steps,
-        batch_size=_BATCH_SIZE,
-        microbatch_size=_MICROBATCH_SIZE,
-        learning_rate=_LEARNING_RATE,
-        schedule="wsd",
-        warmup_steps=steps // 10,
-        decay_steps=steps // 5,
-        min_learning_rate=0.0,
-        device="cpu",
-    )
+    """Train as a local run does."""
+    sentinel_market.tune(folder / "model", folder / "train.txt", out=out, **make_recipe(steps, seed))
 
 
 def train_with_trainer(folder: Path, out: Path, steps: int, seed: int) -> None:
-    """Train with `Trainer`, its fused AdamW and its own initialization."""
+    """Train with `Trainer`, its own initialization and its own order."""
+    torch.manual_seed(seed)
+    rows = [{"input_ids": row, "labels": row} for row in read_rows(folder, "train.txt")]
+    _run_trainer(_make_model(folder), rows, out, steps=steps, seed=seed, order="random")
+
+
+def train_paired(folder: Path, out: Path, steps: int, seed: int) -> None:
+    """Train with `Trainer`, on the initial weights and the batches of `train_with_sentinel`."""
+    # At the top of the file, these imports would add to the CPU time of `train_with_trainer`.
+    from sentinel_market.train.data.corpus import token_ids
+    from sentinel_market.train.engine.inputs import read_corpus, train_batch
+    from sentinel_market.train.models.initialization import make_initial_weights
+    from sentinel_market.train.output.weights import trained_tensors
+
+    plan = sentinel_market.tune(folder / "model", folder / "train.txt", dry_run=True, **make_recipe(steps, seed))
+    spec = plan.spec
+    model = _make_model(folder)
+    weights = trained_tensors(spec.model, [make_initial_weights(spec.model, 0, 1, seed)])
+    for name, parameter in model.named_parameters():
+        parameter.data.copy_(weights[name])
+
+    corpus = read_corpus(spec, plan.data)
+    rows = []
+    for step in range(steps):
+        for microbatch in train_batch(spec, corpus, 0, step).microbatches:
+            for tokens, targets in zip(token_ids(microbatch.tokens), microbatch.targets, strict=True):
+                rows.append({"input_ids": tokens, "labels": targets, "shift_labels": targets})
+    _run_trainer(model, rows, out, steps=steps, seed=seed, order="sequential")
+
+
+def _make_model(folder: Path) -> Any:
+    return AutoModelForCausalLM.from_config(AutoConfig.from_pretrained(folder / "model"))  # type: ignore[no-untyped-call]
+
+
+def _run_trainer(model: Any, rows: Any, out: Path, *, steps: int, seed: int, order: str) -> None:
+    """Train with the recipe of `make_recipe` and a fused AdamW, and save the model."""
     from transformers import Trainer, TrainingArguments
 
-    torch.manual_seed(seed)
-    model = AutoModelForCausalLM.from_config(AutoConfig.from_pretrained(folder / "model"))  # type: ignore[no-untyped-call]
     arguments = TrainingArguments(
         str(out),
         seed=seed,
         max_steps=steps,
+        train_sampling_strategy=order,
+        remove_unused_columns=False,
         per_device_train_batch_size=_MICROBATCH_SIZE,
         gradient_accumulation_steps=_BATCH_SIZE // _MICROBATCH_SIZE,
         learning_rate=_LEARNING_RATE,
@@ -112,7 +152,6 @@ def train_with_trainer(folder: Path, out: Path, steps: int, seed: int) -> None:
         use_cpu=True,
         disable_tqdm=True,
     )
-    rows: Any = [{"input_ids": row, "labels": row} for row in read_rows(folder, "train.txt")]
     Trainer(model, arguments, train_dataset=rows).train()
     model.save_pretrained(out)
 
@@ -144,14 +183,18 @@ def main() -> None:
         print(
             f"{steps} steps of {_BATCH_SIZE * _SEQ_LEN:,} tokens. Guessing has a loss of {math.log(_VOCAB_SIZE):.2f}."
         )
-        print("\n| seed | our loss | Trainer's loss | our share of Trainer's CPU time |\n" + "|---" * 4 + "|")
+        print("\n| seed | our loss | Trainer's, paired | Trainer's, own draws | our share of its CPU time |")
+        print("|---" * 5 + "|")
         for seed in args.seeds:
             with ProcessPoolExecutor(2, multiprocessing.get_context("spawn")) as pool:
                 ours = pool.submit(measure, train_with_sentinel, folder, steps, seed)
                 theirs = pool.submit(measure, train_with_trainer, folder, steps, seed)
+                paired = pool.submit(measure, train_paired, folder, steps, seed)
             our_loss, our_seconds = ours.result()
             their_loss, their_seconds = theirs.result()
-            print(f"| {seed} | {our_loss:.3f} | {their_loss:.3f} | {our_seconds / their_seconds:.2f} |")
+            paired_loss, _ = paired.result()
+            losses = f"{our_loss:.3f} | {paired_loss:.3f} | {their_loss:.3f}"
+            print(f"| {seed} | {losses} | {our_seconds / their_seconds:.2f} |", flush=True)
 
 
 if __name__ == "__main__":
