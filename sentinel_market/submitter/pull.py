@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from shutil import rmtree
 
 from safetensors import SafetensorError
 from torch import Tensor
@@ -33,7 +32,13 @@ from sentinel_market.train.models.architecture import require_valid_architecture
 from sentinel_market.train.models.base_model import require_base_model
 from sentinel_market.train.models.layout import get_parameter_specs
 from sentinel_market.train.output.blobs import write_blob
-from sentinel_market.train.output.folder import prepare_base, require_empty_folder, staging_folder, write_result
+from sentinel_market.train.output.folder import (
+    atomic_folder,
+    prepare_base,
+    require_empty_folder,
+    staging_folder,
+    write_result,
+)
 from sentinel_market.train.output.record import BEST_FOLDER, CHECKPOINT_PREFIX, RunRecord, RunSources, read_record
 from sentinel_market.train.output.rollouts import copy_rollouts
 from sentinel_market.utils.blobs import digest_blob
@@ -95,7 +100,6 @@ def pull_result(
                 _write_subfolder(history, target, round_.number, source=source, base_folder=base_folder)
             except (SentinelError, OSError, SafetensorError) as error:
                 log.warning("%s is left out (%s). `job pull --record %d` gets it.", target, error, round_.number)
-                rmtree(target, ignore_errors=True)
     return read_record(folder)
 
 
@@ -191,13 +195,12 @@ def _write_subfolder(
     """Write a record's checkpoint as a result of its own. Return its steps, or None if the coordinator lacks it."""
     receipt = _make_receipt(history, number)
     run = _make_run_record(history, receipt, source)
-    with suppress(BlobMissingError):
-        _save_checkpoint(history, folder, number)
-        receipt.write(folder)
-        write_result(folder, run, history.metrics_until(number), base_folder=base_folder)
+    with suppress(BlobMissingError), atomic_folder(folder) as unfinished:
+        _save_checkpoint(history, unfinished, number)
+        receipt.write(unfinished)
+        write_result(unfinished, run, history.metrics_until(number), base_folder=base_folder)
         return run.steps
     log.warning("The folder %s is left out, because the coordinator does not have its checkpoint.", folder.name)
-    rmtree(folder, ignore_errors=True)
     return None
 
 

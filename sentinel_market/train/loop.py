@@ -41,7 +41,7 @@ from sentinel_market.train.evaluation.groups import SampledGroup, is_sample_due,
 from sentinel_market.train.evaluation.progress import PaceEstimator, TrainProgress, add_metrics
 from sentinel_market.train.models.base_model import require_base_model
 from sentinel_market.train.output.blobs import write_blob
-from sentinel_market.train.output.folder import prepare_base, staging_folder, write_result
+from sentinel_market.train.output.folder import atomic_folder, prepare_base, staging_folder, write_result
 from sentinel_market.train.output.record import BEST_FOLDER, CHECKPOINT_PREFIX, RunRecord, RunSources, read_record
 from sentinel_market.train.output.rollouts import copy_rollouts
 from sentinel_market.train.output.store import read_verified_file
@@ -250,15 +250,11 @@ class LocalRun:
             return
         # The state is saved first, so a run that is killed while it writes resumes at this step, and writes again.
         self._save(is_evaluated=False)
-        unfinished = target.with_suffix(".unfinished")
-        shutil.rmtree(unfinished, ignore_errors=True)  # A killed run leaves it behind.
         try:
-            self._write_newest(unfinished)
-            unfinished.rename(target)
+            with atomic_folder(target) as unfinished:
+                self._write_newest(unfinished)
         except (SentinelError, OSError) as error:
             log.warning("%s is skipped, and training continues: %s.", target, error)
-        finally:
-            shutil.rmtree(unfinished, ignore_errors=True)
 
     def write_result(self, folder: Path, *, merge: bool = False) -> RunRecord:
         """Write the newest checkpoint as a result. If the run is complete or diverged, delete its saved state.

@@ -328,6 +328,7 @@ def prepare(
         report.sources = [(stream.name, stream.tokens) for stream in streams]
     if weights and not tokens:
         report.left_out.append("what remains of the other sources when the first one ends")
+    report.fills_budget = tokens is not None and report.tokens >= tokens
     report.seq_len = seq_len
     report.sequences = corpus.num_rows
     report.held_out_tokens = count_tokens(validation)

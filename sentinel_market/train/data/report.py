@@ -40,6 +40,7 @@ class DataReport:
         files: The number of files read, including held-out files.
         rows: The number of rows read, including held-out and dropped rows. Plain text has one for each MiB.
         tokens: The number of tokens in one epoch, without padding.
+        fills_budget: Whether the reading stopped at `--tokens`, so that the data may have more.
         sources: If there are several, the name of each source and its part of `tokens`.
         trained_tokens: The number of tokens in one epoch that have a loss.
         sequences: The number of sequences in one epoch, each of `seq_len` positions.
@@ -60,6 +61,7 @@ class DataReport:
     files: int = 0
     rows: int = 0
     tokens: int = 0
+    fills_budget: bool = False
     sources: list[tuple[str, int]] = field(default_factory=list)
     trained_tokens: int = 0
     held_out_tokens: int = 0
@@ -157,7 +159,7 @@ class DataReport:
         problem = f"{percent:.3g} % of the tokens are held out"
         if self.misses_share:
             return [f"{problem}, because rows and their duplicates are never split. Pass a file or 0 to --held-out."]
-        if self.held_out_from and self.held_out_tokens > self.tokens:
+        if self.held_out_from and self.held_out_tokens > self.tokens and not self.fills_budget:
             return [f"{problem}, which is more than is trained on. Check that the splits are not swapped."]
         return []
 

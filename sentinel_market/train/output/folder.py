@@ -114,6 +114,18 @@ def _staging(folder: Path) -> Iterator[Path]:
             path.replace(folder / path.name)
 
 
+@contextmanager
+def atomic_folder(folder: Path) -> Iterator[Path]:
+    """Give a path at which to create a folder. It is renamed to `folder` on success, and deleted otherwise."""
+    unfinished = folder.with_suffix(".unfinished")
+    shutil.rmtree(unfinished, ignore_errors=True)  # A killed process leaves it behind.
+    try:
+        yield unfinished
+        unfinished.rename(folder)
+    finally:
+        shutil.rmtree(unfinished, ignore_errors=True)
+
+
 def write_result(folder: Path, record: RunRecord, metrics: Mapping[int, StepMetrics], *, base_folder: Path) -> None:
     """Write the files of a result into a folder that has the blobs of its checkpoint.
 

@@ -41,6 +41,7 @@ from sentinel_market.train.engine.inputs import read_corpus
 from sentinel_market.train.evaluation.progress import describe_changes
 from sentinel_market.train.loop import LocalRun
 from sentinel_market.train.output.blobs import read_checkpoint_blobs, read_checkpoints
+from sentinel_market.train.output.folder import write_result
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.planning.local import LocalPlan
 from sentinel_market.train.planning.tiny_model import tiny_model
@@ -114,6 +115,15 @@ def sam(
         submitter.publish(submitter.verifier, "verifier")
         submitter.publish(submitter.worker, "worker")
         yield submitter
+
+
+@pytest.fixture
+def small_shards(sam: Submitter, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Replace the submitter's data by many shards of 256 tokens, and suspend a job soon after one is missing."""
+    monkeypatch.setattr("sentinel_market.train.config.spec.SHARD_TOKENS", 256)
+    monkeypatch.setattr("sentinel_market.train.data.prepare.BLOCK_TOKENS", 8192)
+    monkeypatch.setattr("verifier.shards.SHARD_WAIT_SECONDS", 5)  # It runs on the machine's clock.
+    write_rows(Path("rows.jsonl"), [{"text": f"This is row {number}. " * 10} for number in range(300)])
 
 
 @pytest.fixture
@@ -434,13 +444,8 @@ def test_a_swarm_trains_on_shards_that_are_uploaded_after_its_acceptance(
 @pytest.mark.live
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("sam", [{"contact_seconds": 20}], indirect=True)
-def test_a_job_whose_submitter_sleeps_for_an_hour_has_the_bits_of_its_local_run(
-    sam: Submitter, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("sentinel_market.train.config.spec.SHARD_TOKENS", 256)
-    monkeypatch.setattr("sentinel_market.train.data.prepare.BLOCK_TOKENS", 8192)
-    monkeypatch.setattr("verifier.shards.SHARD_WAIT_SECONDS", 5)  # It runs on the machine's clock.
-    write_rows(Path("rows.jsonl"), [{"text": f"This is row {number}. " * 10} for number in range(300)])
+@pytest.mark.usefixtures("small_shards")
+def test_a_job_whose_submitter_sleeps_for_an_hour_has_the_bits_of_its_local_run(sam: Submitter) -> None:
     shape = {"steps": 10, "seq_len": 64, "batch_size": 4}
     market, quote = sam.market, sam.quote(Options(**shape))
     assert quote.terms.deadline > MAX_IDLE_SECONDS
@@ -479,13 +484,8 @@ def test_a_job_whose_submitter_sleeps_for_an_hour_has_the_bits_of_its_local_run(
 @pytest.mark.live
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("sam", [{"contact_seconds": 20}], indirect=True)
-def test_a_new_client_resumes_the_upload_and_a_day_without_data_closes_the_job(
-    sam: Submitter, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("sentinel_market.train.config.spec.SHARD_TOKENS", 256)
-    monkeypatch.setattr("sentinel_market.train.data.prepare.BLOCK_TOKENS", 8192)
-    monkeypatch.setattr("verifier.shards.SHARD_WAIT_SECONDS", 5)
-    write_rows(Path("rows.jsonl"), [{"text": f"This is row {number}. " * 10} for number in range(300)])
+@pytest.mark.usefixtures("small_shards")
+def test_a_new_client_resumes_the_upload_and_a_day_without_data_closes_the_job(sam: Submitter) -> None:
     market = sam.market
     quote = sam.quote(Options(steps=10, seq_len=64, batch_size=4))
     market.start_verifier(sam.verifier)
@@ -514,6 +514,44 @@ def test_a_new_client_resumes_the_upload_and_a_day_without_data_closes_the_job(
     assert job.refunded
     assert f"{10 - job.recorded_steps} steps" in sentinel("job", "continue", "1", "--dry-run")
     assert sam.wallet() > wallet
+
+
+@pytest.mark.soak
+@pytest.mark.live
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("sam", [{"contact_seconds": 20}], indirect=True)
+@pytest.mark.parametrize("shape", [{"stages": 2}, {"replicas": 2, "local_steps": 2}], ids=["pipeline", "swarm"])
+@pytest.mark.usefixtures("small_shards")
+def test_several_workers_leave_a_job_without_data_and_finish_it_later(sam: Submitter, shape: dict[str, int]) -> None:
+    market = sam.market
+    second = market.party()
+    sam.publish(second, "worker")
+    quote = sam.quote(Options(steps=16, seq_len=64, batch_size=4, audit="all", **shape))
+    market.start_verifier(sam.verifier)
+    job_id = sam.client.history(sam.post(quote)).job.id
+    market.wait_for_acceptance(job_id)
+    reports = sam.client.follow(1, interval=0)
+    list(islice(reports, 6))  # Each report uploads at most one shard.
+    for party in (sam.worker, second):
+        market.start_worker(party)
+    market.wait_until(lambda: market.job(job_id).recorded_steps and not market.job(job_id).holders, timeout=400)
+    assert market.job(job_id).recorded_steps < 16
+
+    market.net.advance_time(3600)
+    market.wait_until(lambda: next(reports, None) is None, timeout=400)
+
+    assert sam.client.result(1, "model").steps == 16
+    assert not any(record.dropped for record in market.records(job_id))
+
+
+def test_a_job_is_not_continued_on_an_edited_base(sam: Submitter) -> None:
+    base = shutil.copytree(tiny_model(), Path("base"))
+    sam.post(sam.client.quote(base, "rows.jsonl"))
+    config = json.loads((base / "config.json").read_text())
+    (base / "config.json").write_text(json.dumps(config | {"num_hidden_layers": 7}))
+
+    with pytest.raises(ConfigError, match=r"different config\.json"):
+        sam.client.fetch_checkpoint(1)
 
 
 @pytest.mark.live
@@ -570,6 +608,16 @@ def test_saved_checkpoints_wait_for_the_submitter_and_have_the_local_bits(sam: S
         patch("sentinel_market.submitter.pull._write_subfolder", side_effect=OSError("The disk is full")),
     ):
         assert sam.client.result(1, "small-disk").steps == 16
+
+    def interrupt_checkpoint(folder: Path, *args: Any, **keywords: Any) -> None:
+        if folder.name.startswith("checkpoint-"):
+            raise KeyboardInterrupt
+        write_result(folder, *args, **keywords)
+
+    with patch("sentinel_market.submitter.pull.write_result", interrupt_checkpoint), pytest.raises(KeyboardInterrupt):
+        sam.client.result(1, "stopped")
+    assert read_record(Path("stopped")).steps == 16
+    assert not list(Path("stopped").glob("checkpoint-*"))
 
 
 @pytest.mark.soak

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -200,6 +201,20 @@ def test_a_suspended_job_resumes_once_its_workers_can_know_of_the_data(post_shar
         assert entry.needs_model
         assert not entry.is_ready(job.clock.now() + CONTACT_SECONDS / 2)
         assert entry.is_ready(job.clock.now() + CONTACT_SECONDS)
+
+
+def test_a_starved_job_keeps_its_place_in_the_queue(post_shards: PostShards) -> None:
+    job, order = post_shards(num_verifiers=3)
+    del job.storage.blobs[order[0]]
+    job.start().chain.list_jobs = lambda **_: [JOB]
+    with closing(JobTable(job.parties[0], JobPolicy(), make_availability(job.parties[0]))) as table:
+        table.refresh(job.chain.confirmed_block())
+        entry = table._entries[JOB]
+        place = table._to_candidate(entry, Mock()).position
+        entry.statuses = tuple(job.parties[0].coordinator.get_statuses(JOB))
+
+        assert [seen.status.state for seen in entry.statuses].count("starved") == 3
+        assert table._to_candidate(entry, Mock()).position == place
 
 
 def test_one_verifier_of_three_cannot_send_the_workers_away(post_shards: PostShards) -> None:

@@ -91,6 +91,11 @@ def test_a_loaded_model_gets_the_way_out(name: str, arguments: list[object]) -> 
         getattr(sentinel_market, name)(torch.nn.Linear(1, 1), *arguments)
 
 
+def test_an_output_folder_must_be_a_path() -> None:
+    with pytest.raises(UserError, match="3 is not a path"):
+        sentinel_market.tune("model", "data", out=3)
+
+
 def test_importing_the_package_loads_no_library() -> None:
     code = "import sys, sentinel_market; assert not {'torch', 'pydantic', 'click'} & set(sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)

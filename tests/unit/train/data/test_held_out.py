@@ -83,6 +83,11 @@ def test_sizes_that_nobody_expects_get_a_warning() -> None:
     assert not run(FACTS[5:], held_out=FACTS[:5]).report.warnings()
 
 
+def test_a_small_budget_is_not_taken_for_swapped_splits() -> None:
+    assert not run(FACTS[5:], held_out=FACTS[:5], tokens=10).report.warnings()
+    assert run(FACTS[:5], held_out=FACTS[5:], tokens=10**6).report.warnings()
+
+
 def test_the_samples_of_a_sorted_file_are_shuffled() -> None:
     prompts = [sample.prompt for sample in run(FACTS[:20], held_out=FACTS[20:]).held_out]
     assert prompts != sorted(prompts) == [row["prompt"] for row in FACTS[20:]]
