@@ -57,9 +57,8 @@ from sentinel_market.submitter.store import JobStore
 from sentinel_market.train.config.keywords import require_model_name
 from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.output.curve import CurvePoint, read_curves
-from sentinel_market.train.output.folder import find_base
 from sentinel_market.train.output.record import RunRecord, RunSources
-from sentinel_market.train.planning.continuation import read_earlier_run
+from sentinel_market.train.planning.continuation import read_earlier_run, require_unchanged_base
 from sentinel_market.train.planning.prepare import prepare_run, with_base_digest
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import (
@@ -247,14 +246,13 @@ class Client:
 
         Raises:
             ConfigError: The coordinator has deleted the job's data, and this machine does not know its source. Or the
-                base model's folder has another configuration or other weights by now.
+                base model's folder has changed.
         """
         history = self.history(number)
         spec = history.spec
         job = history.job
         source = self._read_source(spec)
-        if source.model and Path(source.model).is_dir():  # The user may have edited this folder since.
-            find_base(spec.model, Path(source.model))
+        require_unchanged_base(spec.model, source)
         start, blobs = transfers.fetch_start(history)
         data = self._store.read(spec.data.digest)
         with show_transfer(self.coordinator, "Downloading the data", spec.data.size):

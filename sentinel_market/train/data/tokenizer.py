@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Sequence
 from pathlib import Path
@@ -11,6 +12,7 @@ from sentinel_market.train.data.tokenization.chat_template import TemplateSource
 from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.models.folder import read_json, require_file
 from sentinel_market.train.models.hub import TOKENIZER_FILES
+from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -90,3 +92,8 @@ def generation_config(tokenizer: PreTrainedTokenizerBase, stop_ids: Sequence[int
     encoder = Encoder(tokenizer)
     ends = {encoder.end_id, encoder.end_of_answer_id} if chat else {encoder.end_id}
     return {"do_sample": False, "eos_token_id": sorted({*ends, *stop_ids}), "pad_token_id": encoder.end_id}
+
+
+def digest_vocabulary(tokenizer: PreTrainedTokenizerBase) -> str:
+    """Return a digest of the tokens and their ids."""
+    return digest_blob(json.dumps(tokenizer.get_vocab(), sort_keys=True).encode())

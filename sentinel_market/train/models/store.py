@@ -127,7 +127,7 @@ def add_base_model(folder: Path, expected_digest: str = "") -> str:
     if expected_digest and catalog.digest != expected_digest:
         raise ConfigError(
             f"the weights in {folder} have the digest {catalog.digest[:16]}, not {expected_digest[:16]}; "
-            "delete them and get them again"
+            "move them elsewhere, and restore the weights that the run began with"
         )
     tensors = catalog.tensors.values()
     open_model(catalog)

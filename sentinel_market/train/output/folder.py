@@ -1,6 +1,7 @@
 """Writes the files of a result directory, which `transformers` and `peft` load without this package.
 
-All files go into a `staging_folder`, so none appears before all are complete. `run.json` comes last.
+All files go into a `staging_folder`, so none appears before all are complete. `run.json` comes last. A checkpoint's
+subfolder is new, unlike the user's own folder, so `atomic_folder` can rename it as a whole.
 """
 
 from __future__ import annotations
@@ -117,7 +118,7 @@ def _staging(folder: Path) -> Iterator[Path]:
 @contextmanager
 def atomic_folder(folder: Path) -> Iterator[Path]:
     """Give a path at which to create a folder. It is renamed to `folder` on success, and deleted otherwise."""
-    unfinished = folder.with_suffix(".unfinished")
+    unfinished = Path(f"{folder}.unfinished")
     shutil.rmtree(unfinished, ignore_errors=True)  # A killed process leaves it behind.
     try:
         yield unfinished

@@ -36,6 +36,7 @@ class RunSources:
 
     Attributes:
         model: The model's folder, or its name on the Hub.
+        vocabulary_digest: The `digest_vocabulary` of its tokenizer, if it is known.
         data: The path or Hub name of the examples, or one for each source.
         data_weights: The weights of the sources, if any.
         tokens: The budget up to which the sources were read, if any.
@@ -52,6 +53,7 @@ class RunSources:
     """
 
     model: str = ""
+    vocabulary_digest: str = ""
     data: str | tuple[str, ...] = ""
     data_weights: tuple[float, ...] = ()
     tokens: int | None = None

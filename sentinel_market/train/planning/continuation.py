@@ -17,10 +17,10 @@ from typing import Any, Final
 from sentinel_market.train.config.fields import DATA, get_options, validate_values
 from sentinel_market.train.config.options import LENGTH_OPTIONS, TrainOptions
 from sentinel_market.train.config.rewards import Reward
-from sentinel_market.train.config.spec import SamplingSection, StartSection, TrainSpec
+from sentinel_market.train.config.spec import ModelSection, SamplingSection, StartSection, TrainSpec
 from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.data.shards import has_local_shards
-from sentinel_market.train.data.tokenizer import load_tokenizer
+from sentinel_market.train.data.tokenizer import digest_vocabulary, load_tokenizer
 from sentinel_market.train.engine.inputs import read_corpus, training_config
 from sentinel_market.train.models.architecture import normalize_architecture
 from sentinel_market.train.output.blobs import read_checkpoint_blobs
@@ -76,13 +76,21 @@ def read_earlier_run(folder: Path, store: RunStore, *, best: bool = False) -> Ea
     record = read_record(folder)
     blobs = read_checkpoint_blobs(folder, record.spec, record.checkpoint)
     source = store.read_source(record.spec) or record.source
-    base = Path(source.model)
-    if source.model and base.is_dir():  # The new run reads this folder, which the user may have edited since.
-        find_base(record.spec.model, base)
-        if load_tokenizer(base).get_vocab() != load_tokenizer(folder).get_vocab():
-            raise ConfigError(f"the tokenizer of the base model has changed; restore it from {folder}")
+    if not source.vocabulary_digest:  # The job was posted from another machine.
+        source = replace(source, vocabulary_digest=digest_vocabulary(load_tokenizer(folder)))
+    require_unchanged_base(record.spec.model, source)
     data = store.read(record.spec.data.digest)
     return EarlierRun(spec=record.spec, source=source, data=data, start=record.end, blobs=tuple(blobs))
+
+
+def require_unchanged_base(model: ModelSection, source: RunSources) -> None:
+    """Raise ConfigError if the base model's folder has another configuration, other weights or other tokens by now."""
+    base = Path(source.model)
+    if not source.model or not base.is_dir():
+        return
+    find_base(model, base)  # This compares the configuration and the weights.
+    if source.vocabulary_digest and source.vocabulary_digest != digest_vocabulary(load_tokenizer(base)):
+        raise ConfigError(f"the tokenizer of the base model has changed; restore the run's tokenizer in {base}")
 
 
 def prepare_continuation(

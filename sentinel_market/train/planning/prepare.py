@@ -15,7 +15,7 @@ from sentinel_market.train.data.corpus import IGNORED, Corpus
 from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.data.splitting import parse_share
 from sentinel_market.train.data.tokenization.template_option import read_template_option, require_template
-from sentinel_market.train.data.tokenizer import load_tokenizer
+from sentinel_market.train.data.tokenizer import digest_vocabulary, load_tokenizer
 from sentinel_market.train.engine.checks import require_full_training, require_trainable, require_trainable_spec
 from sentinel_market.train.engine.inputs import read_corpus
 from sentinel_market.train.evaluation.samples import check_metrics, choose_answered, require_answer_memory
@@ -111,6 +111,7 @@ def prepare_run(
 
     source = RunSources(
         model=model.name,
+        vocabulary_digest=digest_vocabulary(tokenizer),
         data=absolute_name(data),
         data_weights=tuple(options.data_weights),
         tokens=options.tokens,

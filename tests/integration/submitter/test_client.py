@@ -547,9 +547,17 @@ def test_several_workers_leave_a_job_without_data_and_finish_it_later(sam: Submi
 def test_a_job_is_not_continued_on_an_edited_base(sam: Submitter) -> None:
     base = shutil.copytree(tiny_model(), Path("base"))
     sam.post(sam.client.quote(base, "rows.jsonl"))
+    assert sam.client.fetch_checkpoint(1).start.steps == 0
+
+    tokenizer = json.loads((base / "tokenizer.json").read_text())
+    ids = tokenizer["model"]["vocab"]
+    ids["a"], ids["b"] = ids["b"], ids["a"]
+    (base / "tokenizer.json").write_text(json.dumps(tokenizer))
+    with pytest.raises(ConfigError, match="tokenizer of the base model has changed"):
+        sam.client.fetch_checkpoint(1)
+
     config = json.loads((base / "config.json").read_text())
     (base / "config.json").write_text(json.dumps(config | {"num_hidden_layers": 7}))
-
     with pytest.raises(ConfigError, match=r"different config\.json"):
         sam.client.fetch_checkpoint(1)
 
