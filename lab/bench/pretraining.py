@@ -4,8 +4,8 @@ The text is Python's standard library. Each trainer tokenizes it, draws its own 
 batches, and saves a model. Plain transformers then measures both models on the same held-out files. The two trainers
 run at the same time, with one thread each, so that a change of the machine's speed affects both.
 
-Those two draws move the loss by more than the trainers differ. So `Trainer` runs once more, with our initial weights
-and our batches.
+Those two draws move the loss by a few hundredths, and transformers' schedule is one step behind ours. So `Trainer`
+runs once more, *paired*: with our initial weights, our batches and our learning rate in each step.
 """
 
 from __future__ import annotations
@@ -99,14 +99,16 @@ def train_with_trainer(folder: Path, out: Path, steps: int, seed: int) -> None:
     """Train with `Trainer`, its own initialization and its own order."""
     torch.manual_seed(seed)
     rows = [{"input_ids": row, "labels": row} for row in read_rows(folder, "train.txt")]
-    _run_trainer(_make_model(folder), rows, out, steps=steps, seed=seed, order="random")
+    model = _make_model(folder)
+    _make_trainer(model, rows, out, steps=steps, seed=seed, order="random").train()
+    model.save_pretrained(out)
 
 
 def train_paired(folder: Path, out: Path, steps: int, seed: int) -> None:
-    """Train with `Trainer`, on the initial weights and the batches of `train_with_sentinel`."""
+    """Train with `Trainer`, on the initial weights, the batches and the learning rates of `train_with_sentinel`."""
     # At the top of the file, these imports would add to the CPU time of `train_with_trainer`.
     from sentinel_market.train.data.corpus import token_ids
-    from sentinel_market.train.engine.inputs import read_corpus, train_batch
+    from sentinel_market.train.engine.inputs import read_corpus, train_batch, training_config
     from sentinel_market.train.models.initialization import make_initial_weights
     from sentinel_market.train.output.weights import trained_tensors
 
@@ -122,16 +124,24 @@ def train_paired(folder: Path, out: Path, steps: int, seed: int) -> None:
     for step in range(steps):
         for microbatch in train_batch(spec, corpus, 0, step).microbatches:
             for tokens, targets in zip(token_ids(microbatch.tokens), microbatch.targets, strict=True):
+                # `labels` switches the loss on, which then reads `shift_labels` without shifting them again.
                 rows.append({"input_ids": tokens, "labels": targets, "shift_labels": targets})
-    _run_trainer(model, rows, out, steps=steps, seed=seed, order="sequential")
+
+    trainer = _make_trainer(model, rows, out, steps=steps, seed=seed, order="sequential")
+    config = training_config(spec)
+    trainer.lr_scheduler = torch.optim.lr_scheduler.LambdaLR(
+        trainer.create_optimizer(), lambda step: config.learning_rate_at(step) / _LEARNING_RATE
+    )
+    trainer.train()
+    model.save_pretrained(out)
 
 
 def _make_model(folder: Path) -> Any:
     return AutoModelForCausalLM.from_config(AutoConfig.from_pretrained(folder / "model"))  # type: ignore[no-untyped-call]
 
 
-def _run_trainer(model: Any, rows: Any, out: Path, *, steps: int, seed: int, order: str) -> None:
-    """Train with the recipe of `make_recipe` and a fused AdamW, and save the model."""
+def _make_trainer(model: Any, rows: Any, out: Path, *, steps: int, seed: int, order: str) -> Any:
+    """Return a `Trainer` with the recipe of `make_recipe` and a fused AdamW."""
     from transformers import Trainer, TrainingArguments
 
     arguments = TrainingArguments(
@@ -152,8 +162,7 @@ def _run_trainer(model: Any, rows: Any, out: Path, *, steps: int, seed: int, ord
         use_cpu=True,
         disable_tqdm=True,
     )
-    Trainer(model, arguments, train_dataset=rows).train()
-    model.save_pretrained(out)
+    return Trainer(model, arguments, train_dataset=rows)
 
 
 def measure(train: Train, folder: Path, steps: int, seed: int) -> tuple[float, float]:
