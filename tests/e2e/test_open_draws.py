@@ -68,7 +68,15 @@ def kill_with_open_draws(network: LabNetwork) -> set[str]:
 
 def test_the_draws_are_finished_and_the_warning_leads_to_a_clean_model(network: LabNetwork) -> None:
     options = Options(
-        replicas=2, local_steps=2, steps=STEPS, batch_size=2, num_audits=3, num_verifiers=3, round_seconds=60
+        replicas=2,
+        local_steps=2,
+        steps=STEPS,
+        batch_size=2,
+        num_audits=3,
+        num_verifiers=3,
+        round_seconds=60,
+        # No later checkpoint replaces the clean one. `keep_history` would also keep the updates of the open draws.
+        checkpoint_steps=2 * STEPS,
     )
     killed, cheat = (network.identities[name].account for name in (KILLED, "cheat"))
     with Client() as client:
