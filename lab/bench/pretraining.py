@@ -4,7 +4,7 @@ The text is Python's standard library. Each trainer tokenizes it, draws its own 
 batches, and saves a model. Plain transformers then measures both models on the same held-out files. The two trainers
 run at the same time, with one thread each, so that a change of the machine's speed affects both.
 
-Those two draws move the loss by a few hundredths, and transformers' schedule is one step behind ours. So `Trainer`
+Those choices move the loss by a few hundredths, and transformers' schedule is one step behind ours. So `Trainer`
 runs once more, *paired*: with our initial weights, our batches and our learning rate in each step.
 """
 
@@ -192,7 +192,7 @@ def main() -> None:
         print(
             f"{steps} steps of {_BATCH_SIZE * _SEQ_LEN:,} tokens. Guessing has a loss of {math.log(_VOCAB_SIZE):.2f}."
         )
-        print("\n| seed | our loss | Trainer's, paired | Trainer's, own draws | our share of its CPU time |")
+        print("\n| seed | our loss | Trainer's, paired | Trainer's, unpaired | our share of its CPU time |")
         print("|---" * 5 + "|")
         for seed in args.seeds:
             with ProcessPoolExecutor(2, multiprocessing.get_context("spawn")) as pool:

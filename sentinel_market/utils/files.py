@@ -140,12 +140,12 @@ def lock_file(
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     lock = FileLock(path, mode=0o600, thread_local=False, preserve_lock_file=True)
     try:
-        held = lock.acquire(blocking=refusal is None, cancel_check=None if stopping is None else stopping.is_set)
+        acquired = lock.acquire(blocking=refusal is None, cancel_check=None if stopping is None else stopping.is_set)
     except Timeout:
         if refusal is None:
             raise StoppedError("the program is stopping") from None
         raise refusal(find_lock_holder(path) or "unknown") from None
-    with held:
+    with acquired:
         if refusal is not None:
             path.write_text(f"{os.getpid()}\n")
         yield
