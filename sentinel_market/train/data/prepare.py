@@ -167,26 +167,24 @@ class _Source:
 
     def split(self, truncate: _Truncate, seq_len: int, seed: int, earlier_data: Sequence[str]) -> list[DocumentGroup]:
         """Return the validation groups, and keep the rest of the first block for `read_train`."""
-        name, report = self.name, self._report
-        groups = self._train = truncate(name, self.rows, seq_len)
+        groups = self._train = truncate(self.name, self.rows, seq_len)
         if self.validation_rows:
             groups = truncate(self.validation_from, self.validation_rows, seq_len)
-        elif not self._ppm:
+            return separate_trained(groups, earlier_data, self._report)[1]
+        if not self._ppm:
             return []
-        trained, untrained = separate_trained(groups, earlier_data)
-        if trained:
-            report.notes["an earlier stage has trained on the text, so it cannot serve for validation"] += len(trained)
-        if self.validation_rows:
-            return untrained
+
+        # The source has no validation set of its own, so one is split off its untrained groups.
+        trained, untrained = separate_trained(groups, earlier_data, self._report)
         wanted = max(1, count_tokens(groups) * self._ppm // PPM)
         self._train, validation = split_off_validation(untrained, wanted, seed, trained=trained)
-        if trained:  # The note explains why the validation set may be small or empty.
+        if trained:  # The report explains why the validation set may be small or empty.
             return validation
-        report.misses_share |= is_far_from(count_tokens(validation), wanted)
+        self._report.misses_share |= is_far_from(count_tokens(validation), wanted)
         if not validation:
             pairs = self._column_map.pairs
             more = "pairs for at least 2 different prompts" if pairs else "more text or at least 2 different examples"
-            raise ConfigError(f"{name} is too small for a validation split; provide {more}, or add --validation 0")
+            raise ConfigError(f"{self.name} is too small for a validation split; provide {more}, or add --validation 0")
         return validation
 
     def read_train(self, truncate: _Truncate, seq_len: int, validation: list[DocumentGroup]) -> Iterator[DocumentGroup]:

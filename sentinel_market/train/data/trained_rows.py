@@ -15,6 +15,7 @@ from pathlib import Path
 
 import numpy as np
 
+from sentinel_market.train.data.report import DataReport
 from sentinel_market.train.data.splitting import find_common_prefixes
 from sentinel_market.train.data.tokenization.documents import DocumentGroup
 from sentinel_market.utils.errors import ConfigError
@@ -34,12 +35,12 @@ def save_trained(corpus_digest: str, blocks: Iterable[bytes]) -> None:
 
 
 def separate_trained(
-    groups: Sequence[DocumentGroup], corpus_digests: Iterable[str]
+    groups: Sequence[DocumentGroup], corpus_digests: Iterable[str], report: DataReport
 ) -> tuple[list[DocumentGroup], list[DocumentGroup]]:
     """Return the groups that are in the training set of any of these corpora, and the other groups.
 
     A text whose end is untrained is divided between the two. A chat counts as trained if one of its answers is trained,
-    unless that answer belongs to a common opening, such as a greeting.
+    unless that answer belongs to a common opening, such as a greeting. The report counts the trained groups.
 
     Raises:
         ConfigError: The file of a corpus is missing or damaged.
@@ -71,6 +72,8 @@ def separate_trained(
             untrained.append(end)
         else:
             trained.append(group)
+    if trained:
+        report.notes["an earlier stage has trained on the text, so it cannot serve for validation"] += len(trained)
     return trained, untrained
 
 
