@@ -28,7 +28,7 @@ from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
 from sentinel_market.train.compute.classes import portable_class, probe_native_class
 from sentinel_market.train.compute.device import Devices
 from sentinel_market.train.config.spec import ComputeClass
-from sentinel_market.train.engine.batches import Microbatch
+from sentinel_market.train.engine.batches import Batch, Microbatch
 from sentinel_market.train.engine.completions import Completions, LiveEpisodes, Prompts
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.episodes import EnvironmentResponder, MakeResponder
@@ -56,7 +56,7 @@ class RemoteStage(Stage):
     """A proxy of a stage that computes in a `JobProcess`. Its methods raise the errors of `JobProcess.call`.
 
     Attributes:
-        compute_seconds: The time of all its passes, tool calls and rewards so far.
+        compute_seconds: The time of all its passes, local steps, tool calls and rewards so far.
     """
 
     def __init__(self, process: JobProcess, stage: int, specs: Sequence[ParameterSpec]) -> None:
@@ -95,10 +95,19 @@ class RemoteStage(Stage):
         return [output for share in shares for output in share]
 
     def step_locally(self, lr: float, config: TrainingConfig) -> float:
-        [norm] = self.process.call(rank.step_locally, self.stage, lr, config)
+        # A streamed stage runs the backward passes of all microbatches in this call.
+        start = time.monotonic()
+        [norm] = self.process.call(rank.step_locally, self.stage, lr, config, num_passes=self.parallel_microbatches)
+        self.compute_seconds += time.monotonic() - start
         if norm is None:
             raise NonFiniteError("the norm of the gradient is NaN or Inf")
         return norm
+
+    def compute_layer_gradient(self, batch: Batch, layer: int, config: TrainingConfig) -> Tensor:
+        [gradient] = self.process.call(
+            rank.compute_layer_gradient, self.stage, batch, layer, config, num_passes=len(batch.microbatches)
+        )
+        return gradient
 
     def pause_local_steps(self) -> None:
         self.process.call(rank.pause_local_steps, self.stage)
@@ -245,7 +254,7 @@ class JobProcess:
         [self.memory_plan] = self._call(first, rank.admit_job, spec, self._policy, self._role, len(self._children))
         group = self.memory_plan.group
         if group != RESIDENT:
-            log.info("The model does not fit in memory, so its layers are streamed from the disk.")
+            log.info("The model does not fit in memory, so its layers are streamed.")
         only_stage = self._indices[0] if len(self._indices) == 1 else None
         timeout: float = _DOWNLOAD_SECONDS
         if self._policy is not None and self._policy.max_bandwidth is not None:

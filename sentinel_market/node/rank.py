@@ -28,7 +28,7 @@ from sentinel_market.train.compute.classes import (
 from sentinel_market.train.compute.device import find_backend, free_device_memory, is_cpu, require_device
 from sentinel_market.train.compute.fusion import Implementation
 from sentinel_market.train.config.spec import ComputeClass
-from sentinel_market.train.engine.batches import Microbatch
+from sentinel_market.train.engine.batches import Batch, Microbatch
 from sentinel_market.train.engine.checks import require_trainable_spec
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput
@@ -209,6 +209,10 @@ def step_locally(stage: int, lr: float, config: TrainingConfig) -> float | None:
     with suppress(NonFiniteError):
         return _stages[stage].step_locally(lr, config)
     return None
+
+
+def compute_layer_gradient(stage: int, batch: Batch, layer: int, config: TrainingConfig) -> Tensor:
+    return _stages[stage].compute_layer_gradient(batch, layer, config)
 
 
 def pause_local_steps(stage: int) -> None:

@@ -160,6 +160,9 @@ class LocalStage(Stage):
     def step_locally(self, lr: float, config: TrainingConfig) -> float:
         return self._model.step_locally(lr, config)
 
+    def compute_layer_gradient(self, *args: Any) -> Tensor:
+        return self._model.compute_layer_gradient(*args)
+
     def pause_local_steps(self) -> None:
         self._model.pause_local_steps()
 

@@ -1,4 +1,7 @@
-"""Makes a job's process stream its layers, however much memory is free."""
+"""Makes a job's process stream its layers, however much memory is free.
+
+A benchmark's own program does the same with `rank.admit_job = admit_streamed`, before it opens a job.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +16,11 @@ from sentinel_market.train.estimates.memory import MemoryPlan
 def stream_as_verifier(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let verifiers stream in groups of two microbatches, while workers and judges hold their stages."""
     monkeypatch.setattr(rank, "admit_job", _admit_job)
+
+
+def admit_streamed(spec: JobSpec, _policy: ModelPolicy | None, role: rank.Role, _num_ranks: int) -> MemoryPlan:
+    """Return the fastest plan that streams, in place of `rank.admit_job`."""
+    return rank.list_rank_plans(spec, rank._device, role=role)[1]
 
 
 def _admit_job(spec: JobSpec, policy: ModelPolicy | None, role: rank.Role, num_ranks: int) -> MemoryPlan:

@@ -11,7 +11,7 @@ from torch.nn import functional
 
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.data.corpus import IGNORED, token_ids
-from sentinel_market.train.engine.batches import Microbatch
+from sentinel_market.train.engine.batches import Batch, Microbatch
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.inner_optimizer import InnerOptimizer
@@ -42,8 +42,15 @@ class ToyModel(Stage):
 
     def step_locally(self, lr: float, config: TrainingConfig) -> float:
         spec = ParameterSpec("weights", (self.size,), 0, decay=True, is_hidden_matrix=False)
-        self._optimizer = self._optimizer or InnerOptimizer([self._weights], [spec], config)
-        return self._optimizer.step(lr)
+        self._optimizer = self._optimizer or InnerOptimizer({spec: self._weights}, config)
+        self._optimizer.start_step(lr)
+        return self._optimizer.step_all_groups()
+
+    def compute_layer_gradient(self, batch: Batch, layer: int, config: TrainingConfig) -> Tensor:
+        self.run_microbatches(batch.microbatches, config, batch.num_targets)
+        gradient = self.accumulated_gradient()[self.layer_slice(layer)]
+        self._weights.grad = None
+        return gradient
 
     def pause_local_steps(self) -> None:
         self._paused = [(self._weights, self._optimizer)]

@@ -13,6 +13,10 @@ HOST_VECTOR_CHUNK: Final = 1 << 18
 """The elements of a flat vector that one CPU core handles at a time, in its cache. Audit keys depend on it."""
 DEVICE_VECTOR_CHUNK: Final = 1 << 23
 """The same for a GPU, where it changes no bit. A kernel of this size takes longer than Python needs to launch it."""
+TABLE_CHUNK: Final = 1 << 22
+"""The elements of the embedding or the head that a local step clips and updates at a time."""
+PINNED_BUFFER_BYTES: Final = 1 << 25
+"""The size of each of the two buffers through which streamed layers pass to a GPU. It changes no bit."""
 
 # For a larger chunk, glibc would map fresh pages at each allocation, which is slow.
 _CPU_DECODED_ELEMENTS: Final = 1 << 22

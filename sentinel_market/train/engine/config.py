@@ -33,9 +33,12 @@ class TrainingConfig(TrainingSection):
         default = math.ceil(total / 5) if self.schedule == "wsd" else total
         return max(self.earliest_decay, total - (self.decay_steps or default))
 
-    def clipping_bound(self, num_stages: int) -> float:
-        """Return the norm to which each pipeline stage clips its gradient. The total stays within `max_grad_norm`."""
-        return self.max_grad_norm / math.sqrt(num_stages)
+    def clipping_bound(self, num_parts: int) -> float:
+        """Return the norm to which each pipeline stage, or each group of a local step, clips its gradient.
+
+        The whole gradient then stays within `max_grad_norm`.
+        """
+        return self.max_grad_norm / math.sqrt(num_parts)
 
     def learning_rate_at(self, position: int) -> float:
         """Return the learning rate after `position` steps of this run: linear warm-up, the peak, and the decay."""

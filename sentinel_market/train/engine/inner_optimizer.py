@@ -3,6 +3,9 @@
 It starts without any state in each update, so a verifier can replay the update from the weights alone. It runs on the
 device, and its bits depend on the compute class. `torch.optim` would use operations that the portable class lacks.
 
+Each decoder layer, the embedding and the head is a *group*, whose gradient is clipped on its own. So `offloading` can
+step a layer before the gradients of the earlier layers exist.
+
 Sources: Jordan et al., "Muon: An optimizer for hidden layers in neural networks",
 https://kellerjordan.github.io/posts/muon/. The scale of its steps is from Liu et al., https://arxiv.org/abs/2502.16982.
 """
@@ -10,17 +13,19 @@ https://kellerjordan.github.io/posts/muon/. The scale of its steps is from Liu e
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from typing import Final
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
 
 import torch
 from torch import Tensor
 
+from sentinel_market.train.compute.chunks import TABLE_CHUNK
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import clipping_factor
 from sentinel_market.train.engine.optimizer import integer_power
 from sentinel_market.train.engine.precision import DTYPES
-from sentinel_market.train.models.layout import ParameterSpec
+from sentinel_market.train.models.layout import EMBEDDING, HEAD, ParameterSpec
 
 _NEWTON_SCHULZ_STEPS: Final = 5
 _NEWTON_SCHULZ_COEFFICIENTS: Final = (3.4445, -4.775, 2.0315)
@@ -28,51 +33,107 @@ _MUON_RMS: Final = 0.2
 """The root mean square of Muon's step, in learning rates. AdamW's is similar, so one learning rate serves both."""
 
 
-class InnerOptimizer:
-    """Clips the gradients of the trained parameters, and applies them. `specs` describes each parameter."""
+class Chunk(NamedTuple):
+    """The part of a parameter that the optimizer updates at a time.
 
-    def __init__(self, parameters: Sequence[Tensor], specs: Sequence[ParameterSpec], config: TrainingConfig) -> None:
-        self._parameters = dict(zip(specs, parameters, strict=True))
+    Attributes:
+        position: Its index among the chunks of the parameter. Only the embedding and the head have several.
+        state: Its weights, followed by its moments.
+    """
+
+    spec: ParameterSpec
+    position: int
+    state: Sequence[Tensor]
+
+
+class InnerOptimizer:
+    """Clips the gradients of the trained parameters, and applies them.
+
+    Args:
+        parameters: The tensors that get the gradients.
+        weights: The tensors that hold the weights, if the parameters do not. The moments are on the same device.
+    """
+
+    def __init__(
+        self,
+        parameters: dict[ParameterSpec, Tensor],
+        config: TrainingConfig,
+        weights: dict[ParameterSpec, Tensor] | None = None,
+    ) -> None:
+        self.weights = weights or parameters
+        self._parameters = parameters
         self._config = config
         self._num_steps = 0
+        self._lr = 0.0
         self._offloaded_weights: dict[ParameterSpec, Tensor] = {}
         self._moments: dict[ParameterSpec, list[Tensor]] = {}
-        for spec, parameter in self._parameters.items():
+        self._groups: dict[int, list[ParameterSpec]] = defaultdict(list)
+        for spec, weight in self.weights.items():
             num_moments = 1 if self._uses_muon(spec) else 2
-            self._moments[spec] = [torch.zeros_like(parameter) for _ in range(num_moments)]
+            self._moments[spec] = [torch.zeros_like(weight) for _ in range(num_moments)]
+            self._groups[spec.layer].append(spec)
 
-    @torch.no_grad()
-    def step(self, lr: float) -> float:
-        """Apply the gradients and clear them. Return their norm before clipping, or raise NonFiniteError."""
-        gradients = (parameter.grad for parameter in self._parameters.values())
-        squares = [(grad * grad).sum() for grad in gradients if grad is not None]
-        norm = math.sqrt(math.fsum(map(float, squares)))
-        factor = clipping_factor(norm, self._config.max_grad_norm)
+    def start_step(self, lr: float) -> None:
+        """Begin a step with this learning rate. `step_all_groups`, or `step_group` for each group, completes it."""
         self._num_steps += 1
-        for spec, parameter in self._parameters.items():
-            if parameter.grad is None:  # No token has reached this expert.
+        self._lr = lr
+
+    def step_all_groups(self) -> float:
+        """Step the groups in the order of the backward pass, and return the norm of the whole gradient.
+
+        Raises:
+            NonFiniteError: See `step_group`. The groups before the failing one have been stepped, as in a streamed
+                stage. An audit hashes those weights.
+        """
+        return math.hypot(*(self.step_group(layer, self.list_chunks(layer)) for layer in reversed(self._groups)))
+
+    def list_chunks(self, layer: int) -> list[Chunk]:
+        """Return the chunks of the group with this `ParameterSpec.layer`. They are views of the optimizer's state."""
+        chunks = []
+        for spec in self._groups.get(layer, ()):
+            parts = [_split(spec, tensor.detach()) for tensor in (self.weights[spec], *self._moments[spec])]
+            chunks += [Chunk(spec, position, state) for position, state in enumerate(zip(*parts, strict=True))]
+        return chunks
+
+    def step_group(self, layer: int, chunks: Iterable[Chunk]) -> float:
+        """Apply the gradients of a group to its chunks, and clear them. Return their norm before clipping.
+
+        Args:
+            chunks: The result of `list_chunks`, or copies of those chunks on the device of the gradients.
+
+        Raises:
+            NonFiniteError: The norm is NaN or Inf. No chunk has changed.
+        """
+        gradients = {}
+        for spec in self._groups[layer]:
+            parameter = self._parameters[spec]
+            if parameter.grad is not None:  # Otherwise no token has reached this expert.
+                gradients[spec] = _split(spec, parameter.grad.contiguous())  # A sum's bits depend on the layout.
+                parameter.grad = None
+        squares = [(part * part).sum() for parts in gradients.values() for part in parts]
+        norm = math.sqrt(math.fsum(map(float, squares)))
+        factor = clipping_factor(norm, self._config.clipping_bound(len(self._groups)))
+        for spec, position, (weight, *moments) in chunks:
+            if spec not in gradients:
                 continue
-            grad = parameter.grad * factor
-            parameter.grad = None
             if spec.decay:
-                parameter.mul_(1.0 - lr * self._config.weight_decay)
+                weight.mul_(1.0 - self._lr * self._config.weight_decay)
             compute_step = self._muon_step if self._uses_muon(spec) else self._adamw_step
-            parameter.sub_(compute_step(grad, self._moments[spec], lr))
+            weight.sub_(compute_step(gradients[spec][position] * factor, moments, self._lr))
         return norm
 
     def offload(self) -> None:
         """Copy the weights to the host and move the moments there, unless they are there already."""
-        if self._offloaded_weights:
+        if self._offloaded_weights or self.weights is not self._parameters:
             return
         for spec, parameter in self._parameters.items():
             self._offloaded_weights[spec] = parameter.detach().to("cpu", copy=True)
             self._moments[spec] = [moment.cpu() for moment in self._moments[spec]]
 
     def restore(self) -> None:
-        """Put back what `offload` has saved, if anything, and clear the gradients that were computed since."""
+        """Put back what `offload` has saved, if anything."""
         for spec, weight in self._offloaded_weights.items():
             parameter = self._parameters[spec]
-            parameter.grad = None
             parameter.detach().copy_(weight)
             self._moments[spec] = [moment.to(parameter.device) for moment in self._moments[spec]]
         self._offloaded_weights.clear()
@@ -99,6 +160,12 @@ class InnerOptimizer:
         direction = orthogonalize(grad.add_(momentum * config.beta1), config)
         # The elements of an orthogonal matrix have a root mean square of 1 / sqrt(its longer side).
         return direction.mul_(lr * _MUON_RMS * math.sqrt(max(grad.shape)))
+
+
+def _split(spec: ParameterSpec, tensor: Tensor) -> Sequence[Tensor]:
+    """Return the chunks of a tensor that has a parameter's shape. Muon and a streamed layer need whole parameters."""
+    is_table = spec.layer in (EMBEDDING, HEAD) and not spec.is_hidden_matrix
+    return torch.split(tensor.view(-1), TABLE_CHUNK) if is_table else [tensor]
 
 
 def orthogonalize(matrix: Tensor, config: TrainingConfig) -> Tensor:

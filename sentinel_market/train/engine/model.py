@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 from collections import deque
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -21,7 +21,7 @@ from sentinel_market.train.data.corpus import position_ids, token_ids
 from sentinel_market.train.engine.attention import use_own_attention
 from sentinel_market.train.engine.base_weights.layers import decode_on_use, split_head, use_exact_products
 from sentinel_market.train.engine.base_weights.loading import load_frozen, scale_names
-from sentinel_market.train.engine.batches import Microbatch
+from sentinel_market.train.engine.batches import Batch, Microbatch
 from sentinel_market.train.engine.completions import Completions, LiveEpisodes
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.experts import run_experts_in_order
@@ -86,6 +86,8 @@ class StageModel(nn.Module, Stage):
         self._reference: list[Tensor] | None = None
         self._inner_optimizer: InnerOptimizer | None = None
         self._paused_optimizer: InnerOptimizer | None = None
+        # Each output of a tied embedding that awaits its backward pass, and the leaf that gets the output's gradient.
+        self._deferred: list[tuple[Tensor, Tensor]] = []
         self._gradient_device = torch.device("cpu")
         self.is_reference = False
         self._own_layers = stage_layers(section, stage, num_stages)
@@ -101,6 +103,8 @@ class StageModel(nn.Module, Stage):
         self.to(self.device)
         self.eval()
         self.trained_parameters = [self.transformer.get_parameter(spec.name) for spec in self.specs]
+        self._trained = dict(zip(self.specs, self.trained_parameters, strict=True))
+        self._weights = self._trained  # A subclass may hold the weights elsewhere.
         runner = layer_runner or LayerRunner()
         for layers_after, index in enumerate(reversed(self._own_layers)):
             layer = get_layers(self.transformer)[index]
@@ -118,7 +122,7 @@ class StageModel(nn.Module, Stage):
         replacements: dict[int, Any] = {}
         for name, parameter in template.named_parameters():
             if name in trained_names:
-                value = torch.zeros(parameter.shape, device=self.device)
+                value = self._make_trained(parameter.shape)
             elif name in own_names:
                 value = self._load_frozen(name, precision).to(self.device)
             else:
@@ -134,6 +138,10 @@ class StageModel(nn.Module, Stage):
             scales = nn.Parameter(self._load_frozen(name, precision).to(self.device), requires_grad=False)
             transformer.get_submodule(module).register_parameter(attribute, scales)
         return transformer
+
+    def _make_trained(self, shape: torch.Size) -> Tensor:
+        """Return the value of a trained parameter before the first `load_weights`."""
+        return torch.zeros(shape, device=self.device)
 
     def _load_frozen(self, name: str, precision: Precision) -> Tensor:
         """Return a frozen parameter on the CPU. A matrix that needs no cast stays memory-mapped."""
@@ -183,17 +191,77 @@ class StageModel(nn.Module, Stage):
         if self._paused_optimizer is not None:
             self._paused_optimizer.offload()
         self._gradient_device = weights.device  # The gradient goes to the optimizer, which is where the weights are.
-        self._pending.clear()
+        self._clear_passes()
         self._reference = self._inner_optimizer = None
-        for spec, parameter in zip(self.specs, self.trained_parameters, strict=True):
+        self._set_weights(weights)
+
+    def _set_weights(self, weights: Tensor) -> None:
+        for spec, parameter in self._trained.items():
             parameter.copy_(spec.view(weights))
-            parameter.grad = None
+
+    def _clear_passes(self) -> None:
+        """Drop the gradients, and all that earlier passes have kept for their backward passes."""
+        self._pending.clear()
+        self._deferred.clear()
+        self.zero_grad()
+
+    def _arithmetic(self) -> AbstractContextManager[None]:
+        return portable_arithmetic() if self.portable else nullcontext()
 
     def step_locally(self, lr: float, config: TrainingConfig) -> float:
+        self._backward_deferred()
+        optimizer = self._start_local_step(lr, config)
+        with self._arithmetic():
+            return optimizer.step_all_groups()
+
+    def _start_local_step(self, lr: float, config: TrainingConfig) -> InnerOptimizer:
         if self._inner_optimizer is None:
-            self._inner_optimizer = InnerOptimizer(self.trained_parameters, self.specs, config)
-        with portable_arithmetic() if self.portable else nullcontext():
-            return self._inner_optimizer.step(lr)
+            self._inner_optimizer = InnerOptimizer(self._trained, config, self._weights)
+        self._inner_optimizer.start_step(lr)
+        return self._inner_optimizer
+
+    def _defer_tied_embedding(self, config: TrainingConfig) -> AbstractContextManager[object]:
+        """In local steps, leave the backward pass of a tied embedding to `_backward_deferred`.
+
+        The table's gradient then sums the head's parts of all microbatches first, as it must in a streamed stage.
+        """
+        embedding, head = self.transformer.get_input_embeddings(), self.transformer.get_output_embeddings()
+        if config.local_steps == 1 or self.section.is_lora or embedding.weight is not head.weight:
+            return nullcontext()
+
+        def defer(_module: nn.Module, _inputs: object, output: Tensor) -> Tensor:
+            leaf = output.detach().requires_grad_()
+            self._deferred.append((output, leaf))
+            return leaf.clone()  # A layer must not get a leaf; see `forward`.
+
+        hook: AbstractContextManager[object] = embedding.register_forward_hook(defer)
+        return hook
+
+    def _backward_deferred(self) -> None:
+        deferred, self._deferred = self._deferred, []
+        with self._arithmetic():
+            for output, leaf in deferred:
+                torch.autograd.backward(output, leaf.grad)
+
+    def compute_layer_gradient(self, batch: Batch, layer: int, config: TrainingConfig) -> Tensor:
+        part = self.layer_slice(layer)
+        gradient = torch.zeros(part.stop - part.start)
+        if len(gradient):
+            self._backward_to_layer(batch, layer, config)
+        for spec, parameter in self._trained.items():
+            if spec.layer == layer and parameter.grad is not None:
+                spec._replace(offset=spec.offset - part.start).view(gradient).copy_(parameter.grad)
+        self._clear_passes()
+        return gradient
+
+    def _backward_to_layer(self, batch: Batch, layer: int, config: TrainingConfig) -> None:
+        """Run a batch, and accumulate the gradient of at least this layer."""
+        parameters = [parameter for spec, parameter in self._trained.items() if spec.layer == layer]
+        for microbatch in batch.microbatches:
+            with self._arithmetic(), torch.enable_grad():
+                with autocast(self.device, config.precision):
+                    losses = self._compute_result(self._prepare(microbatch, None)[0], config)
+                torch.autograd.backward(losses.sum() / batch.num_targets, inputs=parameters)
 
     def pause_local_steps(self) -> None:
         self._paused_optimizer = self._inner_optimizer
@@ -204,13 +272,15 @@ class StageModel(nn.Module, Stage):
             raise RuntimeError("no local steps are paused")
         self._inner_optimizer = self._paused_optimizer
         self._paused_optimizer = None
+        self._clear_passes()
         self._inner_optimizer.restore()
+        self._weights = self._inner_optimizer.weights
 
     @torch.no_grad()
     def read_weights(self) -> Tensor:
         weights = torch.zeros(self.size)
-        for spec, parameter in zip(self.specs, self.trained_parameters, strict=True):
-            spec.view(weights).copy_(parameter)
+        for spec, weight in self._weights.items():
+            spec.view(weights).copy_(weight)
         return weights
 
     def sample(
@@ -257,7 +327,7 @@ class StageModel(nn.Module, Stage):
         self, microbatch: Microbatch, config: TrainingConfig, num_targets: int | None
     ) -> MicrobatchOutput:
         """Run one microbatch forward, and backward unless `num_targets` or its output gradient is missing."""
-        with portable_arithmetic() if self.portable else nullcontext():
+        with self._arithmetic():
             is_forward_only = not self.is_last and microbatch.output_gradient is None
             if is_forward_only and num_targets is not None and self.max_kept:
                 return self._run_forward_and_keep(microbatch, config, num_targets)
@@ -269,8 +339,9 @@ class StageModel(nn.Module, Stage):
                     return self._make_output(inputs, result)
 
             inputs, start_gradient = self._prepare(microbatch, num_targets)
+            deferring = nullcontext() if num_targets is None else self._defer_tied_embedding(config)
             # A training pass always builds its graph, because torch may choose other kernels without one.
-            with torch.set_grad_enabled(num_targets is not None), autocast(self.device, config.precision):
+            with torch.set_grad_enabled(num_targets is not None), autocast(self.device, config.precision), deferring:
                 result = self._compute_result(inputs, config)
             if start_gradient is not None:
                 torch.autograd.backward(result, start_gradient.expand_as(result))
@@ -322,6 +393,7 @@ class StageModel(nn.Module, Stage):
         return gradient
 
     def accumulated_gradient(self) -> Tensor:
+        self._backward_deferred()
         return self._flatten_gradients().to(self._gradient_device)
 
     def _flatten_gradients(self) -> Tensor:

@@ -10,6 +10,7 @@ from sentinel_market.train.compute.device import free_device_memory
 from sentinel_market.train.config.spec import TrainSpec
 from sentinel_market.train.engine.layer_runner import LayerRunner
 from sentinel_market.train.engine.model import StageModel
+from sentinel_market.train.engine.offloading import OffloadedStage
 from sentinel_market.train.engine.streaming import StreamedStage
 from sentinel_market.train.estimates import memory
 from sentinel_market.train.estimates.memory import MemoryPlan, choose_memory_plan
@@ -44,7 +45,7 @@ def make_stage(
         checkpoints = memory.needs_activation_checkpointing(spec, stage)
         build = partial(StageModel, checkpoint_activations=checkpoints, max_kept=max_kept)
     else:
-        build = partial(StreamedStage, group_size=group)
+        build = partial(StreamedStage if spec.model.is_lora else OffloadedStage, group_size=group)
     return build(
         spec.model,
         stage,

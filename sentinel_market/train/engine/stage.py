@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.batches import Microbatch
+from sentinel_market.train.engine.batches import Batch, Microbatch
 from sentinel_market.train.engine.codecs.gradients import MAX_ELEMENT
 from sentinel_market.train.engine.completions import (
     GIVEN,
@@ -66,6 +66,11 @@ class StageLayout:
         for spec in self.specs:
             spec.view(mask).fill_(spec.decay)
         return mask
+
+    def layer_slice(self, layer: int) -> slice:
+        """Return the part of a flat vector that a decoder layer occupies. It is empty if the layer is not trained."""
+        specs = [spec for spec in self.specs if spec.layer == layer]
+        return slice(specs[0].offset, specs[-1].offset + specs[-1].padded_size) if specs else slice(0, 0)
 
     def initial_weights(self, seed: int) -> Tensor:
         """Return the weights before the first step: fp32, shape [N]. They have the same bits on every machine."""
@@ -153,7 +158,10 @@ class Stage(StageLayout, ABC):
 
     @abstractmethod
     def load_weights(self, weights: Tensor) -> None:
-        """Load the trained weights (fp32, shape [N]), and zero the gradient. Every computation starts with this."""
+        """Load the trained weights (fp32, shape [N]), and zero the gradient. Every computation starts with this.
+
+        The stage never writes to the vector. A streamed stage goes on reading it, so it must not change meanwhile.
+        """
 
     @abstractmethod
     def load_reference(self, weights: Tensor) -> None:
@@ -169,7 +177,18 @@ class Stage(StageLayout, ABC):
     def step_locally(self, lr: float, config: TrainingConfig) -> float:
         """Take a step of the `InnerOptimizer`, which `load_weights` resets, and return the gradient's norm.
 
-        The stage must be the whole model, on one device. Raises NonFiniteError.
+        The stage must be the whole model, on one device. A streamed stage runs most of its backward pass only now.
+
+        Raises:
+            NonFiniteError: A gradient contains NaN or Inf. Every kind of stage is then left with the same weights.
+        """
+
+    @abstractmethod
+    def compute_layer_gradient(self, batch: Batch, layer: int, config: TrainingConfig) -> Tensor:
+        """Return the gradient of a batch's mean loss in one decoder layer: fp32, with the layout of `layer_slice`.
+
+        Call it after `load_weights`, any number of times. The stage must be the whole model, on one device.
+        The gradient is not clipped, may contain NaN or Inf, and need not have the same bits on another machine.
         """
 
     @abstractmethod

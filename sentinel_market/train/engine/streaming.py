@@ -3,7 +3,7 @@
 All microbatches of a group go through one layer before the next, and each layer's inputs wait on the host. The backward
 pass takes the layers in reverse, and computes each of them again. Each microbatch meets the same kernels as in a
 resident `StageModel`, and gradients are added in the same order. So streaming changes no bit, and the spec does not
-say whether a machine streams.
+say whether a machine streams. `offloading` builds on this module to stream trained layers.
 
 Source: Pudipeddi et al., "Training Large Neural Networks with Constant Memory using a New Execution Algorithm",
 https://arxiv.org/abs/2002.05645.
@@ -11,9 +11,8 @@ https://arxiv.org/abs/2002.05645.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Mapping, MutableMapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, nullcontext
+from collections.abc import Callable, Generator, Iterator, Mapping, MutableMapping, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from itertools import groupby
@@ -23,10 +22,10 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
-from sentinel_market.train.compute.portable import portable_arithmetic
 from sentinel_market.train.config.spec import ModelSection, Precision
-from sentinel_market.train.engine.batches import Microbatch
+from sentinel_market.train.engine.batches import Batch, Microbatch
 from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.copier import Copier
 from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.layer_runner import LayerRunner
 from sentinel_market.train.engine.model import StageModel
@@ -36,7 +35,7 @@ from sentinel_market.utils.memory import populate_pages, release_free_memory
 
 
 @dataclass
-class _Pass:
+class Pass:
     """One microbatch on its way through the layers. Its tensors are on the device, unless stated.
 
     Attributes:
@@ -70,7 +69,7 @@ class StreamedStage(StageModel):
         group_size: The most microbatches that share one load of the layers. `StageModel` has the other arguments.
 
     Attributes:
-        loaded_bytes: The size of all layers that it has loaded so far.
+        loaded_bytes: The size of all frozen layers that it has loaded so far.
     """
 
     def __init__(
@@ -91,11 +90,8 @@ class StreamedStage(StageModel):
         self.parallel_microbatches = group_size
         self.loaded_bytes = 0
         self._precision = precision
-        self._kept: list[_Pass] = []
-        self._copy_stream: torch.cuda.Stream | None = None
-        if self.device.type == "cuda":
-            self._copy_stream = torch.cuda.Stream(self.device)  # type: ignore[no-untyped-call]
-        self._loader = ThreadPoolExecutor(1, thread_name_prefix="layer loader")
+        self._kept: list[Pass] = []
+        self._copier = Copier(self.device)
         self._layer_forwards: dict[int, Callable[..., Tensor]] = {}
         self._stand_in: Callable[..., Tensor]
         for index in self._own_layers:
@@ -115,33 +111,37 @@ class StreamedStage(StageModel):
         return next(f"{name}." for name, module in template.named_modules() if module is get_layers(template))
 
     def _load_layer(self, index: int) -> dict[Tensor, Tensor]:
-        """In the loader's thread, return the value of each frozen parameter of a layer, on the device."""
+        """In the copier's thread, return the value of each streamed parameter of a layer, on the device."""
         values: dict[Tensor, Tensor] = {}
         for name, parameter in get_layers(self.transformer)[index].named_parameters(f"{self._layers_prefix}{index}"):
             if parameter.requires_grad:
                 continue
             weight = super()._load_frozen(name, self._precision)
             self.loaded_bytes += weight.nbytes
-            if self._copy_stream is None:
-                populate_pages(weight.data_ptr(), weight.nbytes)  # This reads it from the disk.
-                values[parameter] = weight.to(self.device)
-            else:
-                with torch.cuda.device(self.device), torch.cuda.stream(self._copy_stream):
-                    values[parameter] = weight.pin_memory().to(self.device, non_blocking=True)
-        if self._copy_stream is not None:
-            self._copy_stream.synchronize()
+            populate_pages(weight.data_ptr(), weight.nbytes)  # This reads it from the disk.
+            values[parameter] = weight if self.device.type == "cpu" else self._copier.to_device(weight)
         return values
 
-    def load_weights(self, weights: Tensor) -> None:
+    def _load_inputs(self, index: int, passes: Sequence[Pass]) -> None:
+        """In the copier's thread, bring the saved inputs of a layer back to the device."""
+        if self.device.type != "cpu":
+            for state in passes:
+                saved = state.inputs[index]
+                state.inputs[index] = self._copier.to_device(saved).requires_grad_(saved.requires_grad)
+
+    def _clear_passes(self) -> None:
         self._kept = []
-        super().load_weights(weights)
+        super()._clear_passes()
+
+    def _backward_to_layer(self, batch: Batch, layer: int, config: TrainingConfig) -> None:  # noqa: ARG002
+        self.run_microbatches(batch.microbatches, config, batch.num_targets)  # The adapters' gradients are small.
 
     def run_microbatches(
         self, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
     ) -> list[MicrobatchOutput]:
         outputs = []
         size = self.parallel_microbatches
-        with portable_arithmetic() if self.portable else nullcontext(), torch.set_grad_enabled(num_targets is not None):
+        with self._arithmetic(), torch.set_grad_enabled(num_targets is not None):
             for _, run in groupby(microbatches, lambda microbatch: microbatch.output_gradient is None):
                 alike = list(run)
                 for start in range(0, len(alike), size):
@@ -168,7 +168,7 @@ class StreamedStage(StageModel):
         if not passes:
             passes = self._forward_layers(inputs, config, saves_inputs=runs_backward or keeps)
         results = [
-            self._run_head(state, reference, start_gradient, config=config)
+            self._run_head(state, reference, start_gradient, config)
             for state, reference, start_gradient in zip(passes, references, start_gradients, strict=True)
         ]
         if runs_backward:
@@ -177,7 +177,7 @@ class StreamedStage(StageModel):
             self._kept = passes
         return [self._make_output(state.microbatch, result) for state, result in zip(passes, results, strict=True)]
 
-    def _pop_kept_passes(self, microbatches: Sequence[Microbatch]) -> list[_Pass]:
+    def _pop_kept_passes(self, microbatches: Sequence[Microbatch]) -> list[Pass]:
         """Return the kept passes if they belong to these microbatches. Otherwise drop them, to make room."""
         kept, self._kept = self._kept, []
         is_same = len(kept) == len(microbatches) and all(map(_has_inputs, kept, microbatches))
@@ -185,34 +185,34 @@ class StreamedStage(StageModel):
 
     def _forward_layers(
         self, microbatches: Sequence[Microbatch], config: TrainingConfig, *, saves_inputs: bool
-    ) -> list[_Pass]:
+    ) -> list[Pass]:
         """Run all microbatches through each layer in turn."""
         passes = [self._record_arguments(microbatch, config) for microbatch in microbatches]
         with closing(self._stream(self._own_layers)) as layers:
             for index in layers:
-                for state in passes:
-                    if saves_inputs:
-                        state.inputs[index] = self._offload(state.hidden, config)
-                    # Build the autograd graph and drop it, because torch may choose other kernels under `no_grad`.
-                    state.hidden = _as_leaf(self._run_layer(index, state, state.hidden, config))
-                    shared = state.shared_states(index)
-                    for name, tensors in shared.items():
-                        if any(tensor.grad_fn is not None for tensor in tensors):
-                            shared[name] = tuple(map(_as_leaf, tensors))
+                self._forward_layer(index, passes, config, saves_inputs=saves_inputs)
         return passes
 
-    def _offload(self, hidden: Tensor, config: TrainingConfig) -> Tensor:
-        """Return a layer's input [B, T, ...] as a leaf on the host. A GPU copies it without making Python wait."""
-        if self._copy_stream is None:
-            return _move(hidden, "cpu")
-        # torch never frees pinned memory, and reuses a block only for the same size.
-        # So every input gets a block of the largest size.
-        num_tokens = min(config.microbatch_size, config.batch_size) * self.section.seq_len
-        size = max(hidden.numel(), num_tokens * hidden[0, 0].numel())
-        pinned = torch.empty(size, dtype=hidden.dtype, pin_memory=True)[: hidden.numel()].view(hidden.shape)
-        return pinned.copy_(hidden.detach(), non_blocking=True).requires_grad_(hidden.requires_grad)
+    def _forward_layer(self, index: int, passes: Sequence[Pass], config: TrainingConfig, *, saves_inputs: bool) -> None:
+        for state in passes:
+            if saves_inputs:
+                state.inputs[index] = self._offload(state.hidden)
+            # Build the autograd graph and drop it, because torch may choose other kernels under `no_grad`.
+            state.hidden = _as_leaf(self._run_layer(index, state, state.hidden, config))
+            shared = state.shared_states(index)
+            for name, tensors in shared.items():
+                if any(tensor.grad_fn is not None for tensor in tensors):
+                    shared[name] = tuple(map(_as_leaf, tensors))
 
-    def _record_arguments(self, microbatch: Microbatch, config: TrainingConfig) -> _Pass:
+    def _offload(self, hidden: Tensor) -> Tensor:
+        """Return a layer's input as a leaf on the host."""
+        if hidden.is_cpu:
+            return _as_leaf(hidden)
+        saved = torch.empty_like(hidden, device="cpu")
+        self._copier.write(saved, hidden)
+        return saved.requires_grad_(hidden.requires_grad)
+
+    def _record_arguments(self, microbatch: Microbatch, config: TrainingConfig) -> Pass:
         """Run the embedding, and capture the arguments of each layer without running it."""
         layer_inputs = []
         arguments = {}
@@ -223,10 +223,10 @@ class StreamedStage(StageModel):
             return hidden
 
         self._call_with(record, partial(self, microbatch.tokens, microbatch.activation), config)
-        return _Pass(microbatch, layer_inputs[0], arguments, hidden=_as_leaf(layer_inputs[0]))
+        return Pass(microbatch, layer_inputs[0], arguments, hidden=_as_leaf(layer_inputs[0]))
 
     def _run_head(
-        self, state: _Pass, reference: Tensor | None, start_gradient: Tensor | None, *, config: TrainingConfig
+        self, state: Pass, reference: Tensor | None, start_gradient: Tensor | None, config: TrainingConfig
     ) -> Tensor:
         """Run the final norm and the head, forward and backward. Return the losses or the activation."""
 
@@ -237,28 +237,34 @@ class StreamedStage(StageModel):
 
         result = self._call_with(recall, partial(self._compute_result, state.microbatch, config), config)
         if start_gradient is not None:
-            # A resident model sums the two gradients of a tied embedding before it accumulates them. To keep that
-            # order, the head's gradient waits in `state.gradients` until the backward pass reaches the embedding.
-            in_layers = set(get_layers(self.transformer).parameters())
-            sources = [state.hidden, *(weight for weight in self.trained_parameters if weight not in in_layers)]
-            state.gradients = _differentiate({result: start_gradient.expand_as(result)}, sources)
+            self._backward_head(state, result, start_gradient.expand_as(result))
         return result.detach()
 
-    def _backward_layers(self, passes: Sequence[_Pass], config: TrainingConfig) -> None:
+    def _backward_head(self, state: Pass, result: Tensor, gradient: Tensor) -> None:
+        # A resident model sums the two gradients of tied token rows before it accumulates them. To keep that order,
+        # the head's gradient waits in `state.gradients` until the backward pass reaches the embedding.
+        outside = [parameter for spec, parameter in self._trained.items() if spec.layer not in self._own_layers]
+        state.gradients = _differentiate({result: gradient}, [state.hidden, *outside])
+
+    def _backward_layers(self, passes: Sequence[Pass], config: TrainingConfig) -> None:
         """Run all microbatches backward through each layer in turn, and then through the embedding."""
-        with closing(self._stream(self._own_layers[::-1])) as layers:
+        with closing(self._stream(self._own_layers[::-1], passes)) as layers:
             for index in layers:
                 for state in passes:
                     self._backward_layer(index, state, config)
+        self._backward_embedding(passes)
+
+    def _backward_embedding(self, passes: Sequence[Pass]) -> None:
         for state in passes:
             if state.hidden.requires_grad:
                 state.gradients[state.first_input] = state.gradients.pop(state.hidden)
             if state.gradients:
                 torch.autograd.backward(list(state.gradients), list(state.gradients.values()))
 
-    def _backward_layer(self, index: int, state: _Pass, config: TrainingConfig) -> None:
-        """Recompute a layer, and backpropagate from its outputs to its inputs and adapters."""
-        hidden = _move(state.inputs.pop(index), self.device, non_blocking=self._copy_stream is not None)
+    @torch.enable_grad()
+    def _backward_layer(self, index: int, state: Pass, config: TrainingConfig) -> None:
+        """Recompute a layer, and backpropagate from its outputs to its inputs and trained parameters."""
+        hidden = state.inputs.pop(index)
         shared = state.shared_states(index)
         earlier = dict(shared)
         output = self._run_layer(index, state, hidden, config)
@@ -283,7 +289,7 @@ class StreamedStage(StageModel):
             state.gradients[tensor] = state.gradients[tensor] + gradient if tensor in state.gradients else gradient
         state.hidden = hidden
 
-    def _run_layer(self, index: int, state: _Pass, hidden: Tensor, config: TrainingConfig) -> Tensor:
+    def _run_layer(self, index: int, state: Pass, hidden: Tensor, config: TrainingConfig) -> Tensor:
         args, kwargs = state.arguments[index]
         with autocast(self.device, config.precision):
             # Autocast shares one cast among the uses of a leaf tensor, which changes the gradient's rounding.
@@ -304,28 +310,36 @@ class StreamedStage(StageModel):
     def _call_stand_in(self, index: int, *args: Any, **kwargs: Any) -> Tensor:
         return self._stand_in(index, *args, **kwargs)
 
-    def _stream(self, indices: Sequence[int]) -> Generator[int]:
-        """Yield each index while that layer's weights are on the device, and load the next layer meanwhile."""
-        loading = self._loader.submit(self._load_layer, indices[0])
-        for position, index in enumerate(indices):
-            values = loading.result()
-            if position + 1 < len(indices):
-                loading = self._loader.submit(self._load_layer, indices[position + 1])
-            for parameter in values:
-                parameter.data = values[parameter]
-            try:
-                yield index
-            finally:
-                if self._copy_stream is not None:  # The copy stream may reuse this memory as soon as it is free.
-                    torch.cuda.current_stream(self.device).synchronize()
-                for parameter in values:
-                    parameter.data = torch.empty(0, device=self.device)
-                values.clear()
-                if self.device.type == "cpu":
-                    release_free_memory()
+    def _stream(self, indices: Sequence[int], passes: Sequence[Pass] = ()) -> Generator[int]:
+        """Yield each index while the device has that layer, and its inputs in `passes`. Load the next meanwhile."""
+
+        def load(index: int) -> dict[Tensor, Tensor]:
+            self._load_inputs(index, passes)
+            return self._load_layer(index)
+
+        with closing(self._copier.prefetch(load, indices)) as layers:
+            for index, values in zip(indices, layers, strict=True):
+                with self._holding(values):
+                    yield index
+
+    @contextmanager
+    def _holding(self, values: dict[Tensor, Tensor]) -> Iterator[None]:
+        """Give each parameter its loaded value in a block. Afterwards, free the values."""
+        placeholders = {parameter: parameter.data for parameter in values}
+        for parameter, value in values.items():
+            parameter.data = value
+        try:
+            yield
+        finally:
+            self._copier.synchronize()
+            for parameter, placeholder in placeholders.items():
+                parameter.data = placeholder
+            values.clear()
+            if self.device.type == "cpu":
+                release_free_memory()
 
 
-def _has_inputs(state: _Pass, microbatch: Microbatch) -> bool:
+def _has_inputs(state: Pass, microbatch: Microbatch) -> bool:
     own = state.microbatch
     if own.activation is None or microbatch.activation is None:
         return torch.equal(own.tokens, microbatch.tokens)
@@ -336,11 +350,6 @@ def _has_inputs(state: _Pass, microbatch: Microbatch) -> bool:
 def _as_leaf(tensor: Tensor) -> Tensor:
     """Return a tensor without its graph. It needs a gradient if the original does."""
     return tensor.detach().requires_grad_(tensor.requires_grad)
-
-
-def _move(tensor: Tensor, device: torch.device | str, *, non_blocking: bool = False) -> Tensor:
-    """Like `_as_leaf`, on another device."""
-    return tensor.detach().to(device, non_blocking=non_blocking).requires_grad_(tensor.requires_grad)
 
 
 def _differentiate(outputs: Mapping[Tensor, Tensor], sources: Sequence[Tensor]) -> dict[Tensor, Tensor]:

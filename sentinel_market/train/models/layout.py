@@ -21,6 +21,10 @@ ALIGNMENT: Final = 256
 
 The padding between the parameters stays zero.
 """
+EMBEDDING: Final = -1
+"""The `ParameterSpec.layer` of the parameters before the decoder layers, which include a tied head."""
+HEAD: Final = -2
+"""The `ParameterSpec.layer` of the parameters after the decoder layers, such as the final norm."""
 
 
 class ParameterSpec(NamedTuple):
@@ -30,6 +34,7 @@ class ParameterSpec(NamedTuple):
         offset: Its first element in the flat vector.
         decay: Whether weight decay applies.
         is_hidden_matrix: Whether it is the weight of a linear layer other than the head. A LoRA adapter has two.
+        layer: The index of its decoder layer in the whole model, or EMBEDDING or HEAD.
     """
 
     name: str
@@ -37,6 +42,7 @@ class ParameterSpec(NamedTuple):
     offset: int
     decay: bool
     is_hidden_matrix: bool
+    layer: int = 0
 
     @property
     def size(self) -> int:
@@ -89,21 +95,24 @@ def get_stage_parameters(model: ModelSection, stage: int, num_stages: int) -> di
     """
     transformer = get_meta_model(model)
     own_layers = stage_layers(model, stage, num_stages)
-    layer_indices = {
-        id(parameter): number
-        for number, layer in enumerate(get_layers(transformer))
-        for parameter in layer.parameters()
-    }
+    layer_indices = _get_layer_indices(transformer)
     head = embedding_and_head_names(model)[1]
     parameters = {}
     layer_index = 0
     for name, parameter in transformer.named_parameters():
         # A parameter outside the layers goes with the layer before it, or with layer 0.
-        layer_index = layer_indices.get(id(parameter), layer_index)
+        layer_index = layer_indices.get(name, layer_index)
         # A tied head is listed under the embedding's name, but the last stage needs it too.
         if layer_index in own_layers or (name == head and stage == num_stages - 1):
             parameters[name] = parameter
     return parameters
+
+
+def _get_layer_indices(transformer: nn.Module) -> dict[str, int]:
+    """Return the index of the decoder layer of each parameter that lies in one, by the parameter's name."""
+    names = {parameter: name for name, parameter in transformer.named_parameters()}
+    layers = enumerate(get_layers(transformer))
+    return {names[parameter]: index for index, layer in layers for parameter in layer.parameters()}
 
 
 @lru_cache(maxsize=256)
@@ -117,15 +126,25 @@ def get_parameter_specs(model: ModelSection, stage: int, num_stages: int) -> tup
     modules = get_meta_model(model).named_modules()
     linear_weights = {f"{name}.weight" for name, module in modules if isinstance(module, nn.Linear | Conv1D)}
     embedding, head = embedding_and_head_names(model)
+    layer_indices = _get_layer_indices(get_meta_model(model))
     specs = []
     offset = 0
+    outer_layer = EMBEDDING
     for name, parameter in get_stage_parameters(model, stage, num_stages).items():
+        if name in layer_indices:
+            outer_layer = HEAD
         is_in_two_stages = name == embedding == head and num_stages > 1
         if parameter.requires_grad and not is_in_two_stages:
-            is_hidden = name in linear_weights and name != head
-            decay = parameter.ndim >= 2
-            specs.append(ParameterSpec(name, tuple(parameter.shape), offset, decay=decay, is_hidden_matrix=is_hidden))
-            offset += specs[-1].padded_size
+            spec = ParameterSpec(
+                name,
+                tuple(parameter.shape),
+                offset,
+                decay=parameter.ndim >= 2,
+                is_hidden_matrix=name in linear_weights and name != head,
+                layer=layer_indices.get(name, outer_layer),
+            )
+            specs.append(spec)
+            offset += spec.padded_size
     return tuple(specs)
 
 

@@ -2,7 +2,7 @@
 
 The sizes with which the product measures a GPU become small, because a CPU would need minutes for them.
 On a device without values, base weights are zeros that need no files and take no memory,
-and the optimizer has no bits to test.
+the optimizer has no bits to test, and streaming copies nothing within the host.
 A device without fp64 stands for a Mac, so the product tries neither the portable class nor the optimizer on it.
 """
 
@@ -53,6 +53,13 @@ def _zero_parameter(model: ModelSection, name: str, *, dtype: str, weights_per_e
     return torch.frombuffer(pages, dtype=element_type).view(*shape[:-1], -1)
 
 
+def _skip_host_copies(module: ModuleType) -> None:
+    original = module._copy_together
+    _replace_without_values(
+        module, _copy_together=lambda copies: original([copy for copy in copies if copy[0].is_cuda or copy[1].is_cuda])
+    )
+
+
 def _refuse_audits_like_a_mac(module: ModuleType) -> None:
     _set_constants(module._Cuda, is_auditable=property(lambda _self: state.gpu.has_fp64))
 
@@ -68,6 +75,7 @@ def _place_optimizer_like_a_mac(module: ModuleType) -> None:
 
 PATCHES: Final[dict[str, Callable[[ModuleType], None]]] = {
     "sentinel_market.train.compute.device": _refuse_audits_like_a_mac,
+    "sentinel_market.train.engine.copier": _skip_host_copies,
     "sentinel_market.train.estimates.memory": _place_optimizer_like_a_mac,
     "sentinel_market.train.planning.speed": partial(_set_constants, _SIZES_ON_GPU=(256, 2, 64)),
     "sentinel_market.train.engine.self_test": partial(_replace_without_values, check_optimizer=lambda _device: None),

@@ -64,12 +64,13 @@ def test_it_is_the_muon_of_torch(shape: tuple[int, int], precision: str) -> None
     start = normals("weights", *shape)
     own, expected = start.clone(), start.clone()
     spec = ParameterSpec("matrix", shape, 0, decay=True, is_hidden_matrix=True)
-    optimizer = InnerOptimizer([own], [spec], replace(MUON, precision=precision, max_grad_norm=1e9))
+    optimizer = InnerOptimizer({spec: own}, replace(MUON, precision=precision, max_grad_norm=1e9))
     reference = torch.optim.Muon([expected], lr=0.01, momentum=MUON.beta1, adjust_lr_fn="match_rms_adamw")
     for step in range(4):
         own.grad = normals(f"gradient {step}", *shape)
         expected.grad = own.grad.clone()
-        optimizer.step(0.01)
+        optimizer.start_step(0.01)
+        optimizer.step_all_groups()
         reference.step()
 
     assert (own - expected).norm() < 0.03 * (start - expected).norm()  # Torch always multiplies in bf16.

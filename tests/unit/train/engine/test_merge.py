@@ -123,7 +123,14 @@ def test_local_steps_are_those_of_a_fresh_adamw(full: ModelSection, portable: bo
     optimizer = torch.optim.AdamW(groups, betas=(config.beta1, config.beta2), eps=config.eps)
     for step, lr in zip(batch.local_steps.batches(config), batch.local_steps.learning_rates(config), strict=True):
         model.compute_outputs(step.microbatches, config, step.num_targets)
-        torch.nn.utils.clip_grad_norm_(model.trained_parameters, config.max_grad_norm)
+        gradient = model.accumulated_gradient()
+        layers = {layout.layer for layout in model.specs}
+        assert len(layers) == full.num_layers + 2
+        for layer in layers:  # Each layer, the embedding and the head is clipped on its own.
+            norm = gradient[model.layer_slice(layer)].norm()
+            for parameter, layout in zip(model.trained_parameters, model.specs, strict=True):
+                if layout.layer == layer:
+                    parameter.grad *= min(1, config.max_grad_norm / len(layers) ** 0.5 / norm)
         for group in optimizer.param_groups:
             group["lr"] = lr
         optimizer.step()
