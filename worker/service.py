@@ -23,9 +23,8 @@ from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.node.presence import Presence
 from sentinel_market.node.session import FLUSH_SECONDS, JobSession, require_job_file
-from sentinel_market.protocol.costs.storage import round_bytes
+from sentinel_market.protocol.costs.storage import worker_disk_bytes
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.limits import STOP_SECONDS
 from sentinel_market.protocol.market import Job, Lease
 from sentinel_market.protocol.messages import (
     EMPTY_TOPIC,
@@ -35,7 +34,6 @@ from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import (
     DeviceError,
     FatalError,
-    JobUnavailableError,
     ProcessFailedError,
     RecoverableError,
     SentinelError,
@@ -44,7 +42,7 @@ from sentinel_market.utils.errors import (
 )
 from sentinel_market.utils.files import disk_errors, require_working_disks
 from sentinel_market.utils.memory import release_free_memory, reuse_freed_memory
-from sentinel_market.utils.text import escape_controls, format_gigabytes, short_address
+from sentinel_market.utils.text import escape_controls, short_address
 from worker.drops import LeaseHistory
 from worker.lease import LeaseManager
 from worker.loop import train_lease
@@ -144,7 +142,7 @@ def _run_maintenance(participant: Participant, heartbeat: ListingHeartbeat) -> N
 def _start_stop_timer(participant: Participant, seconds: float | None) -> threading.Event:
     """Return an event that is set when the program has been stopping for too long."""
     if seconds is None:
-        seconds = participant.chain.deployment.min_hold_period + STOP_SECONDS
+        seconds = participant.chain.deployment.stop_seconds
     abandoning = threading.Event()
 
     def wait() -> None:
@@ -212,14 +210,13 @@ class Worker:
                 break
             with self._search.skipping_on_error(job):
                 require_working_disks(self._participant.directory)
+                self._require_disk(candidate.spec)
                 trainer = self._prepare_trainer(
                     job, candidate.spec, candidate.slot, stopping=self._availability.interrupting
                 )
                 if job.id in self._served_job_ids:  # The worker may have lost its last slot here by being slow.
                     require_timely_step(trainer, candidate.spec, self._participant.clock)
-                needed = round_bytes(candidate.spec)
-                if shutil.disk_usage(self._participant.directory).free < needed:
-                    raise JobUnavailableError(f"a round needs {format_gigabytes(needed)} of free disk")
+                self._require_disk(candidate.spec)  # The download of a base model may have taken the room.
                 # Loading a model can take minutes, in which the owner may have paused the worker.
                 lease = self._claim_slot(candidate) if self._may_claim() else None
                 if lease is None:
@@ -267,6 +264,9 @@ class Worker:
     def _may_claim(self) -> bool:
         """Return whether the worker is available for as long as it would have to hold a slot."""
         return self._availability.lasts(self._participant.chain.deployment.min_hold_period)
+
+    def _require_disk(self, spec: JobSpec) -> None:
+        self._policy.require_disk(spec, worker_disk_bytes(spec), self._participant.directory)
 
     def _prepare_trainer(self, job: Job, spec: JobSpec, slot: int, *, stopping: threading.Event) -> StageTrainer:
         """Start the job's process and try a pass, so that little can fail after the claim.
@@ -393,7 +393,8 @@ class Worker:
             finally:
                 is_leaving = lease_manager.reason is not None
                 if is_leaving or lease_manager.lease.id in session.snapshot.job.holders:
-                    session.flush(FLUSH_SECONDS if self._abandoning.is_set() else STOP_SECONDS)
+                    stop_seconds = self._participant.chain.deployment.stop_seconds
+                    session.flush(FLUSH_SECONDS if self._abandoning.is_set() else stop_seconds)
 
     def _explain_lost_lease(self, current_leases: Collection[Lease]) -> None:
         """Explain the end of a lease that was lost while the worker could not work, since it may have cost stake."""

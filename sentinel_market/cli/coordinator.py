@@ -55,7 +55,7 @@ from sentinel_market.utils.startup import end_startup
     type=click.IntRange(1),
     help="Maximum storage per job awaiting acceptance. A submitter gets 4 times this, and all together 16 times.",
 )
-@click.option("--max-blob-gb", default=16, show_default=True, type=click.IntRange(1), help="Maximum size of a blob.")
+@click.option("--max-blob-gb", default=100, show_default=True, type=click.IntRange(1), help="Maximum size of a blob.")
 @click.option("--tls-certificate", type=PATH, metavar="FILE", help="The certificate chain (PEM).")
 @click.option("--tls-key", type=PATH, metavar="FILE", help="Its private key (PEM).")
 @click.option(

@@ -118,8 +118,7 @@ def _join(
 
     context.print_note(f"Your page: {context.network.coordinator}/#/account/{identity.account}")
     if service:
-        min_hold_period = context.reader.deployment.min_hold_period
-        unit = install_unit(context.settings, consent, os.environ, min_hold_period=min_hold_period)
+        unit = install_unit(context.settings, consent, os.environ, stop_seconds=context.reader.deployment.stop_seconds)
         click.echo(f"{describe_unit(unit)}\nPause it, and let it work again:\n  sentinel pause\n  sentinel unpause")
         if admission is not None:
             click.echo(admission)

@@ -99,12 +99,12 @@ for _command in (verifiers, *OWNER_COMMANDS):
 )
 @click.option("--fee-bps", type=click.IntRange(0, 10_000), help="Your fee on all payments, in basis points. [200]")
 @click.option(
-    "--grace-minutes", type=_MINUTES, help="Time allowed for a closed job's last round records. [20; real: 60]"
+    "--grace-minutes", type=_MINUTES, help="Time allowed for a closed job's last round records. [20; real: 180]"
 )
 @click.option(
     "--slashable-minutes",
     type=_MINUTES,
-    help="Window for slashing, which is also the unbonding period. [40; real: 1440]",
+    help="Window for slashing, which is also the unbonding period. [40; real: 5760]",
 )
 @click.option(
     "--confirmations",

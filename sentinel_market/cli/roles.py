@@ -58,7 +58,8 @@ def shared_options(function: Function) -> Function:
             metavar="GB",
             default=100,
             show_default=True,
-            help="Size of the model cache, beyond which the least recently used models are evicted.",
+            help="Size of the model cache, beyond which the least recently used models are evicted. "
+            "It also limits a swarm's files.",
         ),
         click.option(
             "--num-devices",

@@ -281,12 +281,13 @@ class JobProcess:
 
 
 def max_pass_seconds(spec: JobSpec) -> float:
-    """Return the time limit of one microbatch: twice the delay after which the job drops a worker, within bounds.
+    """Return the time limit of a microbatch or a local step: twice the job's timeouts of a step, within bounds.
 
-    The time of a few audits comes on top, because a verifier may be far slower than the workers.
+    The time to replay a few steps comes on top, because a verifier may be far slower than the workers.
     """
     allowed = spec.rounds.step_seconds + spec.rounds.timeout_seconds
-    return min(max(2 * allowed, _MIN_PASS_SECONDS), STALL_TIMEOUT_SECONDS) + 4 * spec.rounds.audit_seconds
+    replay_seconds = spec.rounds.audit_seconds / spec.training.local_steps
+    return min(max(2 * allowed, _MIN_PASS_SECONDS), STALL_TIMEOUT_SECONDS) + 4 * replay_seconds
 
 
 def choose_rank_devices(spec: JobSpec, devices: Devices) -> list[str]:

@@ -7,8 +7,10 @@ model serves only the submitters that the owner names, because a job's checkpoin
 from __future__ import annotations
 
 import re
+import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Final
 
 from sentinel_market.node.hours import WorkingHours
@@ -20,7 +22,8 @@ from sentinel_market.train.models.base_model import with_config
 from sentinel_market.train.models.hub import HubUnreachableError, download_small_files, is_served_without_token
 from sentinel_market.train.models.store import is_public_model
 from sentinel_market.train.rewards.sandbox import SANDBOX_VERSION, require_working_sandbox
-from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.errors import ConfigError, JobUnavailableError
+from sentinel_market.utils.text import describe_shortage
 
 DEFAULT_MAX_DISK_BYTES: Final = 100 * 10**9
 
@@ -45,7 +48,7 @@ class JobPolicy:
         max_stake: The maximum stake that a worker reserves for a slot. None means no limit.
         private_submitters: The accounts whose jobs may use added folders, and gated or private models.
         no_code: Whether to refuse jobs with Python rewards or environments.
-        max_disk_bytes: The disk quota of downloaded base models, and of a swarm's blobs at a verifier.
+        max_disk_bytes: The disk quota of downloaded base models, and of a swarm's files.
         max_bandwidth: The limit on blobs and model downloads in each direction, in bits per second.
         hours: The schedule in which a worker takes jobs.
         name: The name in the listing.
@@ -113,6 +116,14 @@ class JobPolicy:
         if self.listed_classes and wanted not in self.listed_classes:
             own = " and ".join(map(str, self.listed_classes))
             raise ConfigError(f"it needs the compute class {wanted}, and this machine has {own}")
+
+    def require_disk(self, spec: JobSpec, needed: int, directory: Path) -> None:
+        """Raise JobUnavailableError unless this many bytes of a job's files fit into an existing directory."""
+        free = shutil.disk_usage(directory).free
+        if needed > free:
+            raise JobUnavailableError(describe_shortage("free disk", needed, free))
+        if spec.is_swarm and needed > self.max_disk_bytes:
+            raise JobUnavailableError(describe_shortage("--max-disk-gb", needed, self.max_disk_bytes))
 
     @property
     def sandbox(self) -> str:

@@ -17,7 +17,7 @@ from typing import Annotated, Any, ClassVar, Final, Literal
 
 from pydantic import Field, TypeAdapter, ValidationError, with_config
 
-from sentinel_market.protocol.limits import MAX_AUDIT_SECONDS, MAX_LAG, MAX_RECORD_SECONDS, MAX_ROUND_SECONDS
+from sentinel_market.protocol.limits import MAX_LAG, MAX_LOCAL_ROUND_SECONDS, max_round_seconds, max_wait_seconds
 from sentinel_market.train.config.spec import (
     STRICT,
     ComputeClass,
@@ -35,7 +35,7 @@ SandboxVersion = Annotated[str, Field(pattern=r"^[ -~]{0,40}$")]
 AuditMode = Literal["all", "sample"]
 NumAudits = Annotated[int, Field(ge=0, le=1_000_000)]
 RoundSteps = Annotated[int, Field(ge=1, le=100_000)]
-RoundSeconds = Annotated[int, Field(ge=1, le=MAX_ROUND_SECONDS)]
+RoundSeconds = Annotated[int, Field(ge=1, le=MAX_LOCAL_ROUND_SECONDS)]
 Timeout = Annotated[int, Field(ge=1, le=86_400)]
 
 
@@ -74,6 +74,7 @@ class RoundsSection:
         audit_seconds: The planned time of one audit. Workers price their waits by it, and time limits grow with it.
         record_seconds: A swarm's planned time from its last update to the next round, without the audits.
         checkpoint_steps: The checkpoint of the first record after each multiple of this many steps is uploaded.
+            See also `JobSpec.checkpoint_rounds`.
         keep_history: Whether the coordinator keeps the earlier checkpoints and updates once it has that checkpoint.
     """
 
@@ -81,8 +82,8 @@ class RoundsSection:
     seconds: RoundSeconds = 300
     step_seconds: Timeout = 300
     timeout_seconds: Timeout = 120
-    audit_seconds: Annotated[int, Field(ge=0, le=MAX_AUDIT_SECONDS, exclude_if=operator.not_)] = 0
-    record_seconds: Annotated[int, Field(ge=0, le=MAX_RECORD_SECONDS, exclude_if=operator.not_)] = 0
+    audit_seconds: Annotated[int, Field(ge=0, exclude_if=operator.not_)] = 0
+    record_seconds: Annotated[int, Field(ge=0, exclude_if=operator.not_)] = 0
     checkpoint_steps: Steps = 100
     keep_history: bool = False
 
@@ -126,7 +127,7 @@ class JobSpec(TrainSpec):
         try:
             version = _VERSION.validate_json(data).version
             spec = _JOB_FILE.validate_json(data)
-            problems = spec.find_contradictions()
+            problems = spec.find_contradictions() + spec._find_excess_times()
             if spec.training.bits == 32:
                 problems.append("bits is 32; verifiers can prove their audits only with 8, 4 or 2")
             if not problems and spec.to_bytes() != data:
@@ -137,6 +138,18 @@ class JobSpec(TrainSpec):
             require_current_version(version)
             raise SpecError(problems)
         return spec
+
+    def _find_excess_times(self) -> list[str]:
+        limits = {
+            "seconds": max_round_seconds(self.training.local_steps),
+            "audit_seconds": self.max_wait_seconds,
+            "record_seconds": self.max_wait_seconds,
+        }
+        return [
+            f"rounds.{name} is {getattr(self.rounds, name)}; over {limit} needs long rounds of --local-steps"
+            for name, limit in limits.items()
+            if getattr(self.rounds, name) > limit
+        ]
 
     @classmethod
     def from_archive(cls, data: bytes) -> JobSpec | None:
@@ -170,6 +183,20 @@ class JobSpec(TrainSpec):
         rounds = self.rounds
         # A worker stops its local steps in time for the round's end. Three rounds leave room for a crowded link.
         return min(rounds.step_seconds * self.training.local_steps, rounds.step_seconds + 3 * rounds.seconds)
+
+    @property
+    def max_wait_seconds(self) -> int:
+        """The longest time that this job may plan for one audit, or for the merge and the record of a round."""
+        return max_wait_seconds(self.rounds.seconds, self.training.local_steps)
+
+    @property
+    def checkpoint_rounds(self) -> int:
+        """With local steps, a checkpoint is also uploaded after this many records, however few steps they have.
+
+        That is one more than a full swarm needs for `checkpoint_steps`. It bounds the merged updates that the
+        coordinator keeps, and that a newcomer downloads.
+        """
+        return 1 + math.ceil(self.rounds.checkpoint_steps / (self.parallelism.replicas * self.usual_update_steps))
 
     @property
     def usual_update_steps(self) -> int:

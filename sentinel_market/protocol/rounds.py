@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from typing import Final
 
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
 from sentinel_market.protocol.market import GAP, NO_CHECKPOINT, LeaseId, RoundRecord, Work
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError
@@ -51,7 +50,7 @@ def max_stall_seconds(spec: JobSpec) -> int:
     num_audits = _AWAITED_AUDITS
     if not spec.round_kind.runs_ahead:  # The workers are idle during all audits of the round.
         num_audits += count_round_audits(spec)
-    return STALL_TIMEOUT_SECONDS + spec.rounds.record_seconds + num_audits * spec.rounds.audit_seconds
+    return spec.max_wait_seconds + spec.rounds.record_seconds + num_audits * spec.rounds.audit_seconds
 
 
 def count_round_audits(spec: JobSpec) -> int:

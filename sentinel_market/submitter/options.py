@@ -137,7 +137,8 @@ class Options(TrainOptions):
     round_seconds: job.RoundSeconds | None = option(
         None,
         "Time limit of a round, after which its completed steps are paid. Default: fits its steps, and at least 300. "
-        "A swarm's workers deliver by then. Its default is the fastest, or fits the given --local-steps.",
+        "A swarm's workers deliver by then. Its default is the fastest, or fits the given --local-steps. "
+        "Over 1,800 needs local steps.",
         group=_ROUNDS,
         inherit="given",
     )
@@ -155,7 +156,8 @@ class Options(TrainOptions):
     )
     checkpoint_steps: Steps | None = option(
         None,
-        "Steps between checkpoint uploads. Default: they take about 5 % of the verifier's time.",
+        "Steps between checkpoint uploads. Default: they take about 5 % of the verifier's time. "
+        "With local steps, a swarm that is not full uploads after fewer.",
         group=_ROUNDS,
         inherit="given",
     )

@@ -38,6 +38,12 @@ def format_gigabytes(size: float) -> str:
     return f"{math.ceil(size / 1e8) / 10:,.1f} GB"
 
 
+def describe_shortage(resource: str, needed: int, available: int) -> str:
+    """Return how many bytes of a resource, such as "disk", a job needs, and how many this machine lacks."""
+    lacking = format_gigabytes(needed - available)
+    return f"the job needs {format_gigabytes(needed)} of {resource}, and this machine lacks {lacking}"
+
+
 def format_speed(flops: float) -> str:
     """Return a speed in TFLOP/s, or in GFLOP/s below 10 TFLOP/s."""
     return f"{flops / 1e12:,.0f} TFLOP/s" if flops >= 1e13 else f"{flops / 1e9:,.0f} GFLOP/s"

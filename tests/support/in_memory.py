@@ -91,6 +91,7 @@ class MemoryChain:
             grace_period=SLASHABLE_SECONDS // 2,
             min_hold_period=MIN_HOLD_SECONDS,
             slashable_period=SLASHABLE_SECONDS,
+            stop_seconds=SLASHABLE_SECONDS,
         )
         self.terms = terms
         self.hot_keys: dict[str, str] = {}

@@ -5,7 +5,8 @@ Each vote carries the manifest of its checkpoint, which is small, and a swarm's 
 - before the vote, for the last record (see `votes`);
 - before the next vote, for a checkpoint that `save_steps` keeps;
 - after the job's end, for the best checkpoint, and for a closed job's last checkpoint (see `evaluation`);
-- in the background, once in `checkpoint_steps`, so that catching up stays short and older blobs can be deleted;
+- in the background, once in `checkpoint_steps` or `checkpoint_rounds`, so that catching up stays short and older blobs
+  can be deleted;
 - when the coordinator lacks something that `node.catch_up` needs, and before the verifier leaves an idle job.
 """
 
@@ -44,7 +45,7 @@ class _Upload:
     """Checkpoints on their way to the coordinator.
 
     Attributes:
-        steps: The job's steps at the newest of these checkpoints.
+        steps, rounds: The job's steps and records at the newest of these checkpoints.
         is_needed: Whether votes wait for the upload, which replaces lost blobs or is due to `save_steps`.
         error: The error of the last attempt.
         failures: The number of failed attempts.
@@ -52,6 +53,7 @@ class _Upload:
 
     checkpoints: Sequence[str]
     steps: int
+    rounds: int = 0
     is_needed: bool
     error: str | None = None
     failures: int = 0
@@ -75,7 +77,7 @@ class CheckpointManager:
         self._interval = session.spec.rounds.checkpoint_steps
         self._upload = _Upload(checkpoints=(), steps=0, is_needed=False)  # The newest upload.
         self._upload.is_over.set()
-        self._uploaded_steps = 0
+        self._uploaded_steps = self._uploaded_rounds = 0
         self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
 
     @property
@@ -88,8 +90,9 @@ class CheckpointManager:
         """Whether votes wait for the upload, which is either needed or two checkpoint intervals behind."""
         if not self.is_uploading or self._session.snapshot.job.is_closed:
             return False
-        behind = self._session.snapshot.plan.recorded_steps - self._uploaded_steps
-        return self._upload.is_needed or behind >= 2 * self._interval
+        snapshot = self._session.snapshot
+        behind = snapshot.plan.recorded_steps - self._uploaded_steps
+        return self._upload.is_needed or behind >= 2 * self._interval or self._count_missed_uploads(snapshot) >= 2
 
     @property
     def obstacle(self) -> str | None:
@@ -172,6 +175,7 @@ class CheckpointManager:
         """Upload the newest checkpoint if `save_steps` keeps it, or a multiple of `checkpoint_steps` has passed."""
         steps = snapshot.plan.recorded_steps
         is_due = steps // self._interval > self._uploaded_steps // self._interval
+        is_due |= self._count_missed_uploads(snapshot) >= 1
         if self._session.spec.count_saves(steps - snapshot.plan.parent_steps, steps):
             # The next vote waits, so this checkpoint stays the newest until it has arrived, also across a restart.
             self._start_upload(snapshot, is_needed=True)
@@ -191,6 +195,7 @@ class CheckpointManager:
             routes = [source.find_route(model.stage, market.iter_records(snapshot.job)) for model in self._stages]
             if all(map(source.is_complete, routes)):
                 self._uploaded_steps = min(route.base_steps for route in routes)
+                self._uploaded_rounds = snapshot.job.rounds - len(routes[0].updates)
                 return False
         log.warning("Job %d: the coordinator has lost blobs. Uploading the newest checkpoint.", snapshot.job.number)
         self._start_upload(snapshot, is_needed=True)
@@ -203,11 +208,20 @@ class CheckpointManager:
             self._start_upload(snapshot, is_needed=False, best=best)
         return not self.is_uploading or self._upload.failures >= _HAND_OVER_ATTEMPTS
 
+    def _count_missed_uploads(self, snapshot: JobSnapshot) -> int:
+        """Return how often a swarm with local steps has had `checkpoint_rounds` records since the newest upload."""
+        spec = self._session.spec
+        if spec.training.local_steps == 1 or not snapshot.plan.recorded_steps:
+            return 0
+        return (snapshot.job.rounds - self._uploaded_rounds) // spec.checkpoint_rounds
+
     def _start_upload(self, snapshot: JobSnapshot, *, is_needed: bool, best: str | None = None) -> None:
         self.close()
         plan = snapshot.plan
         checkpoints = [digest for digest in (plan.checkpoint or self._session.spec.start.checkpoint, best) if digest]
-        self._upload = _Upload(checkpoints=checkpoints, steps=plan.recorded_steps, is_needed=is_needed)
+        self._upload = _Upload(
+            checkpoints=checkpoints, steps=plan.recorded_steps, rounds=snapshot.job.rounds, is_needed=is_needed
+        )
         threading.Thread(target=self._send, args=(self._upload,), name="checkpoint upload", daemon=True).start()
 
     def _send(self, upload: _Upload) -> None:
@@ -230,7 +244,7 @@ class CheckpointManager:
                     warnings.warn(error)
                 continue
             if not upload.is_over.is_set():
-                self._uploaded_steps = upload.steps
+                self._uploaded_steps, self._uploaded_rounds = upload.steps, upload.rounds
                 upload.is_over.set()
                 self._session.wake()  # A vote may be waiting for this upload.
 

@@ -20,12 +20,14 @@ from typing import Final
 
 import verifier.turns
 from sentinel_market.network.retry import WarningLog
+from sentinel_market.node.estimates.machines import require_worker_memory
 from sentinel_market.node.evidence import judge_folder, pull_evidence
 from sentinel_market.node.job_process import require_working_devices
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.node.session import require_job_file
 from sentinel_market.node.snapshot import read_signing_keys
+from sentinel_market.protocol.costs.storage import evidence_bytes, worker_disk_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import REPLAY_SHARE
 from sentinel_market.protocol.market import Job, LeaseId
@@ -46,6 +48,7 @@ from sentinel_market.utils.errors import (
     TransactionRejectedError,
 )
 from sentinel_market.utils.files import disk_errors
+from sentinel_market.utils.isolation import START_SECONDS, run_isolated
 from sentinel_market.utils.text import escape_controls
 from sentinel_market.verification.cases import Case, collect_cases, prove_replay
 from sentinel_market.verification.judge import Ruling
@@ -311,6 +314,7 @@ class Judge:
                 return Ruling("undecided", f"this network does not slash in the class {spec.compute_class}")
             policy.require_class(spec.compute_class)
             policy.require_model_access(spec.model, item.job.submitter)
+            self._require_room(spec)
             pull_evidence(participant.chain, participant.coordinator, case.report, folder)
             model_policy = policy.for_models(item.job.submitter)
             return judge_folder(folder, participant.devices, policy=model_policy, stopping=item.progress.stopping)
@@ -322,6 +326,14 @@ class Judge:
             raise
         finally:
             shutil.rmtree(folder, ignore_errors=True)
+
+    def _require_room(self, spec: JobSpec) -> None:
+        """Raise ConfigError if this machine lacks the disk or the memory, before a download that can take hours."""
+        self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+        self._policy.require_disk(spec, evidence_bytes(spec) + worker_disk_bytes(spec), self._directory)
+        machine = self._policy.machine
+        if machine is not None and spec.training.local_steps > 1:  # The estimate builds a stranger's model.
+            run_isolated(require_worker_memory, spec, machine, timeout=START_SECONDS)
 
     def _end_replays(self) -> None:
         """Take the results of finished replays, and stop the overdue replays. Raises DeviceError."""

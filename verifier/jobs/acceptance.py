@@ -36,7 +36,7 @@ from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, ProcessFailedError
 from sentinel_market.utils.isolation import START_SECONDS, ChildProcess, call_all, limit_memory
 from sentinel_market.utils.memory import free_memory
-from sentinel_market.utils.text import format_duration, format_gigabytes
+from sentinel_market.utils.text import describe_shortage, format_duration, format_gigabytes
 from verifier.jobs.capacity import Resources
 
 if TYPE_CHECKING:  # The child of each inspection imports this module, and should not wait for web3.
@@ -208,7 +208,7 @@ def _require_disk(spec: JobSpec, policy: ModelPolicy) -> None:
         raise ConfigError(f"its model {spec.model.name} is a folder that this machine does not have")
     limit = min(usable_disk_bytes(), policy.max_disk_bytes)
     if needed > limit:
-        raise ConfigError(f"it needs {format_gigabytes(needed)} of disk, and {format_gigabytes(limit)} fit here")
+        raise ConfigError(f"{describe_shortage('disk', needed, limit)}; see --max-disk-gb")
 
 
 def require_fair_terms(
@@ -240,6 +240,6 @@ def require_room(demand: Resources, capacity: Resources, *, backlog_seconds: flo
         ("GPU memory", demand.gpu_bytes, capacity.gpu_bytes),
     ):
         if needed > limit:
-            raise ConfigError(f"it needs {format_gigabytes(needed)} of {name}, and there are {format_gigabytes(limit)}")
+            raise ConfigError(describe_shortage(name, needed, limit))
     if backlog_seconds > seconds_left:
         raise ConfigError(f"other jobs need {format_duration(backlog_seconds)} here, which is beyond its deadline")

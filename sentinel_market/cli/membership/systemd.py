@@ -15,7 +15,6 @@ import psutil
 
 from sentinel_market.cli.membership.consent import Consent
 from sentinel_market.network.keys import Keystore
-from sentinel_market.protocol.limits import STOP_SECONDS
 from sentinel_market.utils.errors import ConfigError, FatalError
 from sentinel_market.utils.files import write_atomically
 from sentinel_market.utils.settings import Settings
@@ -78,13 +77,13 @@ def read_service_password(settings: Settings) -> str:
     return password
 
 
-def install_unit(settings: Settings, consent: Consent, environment: Mapping[str, str], *, min_hold_period: int) -> Path:
+def install_unit(settings: Settings, consent: Consent, environment: Mapping[str, str], *, stop_seconds: int) -> Path:
     """Write the unit that runs the identity and the role of `consent`, and return its path. It is not started.
 
     Its variables go to a private file in the home, because the URL of a proxy or a node may contain a secret.
 
     Args:
-        min_hold_period: The minimum duration of a lease, in seconds, which the unit's stop timeout must cover.
+        stop_seconds: `Deployment.stop_seconds`, which the unit's stop timeout must cover.
 
     Raises:
         UserError: The service could not open the key, or the unit belongs to another home.
@@ -98,7 +97,7 @@ def install_unit(settings: Settings, consent: Consent, environment: Mapping[str,
         environment_file=settings.roles_dir / f"{consent.name}.env",
         description=f"{consent.options.role} ({consent.name})",
         restart="always",
-        stop_seconds=min_hold_period + STOP_SECONDS + _EXIT_SECONDS,
+        stop_seconds=stop_seconds + _EXIT_SECONDS,
     )
 
 

@@ -66,12 +66,13 @@ class _Pruning:
 
     Attributes:
         base: The digest of a record. The history before its checkpoint is already pruned.
-        steps: The steps in that checkpoint.
+        steps, rounds: The job's steps and records at that checkpoint.
         seen: The digest of the newest record that was considered.
     """
 
     base: str = ""
     steps: int = 0
+    rounds: int = 0
     seen: str = ""
 
 
@@ -144,8 +145,7 @@ async def _prune_history(coordinator: Coordinator, job_id: str, pruning: _Prunin
     job, state = coordinator.chain.peek_job(job_id), coordinator.jobs.states.get(job_id)
     if job is None or state is None or state.spec is None or state.spec.rounds.keep_history:
         return
-    interval = state.spec.rounds.checkpoint_steps
-    due_steps = (pruning.steps // interval + 1) * interval
+    due_steps = _find_due_steps(state.spec, job, pruning)
     if job.newest_record == pruning.seen or job.recorded_steps < due_steps:
         return
     confirmed = await coordinator.chain.get_confirmed_job(job_id)
@@ -153,16 +153,25 @@ async def _prune_history(coordinator: Coordinator, job_id: str, pruning: _Prunin
         return
 
     def prune() -> None:
-        for record in coordinator.chain.client.market.iter_records(confirmed, after=pruning.base):
+        for age, record in enumerate(coordinator.chain.client.market.iter_records(confirmed, after=pruning.base)):
             if record.total_steps < due_steps:
                 return
             if _has_checkpoint(coordinator, job_id, record.checkpoint):
                 _delete_before(coordinator, confirmed, record)
                 pruning.base, pruning.steps = coordinator.chain.domain.record_digest(record), record.total_steps
+                pruning.rounds = confirmed.rounds - age
                 return
 
     await coordinator.blobs.run_in_thread(prune)
     pruning.seen = confirmed.newest_record
+
+
+def _find_due_steps(spec: JobSpec, job: Job, pruning: _Pruning) -> int:
+    """Return the fewest steps of the next checkpoint that the verifiers upload."""
+    if spec.training.local_steps > 1 and job.rounds - pruning.rounds >= spec.checkpoint_rounds:
+        return pruning.steps + 1
+    interval = spec.rounds.checkpoint_steps
+    return (pruning.steps // interval + 1) * interval
 
 
 def _has_checkpoint(coordinator: Coordinator, job_id: str, checkpoint: str) -> bool:

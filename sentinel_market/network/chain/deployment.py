@@ -8,6 +8,7 @@ from functools import partial
 from pydantic.alias_generators import to_snake
 
 from sentinel_market.network.chain.reader import ChainReader
+from sentinel_market.protocol.limits import MAX_ROUND_SECONDS
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,6 +58,14 @@ class Deployment:
     coordinator: str
     coordinator_fee_bps: int
     bounds: Bounds
+
+    @property
+    def stop_seconds(self) -> int:
+        """The longest time in which a worker that is stopped finishes its round, with ten minutes to spare.
+
+        A worker takes a swarm only if it can deliver an update of one step in half of the grace period.
+        """
+        return self.min_hold_period + max(MAX_ROUND_SECONDS, self.grace_period // 2) + 600
 
 
 def read_deployment(reader: ChainReader) -> Deployment:

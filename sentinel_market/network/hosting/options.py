@@ -91,8 +91,8 @@ class ShareOptions(BaseModel):
     min_stake: str = "1"
     min_deposit: str = "0.01"
     fee_bps: int = 200
-    grace_minutes: int = 60
-    slashable_minutes: int = 1440
+    grace_minutes: int = 180  # Twice the time in which a home link exchanges 8B weights, with a margin.
+    slashable_minutes: int = 5760  # A judge gets an eighth of it, in which it replays the longest update.
     faucet_cap: str = "0.5"
     confirmations: int = 3
 

@@ -10,7 +10,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final
 
-from sentinel_market.node.estimates.machines import memory_plans, workload_on
+from sentinel_market.node.estimates.machines import fits_worker, workload_on
 from sentinel_market.node.estimates.workload import JobWorkload, downlink
 from sentinel_market.protocol.costs.fees import divide_up
 from sentinel_market.protocol.costs.storage import evidence_bytes
@@ -68,7 +68,7 @@ def find_weak_deterrence(
     if spec.verification.lag > max_lag(spec, court.slashable_period):
         return Obstacle(
             f"a lag of {spec.verification.lag} does not fit a quarter of this network's slashable period",
-            "use --audit all, or a shorter --round-seconds",
+            "use --audit all, a shorter --round-seconds, or a network with more --slashable-minutes",
         )
     needed = count_deterring_audits(spec, stake, highest_price)
     if needed is None or spec.verification.num_audits < needed:
@@ -127,6 +127,4 @@ def judging_seconds(workload: JobWorkload, spec: JobSpec) -> float:
 def _can_judge(spec: JobSpec, machine: Machine, max_seconds: float) -> bool:
     if spec.compute_class not in machine.classes:
         return False
-    plans = memory_plans(spec, machine, "worker")  # A judge holds one stage.
-    fits = any(plan.fits(host_bytes=machine.host_bytes, device_bytes=machine.gpu_bytes) for plan in plans)
-    return fits and judging_seconds(workload_on(spec, machine), spec) <= max_seconds
+    return fits_worker(spec, machine) and judging_seconds(workload_on(spec, machine), spec) <= max_seconds

@@ -17,15 +17,14 @@ from sentinel_market.node.estimates.workload import (
 from sentinel_market.protocol.costs.rates import planned_step_seconds
 from sentinel_market.protocol.costs.storage import min_update_steps
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.limits import MAX_AUDIT_SECONDS, MAX_RECORD_SECONDS
 from sentinel_market.protocol.listing import ListedRole, Machine
 from sentinel_market.protocol.rounds import max_stall_seconds
 from sentinel_market.train.config.hardware import MAX_RATE
 from sentinel_market.train.config.spec import TrainSpec
-from sentinel_market.train.estimates.memory import MemoryPlan
+from sentinel_market.train.estimates.memory import MemoryPlan, choose_memory_plan
 from sentinel_market.train.planning.fitting import expected_workload, find_streaming, fit_workload
-from sentinel_market.utils.errors import Obstacle
-from sentinel_market.utils.text import format_duration
+from sentinel_market.utils.errors import ConfigError, Obstacle
+from sentinel_market.utils.text import describe_shortage, format_duration
 
 VERIFIER_PRESENCE: Final = 0.25
 """Besides its computing time, a verifier is paid this share of the job's duration. It can serve other jobs too."""
@@ -40,6 +39,22 @@ MIN_STEP_SECONDS: Final = 0.1
 def memory_plans(spec: TrainSpec, machine: Machine, role: ListedRole) -> tuple[MemoryPlan, ...]:
     """Return the ways in which a machine can hold a job in a role. The first is resident, and the others stream."""
     return list_memory_plans(spec, on_gpu=machine.has_gpu, is_verifier=role == "verifier")
+
+
+def fits_worker(spec: TrainSpec, machine: Machine) -> bool:
+    """Return whether a machine has the memory for one stage of a job, as a worker or as a judge."""
+    plans = memory_plans(spec, machine, "worker")
+    return any(plan.fits(host_bytes=machine.host_bytes, device_bytes=machine.gpu_bytes) for plan in plans)
+
+
+def require_worker_memory(spec: TrainSpec, machine: Machine) -> None:
+    """Like `fits_worker`, but raise ConfigError with the memory that the machine lacks."""
+    plans = memory_plans(spec, machine, "worker")
+    plan = choose_memory_plan(plans, host_bytes=machine.host_bytes, device_bytes=machine.gpu_bytes)
+    if plan.host_bytes > machine.host_bytes:
+        raise ConfigError(describe_shortage("memory", plan.host_bytes, machine.host_bytes))
+    if plan.device_bytes > machine.gpu_bytes:
+        raise ConfigError(describe_shortage("GPU memory", plan.device_bytes, machine.gpu_bytes))
 
 
 def job_workload(spec: TrainSpec, worker: Machine, verifier: Machine) -> JobWorkload:
@@ -92,7 +107,7 @@ def verifier_seconds(spec: JobSpec, machine: Machine) -> float:
 def can_audit_in_time(spec: JobSpec, machine: Machine) -> bool:
     """Return whether a verifier is about as fast as the job plans, and checks a round before the workers give up."""
     workload, rounds = workload_on(spec, machine), spec.rounds
-    allowed = min(MAX_AUDIT_SECONDS, max(VERIFIER_TOLERANCE * rounds.audit_seconds, spec.update_seconds))
+    allowed = min(spec.max_wait_seconds, max(VERIFIER_TOLERANCE * rounds.audit_seconds, spec.update_seconds))
     is_as_planned = workload.update_audit_seconds(spec.training) <= allowed
     return is_as_planned and workload.round_checking_seconds(spec) <= max_stall_seconds(spec)
 
@@ -102,7 +117,8 @@ def find_verifier_delay(spec: JobSpec, machine: Machine) -> Obstacle | None:
     workload, training = workload_on(spec, machine), spec.training
     record_seconds = workload.record_seconds(training.batch_size, training.bits)
     link = f"at {machine.uplink / 1e6:.4g} Mbit/s"
-    if record_seconds > min(MAX_RECORD_SECONDS, VERIFIER_TOLERANCE * spec.rounds.record_seconds + spec.update_seconds):
+    tolerated_seconds = VERIFIER_TOLERANCE * spec.rounds.record_seconds + spec.update_seconds
+    if record_seconds > min(spec.max_wait_seconds, tolerated_seconds):
         reason = f"{format_duration(record_seconds)} to download and merge a round {link}"
         way_out = "use fewer --replicas or --bits, or a smaller model"
     elif not workload.can_evaluate_in_time(spec):
@@ -156,7 +172,8 @@ def find_missed_round(workload: JobWorkload, spec: JobSpec, *, grace_period: int
     seconds = workload.update_seconds(training.batch_size, training.bits, steps=1)
     if seconds + max(seconds, rounds.record_seconds) > grace_period:
         reason = f"too slow to finish a round within the network's grace period of {format_duration(grace_period)}"
-        return Obstacle(reason, "use fewer --bits or --replicas, a smaller --batch-size, or a smaller model")
+        smaller = "use fewer --bits or --replicas, a smaller --batch-size or a smaller model"
+        return Obstacle(reason, f"{smaller}, or a network with more --grace-minutes")
     if workload.count_steps_within(training, rounds.seconds) < min_update_steps(spec):
         reason = f"too slow for rounds of {rounds.seconds} s"
         return Obstacle(reason, "use a longer --round-seconds, fewer --bits, or a smaller --batch-size")

@@ -12,7 +12,7 @@ from typing import Final
 
 from sentinel_market.node.estimates.workload import JobWorkload, downlink
 from sentinel_market.protocol.costs.fees import count_priced_replicas
-from sentinel_market.protocol.costs.storage import CHECKPOINT_BYTES_PER_PARAMETER
+from sentinel_market.protocol.costs.storage import checkpoint_bytes_per_parameter
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.rounds import (
     audit_rate,
@@ -98,7 +98,7 @@ class SwarmWorkload(JobWorkload):
         seconds = self.num_merged * (_STATE_SECONDS_PER_PARAMETER + num_replicas * _ADD_SECONDS_PER_PARAMETER)
         if self.local_steps > 1:  # The loss check runs the old and the new weights.
             seconds += 2 * self.pass_seconds(loss_check_rows(self.model.seq_len), self.verifier)
-        return seconds + CHECKPOINT_BYTES_PER_PARAMETER * self.num_merged / self.verifier.disk_speed
+        return seconds + checkpoint_bytes_per_parameter(self.local_steps) * self.num_merged / self.verifier.disk_speed
 
     def record_seconds(self, batch_size: int, bits: GradientBits) -> float:
         verifier, shape = self.verifier, self.parallelism

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from sentinel_market.protocol.costs.rates import planned_step_seconds
-from sentinel_market.protocol.costs.storage import CHECKPOINT_BYTES_PER_PARAMETER, count_neighbours
+from sentinel_market.protocol.costs.storage import checkpoint_bytes_per_parameter, count_neighbours
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
 from sentinel_market.protocol.listing import Listing, Machine
@@ -73,7 +73,7 @@ class JobWorkload(Workload):
     @property
     def checkpoint_bytes(self) -> int:
         """The size of the largest stage's checkpoint."""
-        return CHECKPOINT_BYTES_PER_PARAMETER * self.num_trained
+        return checkpoint_bytes_per_parameter(self.local_steps) * self.num_trained
 
     def code_seconds(self, num_completions: int) -> float:
         """Return the time limits of the rewards, the environment and the tokenizer. A job may use them up."""
@@ -98,7 +98,7 @@ class JobWorkload(Workload):
 
     def checkpoint_seconds(self) -> float:
         """Return how long a verifier uploads the checkpoint of all stages."""
-        checkpoint_bits = 8 * CHECKPOINT_BYTES_PER_PARAMETER * self.model.trained_in_stage(stages=1)
+        checkpoint_bits = 8 * checkpoint_bytes_per_parameter(self.local_steps) * self.model.trained_in_stage(stages=1)
         return checkpoint_bits / self.verifier.uplink
 
     def follow_seconds(self, bits: GradientBits) -> float:
@@ -111,6 +111,8 @@ class JobWorkload(Workload):
 
     def longest_catch_up_seconds(self, spec: TrainSpec, *, checkpoint_steps: int, round_steps: int) -> float:
         """Return the time to catch up just before the next checkpoint is uploaded, if a single replica is staffed."""
+        if self.local_steps > 1:  # Its checkpoints are no more rounds apart. See `JobSpec.checkpoint_rounds`.
+            checkpoint_steps = math.ceil(checkpoint_steps / self.parallelism.replicas)
         steps = min(checkpoint_steps + round_steps, spec.training.steps)
         num_updates = math.ceil(steps / min(round_steps, self.local_steps))
         # The download of the data counts too, because only a worker that holds a slot may read it.

@@ -19,8 +19,6 @@ from sentinel_market.train.config.boundaries import boundary_bytes
 from sentinel_market.train.config.spec import ParallelismSection, max_text_bytes, shard_bytes
 from sentinel_market.utils.errors import Obstacle
 
-CHECKPOINT_BYTES_PER_PARAMETER: Final = 12
-"""A checkpoint holds each trained weight and its two moments in fp32."""
 MIN_BLOB_BYTES: Final = 4096
 """A smaller blob counts as this much, which bounds the number of files."""
 MESSAGE_BYTES: Final = 2048
@@ -110,12 +108,17 @@ def plan_storage(spec: JobSpec) -> StoragePlan:
     interval = max(_steps_per_record(spec, spec.rounds.step_seconds), spec.rounds.checkpoint_steps)
     verifier += Usage((_count_kept_steps(spec) // interval + spec.num_saves) * checkpoint_bytes(spec))
     if spec.round_kind.merges_updates:
-        # If a single replica is staffed, every update becomes a merged update. Each replica may also be reported.
+        # If a single replica is staffed, every update becomes a merged update.
         num_merged = num_updates + num_replicas  # Each replica's share can end with a shorter update.
+        interval_rounds = spec.checkpoint_rounds if spec.training.local_steps > 1 else interval
         if not spec.rounds.keep_history:  # See `_count_kept_steps`.
-            num_merged = min(num_merged, 2 * interval // min_update_steps(spec) + 3)
+            num_merged = min(num_merged, 2 * interval_rounds + 3)
+        elif spec.training.local_steps > 1:
+            verifier += Usage(num_merged // interval_rounds * checkpoint_bytes(spec))
         num_merged += PLANNED_DROPS + spec.num_saves  # A checkpoint is kept with the update that led to it.
-        verifier += Usage(num_merged * _merged_bytes(spec) + num_replicas * evidence_bytes(spec))
+        # Each replica may be reported. All reports of a stage share one blob for the qualifying step.
+        num_evidence_steps = num_replicas + min(num_replicas, spec.parallelism.stages)
+        verifier += Usage(num_merged * _merged_bytes(spec) + num_evidence_steps * _step_evidence_bytes(spec))
     return StoragePlan(
         submitter=restored + Usage(sharded_bytes(spec)),
         worker=_plan_slot(spec, num_updates),
@@ -177,6 +180,11 @@ def round_bytes(spec: JobSpec) -> int:
     return max_round_steps(spec) // spec.training.local_steps * (_update_bytes(spec) + _sent_tensor_bytes(spec))
 
 
+def worker_disk_bytes(spec: JobSpec) -> int:
+    """Return the disk that a worker needs beside the base model."""
+    return round_bytes(spec)
+
+
 def verifier_disk_bytes(spec: JobSpec) -> int:
     """Return the disk that a swarm's verifier needs for its blobs, its checkpoints and its qualifying steps."""
     if not spec.round_kind.merges_updates:
@@ -190,9 +198,14 @@ def verifier_disk_bytes(spec: JobSpec) -> int:
     return shape.stages * stage_bytes + (5 + lag) * checkpoint_bytes(spec) + 2 * _merged_bytes(spec)
 
 
-def checkpoint_bytes(spec: JobSpec) -> int:
-    """Return an upper bound on the size of a checkpoint, with all its stages and its manifest."""
-    return _tensor_bytes(spec, stages=1, bits=8 * CHECKPOINT_BYTES_PER_PARAMETER)
+def checkpoint_bytes_per_parameter(local_steps: int) -> int:
+    """Return the size of a trained weight with AdamW's two moments, or with the outer momentum of local steps."""
+    return 8 if local_steps > 1 else 12
+
+
+def checkpoint_bytes(spec: JobSpec, stages: int = 1) -> int:
+    """Return an upper bound on a checkpoint with its manifest: the whole, or the largest of `stages` stages."""
+    return _tensor_bytes(spec, stages=stages, bits=8 * checkpoint_bytes_per_parameter(spec.training.local_steps))
 
 
 def evidence_bytes(spec: JobSpec) -> int:
@@ -227,13 +240,14 @@ def find_storage_excess(spec: JobSpec, num_verifiers: int, caps: StorageCaps) ->
     plan = plan_storage(spec)
     num_slots = spec.parallelism.stages * spec.parallelism.replicas
     inputs = spec.data.size + (checkpoint_bytes(spec) if spec.start.checkpoint else 0)
-    stage_checkpoint = _tensor_bytes(spec, stages=spec.parallelism.stages, bits=8 * CHECKPOINT_BYTES_PER_PARAMETER)
+    stage_checkpoint = checkpoint_bytes(spec, spec.parallelism.stages)
     # A step's evidence holds its gradient, losses, completions and activations, so it bounds every blob of a worker.
     largest_blob = max(spec.data.size, stage_checkpoint, _step_evidence_bytes(spec))
     # The workers' half has at most three shares for each slot, and the other half one share for each party.
     workers = plan.workers * 3
     others = Usage(max(plan.verifier.size, plan.submitter.size), plan.verifier.messages) * (1 + num_verifiers)
     smaller = "less data, --method lora with a low --lora-rank"
+    shorter = "fewer --steps, workers or verifiers, or a coordinator with a higher --max-job-gb"
     needs = (
         (
             inputs,
@@ -245,7 +259,7 @@ def find_storage_excess(spec: JobSpec, num_verifiers: int, caps: StorageCaps) ->
             largest_blob,
             caps.max_blob_bytes,
             "bytes for its data, a checkpoint or a step",
-            f"{smaller}, or a smaller --batch-size",
+            f"{smaller}, a smaller --batch-size, or a coordinator with a higher --max-blob-gb",
         ),
         (
             max_vote_bytes(num_slots),
@@ -257,13 +271,13 @@ def find_storage_excess(spec: JobSpec, num_verifiers: int, caps: StorageCaps) ->
             2 * max(workers.size, others.size),
             caps.max_job_bytes,
             "bytes",
-            f"{smaller}, rarer checkpoints (--save-steps), or fewer --steps, workers or verifiers",
+            f"{smaller}, rarer checkpoints (--save-steps), {shorter}",
         ),
         (
             2 * max(workers.messages, others.messages),
             caps.max_job_messages,
             "messages",
-            "fewer --steps, workers or verifiers",
+            shorter,
         ),
     )
     for needed, limit, unit, way_out in needs:
@@ -307,8 +321,8 @@ def _sent_tensor_bytes(spec: JobSpec) -> int:
 def _step_evidence_bytes(spec: JobSpec) -> int:
     """Return an upper bound on the evidence of one update, with the tensors that its stage has sent and received."""
     training = spec.training
-    # The evidence has the weights and the gradient in fp32. A reference model may add an adapter.
-    num_vectors = 3 if training.uses_reference_model else 2
-    vectors = _tensor_bytes(spec, stages=spec.parallelism.stages, bits=32 * num_vectors)
+    # The evidence has the weights in fp32, and the quantized gradient. A reference model may add an adapter.
+    num_vectors = 2 if training.uses_reference_model else 1
+    vectors = _tensor_bytes(spec, stages=spec.parallelism.stages, bits=32 * num_vectors + training.bits + 1)
     rows = training.batch_size * (training.local_steps * _TOKEN_BYTES * spec.model.seq_len + MIN_BLOB_BYTES)
     return vectors + rows + max_text_bytes(spec.model, training) + 2 * _sent_tensor_bytes(spec)

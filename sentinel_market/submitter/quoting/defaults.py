@@ -12,12 +12,7 @@ from sentinel_market.node.estimates.workload import (
 )
 from sentinel_market.protocol.costs.rates import STEP_TIMEOUT_FACTOR
 from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
-from sentinel_market.protocol.limits import (
-    MAX_AUDIT_SECONDS,
-    MAX_RECORD_SECONDS,
-    MAX_ROUND_SECONDS,
-    STALL_TIMEOUT_SECONDS,
-)
+from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS, max_round_seconds, max_wait_seconds
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.request import JobRequest
 from sentinel_market.train.config.boundaries import ActivationBits
@@ -109,13 +104,15 @@ def plan_rounds(
 
     step_timeout = math.ceil(max(_MIN_STEP_TIMEOUT_SECONDS / training.local_steps, STEP_TIMEOUT_FACTOR * step_seconds))
     timeout = _TIMEOUT_SECONDS + math.ceil(2 * catch_up_seconds)
+    seconds = given_or(options.round_seconds, min(round_seconds, max_round_seconds(training.local_steps)))
+    max_wait = max_wait_seconds(seconds, training.local_steps)
     return RoundsSection(
         steps=round_steps,
-        seconds=given_or(options.round_seconds, min(round_seconds, MAX_ROUND_SECONDS)),
+        seconds=seconds,
         step_seconds=given_or(options.step_seconds, min(step_timeout, _MAX_STEP_TIMEOUT_SECONDS)),
         timeout_seconds=given_or(options.timeout_seconds, min(timeout, STALL_TIMEOUT_SECONDS)),
-        audit_seconds=min(MAX_AUDIT_SECONDS, int(workload.update_audit_seconds(training))),
-        record_seconds=min(MAX_RECORD_SECONDS, math.ceil(workload.record_seconds(training.batch_size, training.bits))),
+        audit_seconds=min(max_wait, int(workload.update_audit_seconds(training))),
+        record_seconds=min(max_wait, math.ceil(workload.record_seconds(training.batch_size, training.bits))),
         checkpoint_steps=checkpoint_steps,
         keep_history=options.keep_history,
     )
@@ -126,8 +123,10 @@ def _choose_checkpoint_steps(workload: JobWorkload, training: TrainingSection, r
     num_replicas = workload.parallelism.replicas
     seconds_between_steps = workload.pace_seconds(training.batch_size, training.bits) / num_replicas
     steps = math.ceil(workload.checkpoint_seconds() / (_CHECKPOINT_SHARE * seconds_between_steps))
-    steps = max(steps, _MIN_CHECKPOINT_ROUNDS * round_steps * num_replicas)
+    steps_per_round = round_steps * num_replicas
+    steps = max(steps, _MIN_CHECKPOINT_ROUNDS * steps_per_round)
     replay_seconds = _MAX_CATCH_UP_SECONDS - workload.catch_up_seconds(0, training.bits)
-    update_steps = min(round_steps, training.local_steps)
-    replayable_steps = update_steps * int(replay_seconds / workload.follow_seconds(training.bits))
+    replayable_steps = int(replay_seconds / workload.follow_seconds(training.bits))
+    if training.local_steps > 1:  # A round has one merged update, and a newcomer has three rounds more to catch up.
+        replayable_steps = max(_MIN_CHECKPOINT_ROUNDS, replayable_steps) * steps_per_round
     return max(1, min(steps, replayable_steps, training.steps))

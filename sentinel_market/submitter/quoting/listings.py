@@ -13,7 +13,7 @@ from typing import Final
 from sentinel_market.node.estimates import machines
 from sentinel_market.node.estimates.workload import JobWorkload
 from sentinel_market.protocol.costs.rates import usual_hourly_price
-from sentinel_market.protocol.costs.storage import verifier_disk_bytes
+from sentinel_market.protocol.costs.storage import verifier_disk_bytes, worker_disk_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import ListedRole, Listing, Machine
 from sentinel_market.submitter.quoting import pricing
@@ -122,7 +122,8 @@ def find_exclusion(request: JobRequest, listing: Listing, compute_class: Compute
 
 def find_worker_misfit(spec: JobSpec, listing: Listing, market: MarketState) -> Obstacle | None:
     """Return an obstacle if a worker lacks the resources or the speed for a job."""
-    shortage = _find_shortage(spec, listing, stages=spec.parallelism.stages)
+    disk_bytes = worker_disk_bytes(spec) if spec.is_swarm else 0  # A listing's disk limits only a swarm's files.
+    shortage = _find_shortage(spec, listing, stages=spec.parallelism.stages, disk_bytes=disk_bytes)
     if shortage:
         return shortage
     if not machines.is_fast_enough(spec, listing.machine):
@@ -159,7 +160,7 @@ def _find_shortage(spec: JobSpec, listing: Listing, *, stages: int, disk_bytes: 
         return Obstacle(reason, "use built-in rewards and no tools, or train on this machine with --local")
     way_out = "use a smaller model, or LoRA with --quantization nf4"
     if disk_bytes:
-        way_out = "use fewer --replicas or --bits, or ask a verifier's owner for a higher --max-disk-gb"
+        way_out = f"use fewer --replicas or --bits, or ask a {listing.role}'s owner for a higher --max-disk-gb"
     if spec.model.is_on_hub:  # A model in a folder is never downloaded.
         disk_bytes += stored_base_bytes(spec.model, stages)
     if disk_bytes > listing.machine.disk_bytes:

@@ -13,6 +13,7 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Terms
 from sentinel_market.submitter.cost import Cost
 from sentinel_market.submitter.options import Options
+from sentinel_market.submitter.quoting.defaults import NEGLIGIBLE_SECONDS
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import estimate_cost, plan_terms, total_cost
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, MarketState
@@ -30,6 +31,7 @@ from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.text import format_duration, format_gigabytes
 
 _STARTUP_SECONDS: Final = 30
+_MIN_COMPUTING_SHARE: Final = 0.1
 # Two requests ask for the same job if they agree in the trainer's options and in these options of the market.
 _IN_FINGERPRINT: Final = ("audit", "num_audits", "keep_history")
 
@@ -184,6 +186,11 @@ def _check_periods(plan: JobPlan, terms: Terms, market: MarketState) -> list[str
         warnings.append(
             f"The job is closed after {format_duration(terms.deadline)}, which is before its expected end; "
             "use a later --deadline-hours, or use fewer --steps."
+        )
+    if plan.seconds > NEGLIGIBLE_SECONDS and plan.workload.computing_share(plan.spec) < _MIN_COMPUTING_SHARE:
+        warnings.append(
+            "Workers would compute for under a tenth of the time, and you also pay for their waiting. "
+            "One machine of your own may be faster."
         )
     seconds = plan.workload.round_checking_seconds(plan.spec)
     if seconds > market.grace_period:

@@ -14,11 +14,11 @@ from sentinel_market.node.estimates.deterrence import (
     max_lag,
     relies_on_slash,
 )
-from sentinel_market.node.estimates.machines import find_missed_round, workload_on
+from sentinel_market.node.estimates.machines import find_missed_round, fits_worker, workload_on
 from sentinel_market.node.estimates.swarm import SwarmWorkload
 from sentinel_market.node.estimates.workload import JobWorkload
 from sentinel_market.protocol.job import JobSpec, VerificationSection
-from sentinel_market.protocol.limits import MAX_ROUND_SECONDS, REPLAY_SHARE
+from sentinel_market.protocol.limits import MAX_LOCAL_ROUND_SECONDS, MAX_ROUND_SECONDS, REPLAY_SHARE, max_round_seconds
 from sentinel_market.protocol.rounds import audit_rate
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.defaults import NEGLIGIBLE_SECONDS, make_job, plan_job_training, plan_rounds
@@ -29,6 +29,8 @@ from sentinel_market.utils.errors import SpecError
 
 _ROUND_SECONDS: Final = (10, 20, 30, 45, 60, 90, 120, 180, 300, 450, 600, 900, 1200, 1500, MAX_ROUND_SECONDS)
 """The candidate times of a round. No default is shorter, since the estimates leave out small delays."""
+_LONG_ROUND_SECONDS: Final = range(2 * MAX_ROUND_SECONDS, MAX_LOCAL_ROUND_SECONDS + 1, MAX_ROUND_SECONDS)
+"""Further candidates. Replicas learn less in long rounds, so only transfers and merges that need them get them."""
 _MAX_PACE: Final = 2
 """By default, an update may have this many times the steps that the median worker does in a round."""
 _ROUND_MARGIN: Final = 1.25
@@ -44,7 +46,7 @@ _MIN_ROUNDS: Final = 20
 _MIN_SPEEDUP: Final = 2
 """The speedup over synchronous steps that local steps must reach, because they learn less per token."""
 _COMPUTE_PER_WAIT: Final = 4
-"""The target ratio of a synchronous step's computing time to its waiting time."""
+"""The target ratio of a synchronous step's computing time to its waiting time, and of a long round's."""
 
 
 def write_spec(request: JobRequest, compute_class: ComputeClass, workload: JobWorkload) -> TrainSpec:
@@ -61,7 +63,9 @@ def add_rounds(workload: JobWorkload, spec: TrainSpec, options: Options) -> JobS
         needed = _ROUND_MARGIN * workload.update_seconds(training.batch_size, training.bits, steps=1)
     else:
         needed = workload.update_seconds(training.batch_size, training.bits, training.local_steps / _MAX_PACE)
-    seconds = options.round_seconds or min(max(_ROUND_SECONDS[0], math.ceil(needed)), MAX_ROUND_SECONDS)
+    seconds = options.round_seconds or min(
+        max(_ROUND_SECONDS[0], math.ceil(needed)), max_round_seconds(training.local_steps)
+    )
     steps = workload.count_update_steps(training, seconds)
     rounds = plan_rounds(workload, spec, options, round_steps=steps, round_seconds=seconds)
     return make_job(workload, spec, options, rounds=rounds, num_audits=0)
@@ -159,22 +163,42 @@ def _choose_local_steps(request: JobRequest, workload: JobWorkload, compute_clas
     choices = {}
     with suppress(SpecError):  # The job allows no local steps, or no more of them.
         job, _ = draft(_MAX_PACE)
-        for seconds in [options.round_seconds] if options.round_seconds else _ROUND_SECONDS:
+        for seconds in [options.round_seconds] if options.round_seconds else (*_ROUND_SECONDS, *_LONG_ROUND_SECONDS):
             fitted = replace(workload, local_steps=job.training.local_steps)
             max_steps = job.training.steps // (_MIN_ROUNDS * options.replicas)
             steps = min(max_steps, fitted.count_steps_within(job.training, seconds))
             if steps < 1:
                 continue
             job, sequence_seconds = draft(_MAX_PACE * steps)
-            if relies_on_slash(job) and judging_seconds(fitted, job) > REPLAY_SHARE * request.market.slashable_period:
+            fitted = replace(workload, local_steps=job.training.local_steps)
+            # The first choice stays even if it is too long, so that the planner's refusal names the true obstacle.
+            if choices and not _can_replay(fitted, job, request.market.slashable_period):
                 break
             choices[job] = sequence_seconds
+            if steps == max_steps or (seconds >= MAX_ROUND_SECONDS and _hides_exchange(fitted, job)):
+                break
 
     if options.optimizer != "muon":  # Muon needs local steps.
         job, sequence_seconds = draft(1)
-        if not choices or replace(workload, local_steps=1).training_seconds(job) <= NEGLIGIBLE_SECONDS:
+        if not choices:
             return 1
+        is_brief = replace(workload, local_steps=1).training_seconds(job) <= NEGLIGIBLE_SECONDS
         suits_all_workers = _ROUND_MARGIN * min(workload.paces) >= 1
-        if suits_all_workers and sequence_seconds <= _MIN_SPEEDUP * min(choices.values()):
+        is_as_good = is_brief or (suits_all_workers and sequence_seconds <= _MIN_SPEEDUP * min(choices.values()))
+        # Only local steps may have long rounds, and only they stream the trained layers.
+        if is_as_good and job.rounds.seconds <= MAX_ROUND_SECONDS and fits_worker(job, workload.worker):
             return 1
     return _first_fast_choice(choices).training.local_steps if choices else _MAX_PACE
+
+
+def _can_replay(workload: JobWorkload, job: JobSpec, slashable_period: int) -> bool:
+    """Return whether the workload's verifier audits an update in time, and could judge a report in time."""
+    if workload.update_audit_seconds(job.training) > job.max_wait_seconds:
+        return False
+    return not relies_on_slash(job) or judging_seconds(workload, job) <= REPLAY_SHARE * slashable_period
+
+
+def _hides_exchange(workload: SwarmWorkload, job: JobSpec) -> bool:
+    """Return whether the local steps of a round take several times as long as its transfers and its record."""
+    transfers = workload.update_seconds(job.training.batch_size, job.training.bits, steps=0)
+    return job.rounds.seconds - transfers >= _COMPUTE_PER_WAIT * (transfers + job.rounds.record_seconds)

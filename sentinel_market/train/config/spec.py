@@ -42,8 +42,8 @@ MAX_WEIGHT_FILES: Final = 256
 WEIGHT_FILE_NAME: Final = r"^[^/\\\x00-\x1f\x7f-\x9f]{1,200}\.safetensors$"
 SHARD_TOKENS: Final = 1 << 16
 """The token positions in a shard of the data. The size is fixed, so that a job cannot make a step's download slow."""
-MAX_SHARDS: Final = 1 << 21
-"""That is 137 billion tokens. Each party of a job keeps the digests of all shards in memory, in up to 0.3 GB."""
+MAX_SHARDS: Final = 1 << 22
+"""That is 275 billion tokens. Each party of a job keeps the digests of all shards in memory, in up to 0.6 GB."""
 PPM: Final = 1_000_000
 """Shares of the data are given in parts per million."""
 

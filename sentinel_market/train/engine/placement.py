@@ -16,6 +16,7 @@ from sentinel_market.train.estimates import memory
 from sentinel_market.train.estimates.memory import MemoryPlan, choose_memory_plan
 from sentinel_market.utils.errors import InsufficientMemoryError
 from sentinel_market.utils.memory import free_memory
+from sentinel_market.utils.text import describe_shortage
 
 
 def require_free_memory(plans: Sequence[MemoryPlan], device: str, *, max_device_bytes: int = sys.maxsize) -> MemoryPlan:
@@ -26,13 +27,9 @@ def require_free_memory(plans: Sequence[MemoryPlan], device: str, *, max_device_
     plan = choose_memory_plan(plans, host_bytes=free + memory.PROGRAM_BYTES, device_bytes=device_bytes)
     needed = plan.host_bytes - memory.PROGRAM_BYTES
     if needed > free:
-        raise InsufficientMemoryError(
-            f"the model needs {needed / 1e9:.1f} GB of memory, and {free / 1e9:.1f} GB are free"
-        )
+        raise InsufficientMemoryError(describe_shortage("free memory", needed, free))
     if plan.device_bytes > device_bytes:
-        raise InsufficientMemoryError(
-            f"the model needs {plan.device_bytes / 1e9:.1f} GB on {device}, and {free_on_gpu / 1e9:.1f} GB are free"
-        )
+        raise InsufficientMemoryError(describe_shortage(f"free memory on {device}", plan.device_bytes, device_bytes))
     return plan
 
 

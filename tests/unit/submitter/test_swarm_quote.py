@@ -280,7 +280,8 @@ def test_a_swarm_whose_updates_fit_on_no_verifiers_disk_is_refused() -> None:
 
 def test_a_worker_refuses_a_swarm_in_which_it_cannot_catch_up(home: JobPlan) -> None:
     spec, machine = home.spec, home.workload.worker
-    rare = replace(spec, rounds=replace(spec.rounds, checkpoint_steps=spec.training.steps, timeout_seconds=120))
+    spec = replace(spec, training=replace(spec.training, steps=10 * spec.training.steps))
+    rare = replace(spec, rounds=replace(spec.rounds, checkpoint_steps=spec.training.steps))
     assert machines.is_fast_enough(spec, machine)
     assert not machines.is_fast_enough(rare, machine)
 

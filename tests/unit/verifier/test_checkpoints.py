@@ -14,6 +14,7 @@ from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError
 from tests.support.in_memory import CONTACT_SECONDS, JOB
 from tests.support.scripted_job import FIRST, ROUNDS, SMALL_LIE, StartJob, digest_checkpoint
+from tests.unit.verifier.test_timed_rounds import run_round
 
 SHORT_ROUNDS = replace(ROUNDS, steps=2)
 
@@ -139,3 +140,16 @@ def test_a_verifier_uploads_the_newest_checkpoint_and_leaves_a_job_without_worke
     job.wait(2)
     assert not job.verifiers[0].is_active
     assert job.uploaded_steps == {2}
+
+
+@pytest.mark.usefixtures("toy_model")
+@pytest.mark.parametrize("restarts", [False, True])
+def test_short_updates_do_not_put_the_checkpoints_more_rounds_apart(start_job: StartJob, restarts: bool) -> None:
+    job = start_job(replicas=2, local_steps=4, steps=80, rounds=replace(ROUNDS, seconds=1, checkpoint_steps=16))
+    assert job.spec.checkpoint_rounds == 3
+    for number in range(6):
+        run_round(job, 1, 1)
+        if restarts and number == 1:
+            job.restart_verifier()
+
+    assert job.uploaded_steps == {6, 12}

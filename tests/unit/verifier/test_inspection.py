@@ -95,7 +95,7 @@ def test_evaluations_must_fit_between_the_steps(lora: ModelSection) -> None:
 def test_a_swarms_round_must_fit_the_disk(lora: ModelSection) -> None:
     corpus = Corpus(make_rows([]), make_rows([]))
     inspect(make_job_spec(lora), corpus, {}, disk_bytes=0)
-    with pytest.raises(ConfigError, match="of disk"):
+    with pytest.raises(ConfigError, match=r"of disk, and this machine lacks .* --max-disk-gb"):
         inspect(make_job_spec(lora, replicas=2), corpus, {}, disk_bytes=0)
 
 
