@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from itertools import cycle
 from typing import Any, TypeVar
 
@@ -45,11 +46,13 @@ class Copier:
         The caller must close the generator, which finishes all writes. The background thread reuses free memory at
         once, so the caller must `synchronize` before it drops a loaded tensor.
         """
-        loading: Future[Any] = self._start(load, keys[0])
+        loads: list[Callable[[], Any]] = [partial(load, key) for key in keys]
+        loads.append(lambda: None)  # The last job only writes.
+        loading = self._start(loads[0])
         try:
-            for position in range(1, len(keys) + 1):
+            for upcoming in loads[1:]:
                 value = loading.result()
-                loading = self._start(load, keys[position]) if position < len(keys) else self._start(lambda: None)
+                loading = self._start(upcoming)
                 yield value
         finally:
             self._start(loading.result).result()
@@ -75,17 +78,17 @@ class Copier:
         else:
             queue.append((target.detach(), source.detach()))
 
-    def _start(self, load: Callable[..., V], *args: object) -> Future[V]:
+    def _start(self, load: Callable[[], V]) -> Future[V]:
         """In the background, finish the queued writes, which frees their sources, and then call `load`."""
         self.synchronize()
         writes, self._writes = self._writes, deque()
 
         def run() -> V:
             if self._stream is None:
-                return load(*args)
+                return load()
             with torch.cuda.device(self._device), torch.cuda.stream(self._stream):
                 self._copy_through_buffers(writes)
-                value = load(*args)
+                value = load()
                 self._copy_through_buffers(self._reads)
             return value
 

@@ -105,7 +105,7 @@ class InnerOptimizer:
             NonFiniteError: The norm is NaN or Inf. No chunk has changed.
         """
         gradients = {}
-        for spec in self._groups[layer]:
+        for spec in self._groups.get(layer, ()):  # A tied head whose final norm has no weights is no group.
             parameter = self._parameters[spec]
             if parameter.grad is not None:  # Otherwise no token has reached this expert.
                 gradients[spec] = _split(spec, parameter.grad.contiguous())  # A sum's bits depend on the layout.

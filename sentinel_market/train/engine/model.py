@@ -399,7 +399,7 @@ class StageModel(nn.Module, Stage):
     def _flatten_gradients(self) -> Tensor:
         """Return the parameters' gradients as one vector [N] on the device. Adding them to +0 turns -0 into +0."""
         flat = torch.zeros(self.size, device=self.device)
-        for spec, parameter in zip(self.specs, self.trained_parameters, strict=True):
+        for spec, parameter in self._trained.items():
             if parameter.grad is not None:
                 spec.view(flat).add_(parameter.grad)
         return flat

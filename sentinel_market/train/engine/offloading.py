@@ -107,8 +107,6 @@ class OffloadedStage(StreamedStage):
     def _step_in_chunks(self, optimizer: InnerOptimizer, layer: int) -> float:
         """Step the embedding or the head, whose moments pass through the device in chunks. Return the norm."""
         on_host = optimizer.list_chunks(layer)
-        if not on_host:  # A tied head has no parameters if the final norm has none.
-            return 0.0
         with closing(self._copier.prefetch(self._load_chunk, on_host)) as chunks:
             return optimizer.step_group(layer, self._write_back(on_host, chunks))
 

@@ -3,7 +3,8 @@
 Start at `list_stage_plans`, for a process that trains one pipeline stage, and at `list_pipeline_plans`, for a process
 that holds all stages. Both count the base model, the activations of a pass, and *vectors*: fp32 tensors with the size
 of a stage's trained weights. *Device* is the GPU, and *host* the main memory. `group` is the number of microbatches
-that pass through a streamed layer together (see `engine.streaming`), or RESIDENT.
+that pass through a streamed layer together (see `engine.streaming`), or RESIDENT. Local steps that train all weights
+stream with the whole step as one group (see `engine.offloading`). `_list_offloaded_plans` has their memory.
 """
 
 from __future__ import annotations
@@ -14,13 +15,18 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from sentinel_market.train.compute.chunks import DEVICE_VECTOR_CHUNK, FORCED_DRAWS, MAX_LOGITS, max_decoded_elements
+from sentinel_market.train.compute.chunks import (
+    DEVICE_VECTOR_CHUNK,
+    FORCED_DRAWS,
+    MAX_LOGITS,
+    PINNED_BUFFER_BYTES,
+    TABLE_CHUNK,
+    max_decoded_elements,
+)
 from sentinel_market.train.compute.products import MAX_TERMS, MAX_TOKENS
 from sentinel_market.train.config.spec import ModelSection, Precision, TrainSpec
 from sentinel_market.train.models.architecture import (
     cache_sizes,
-    get_layers,
-    get_meta_model,
     kept_attention_scores,
     read_size,
 )
@@ -28,6 +34,7 @@ from sentinel_market.train.models.families import get_family
 from sentinel_market.train.models.layout import (
     embedding_and_head_names,
     flat_size,
+    get_layer_indices,
     get_parameter_specs,
     get_stage_parameters,
     stage_layers,
@@ -79,10 +86,16 @@ _TILE_COPIES: Final = 8
 # The portable class keeps a scale for each row and each column of a frozen matrix.
 # These scales take at most one byte per this many weights.
 _WEIGHTS_PER_SCALE_BYTE: Final = 128
-# Muon holds this many temporary copies of the matrix that it orthogonalizes.
-_MUON_COPIES: Final = 8
-# The portable square root holds two fp64 copies of its input, which are as large as this many in fp32.
-_SQRT_COPIES: Final = 4
+# Muon or AdamW holds this many temporary copies of the matrix that it updates. Those in fp64 count double.
+_STEP_COPIES: Final = 8
+# While the head computes, the device holds this many tensors of its size: the weights, the gradient so far, a
+# microbatch's gradient, and the copies in 16 bits or the partial sums from which that gradient is made.
+_HEAD_COPIES: Final = 4
+# While a layer computes, the device holds this many tensors of its size: two layers with their moments, the gradient
+# so far, and a microbatch's gradient.
+_LAYER_COPIES: Final = {"muon": 6, "adamw": 8}
+# Without adapters and a reference model, a streamed microbatch keeps only this many of `_GROUP_STATE_COPIES`.
+_OFFLOADED_STATE_COPIES: Final = 4
 # A recurrent layer also keeps this many tensors of the width of its values, always in fp32.
 _RECURRENT_COPIES: Final = 24
 # The vectors for training a stage: the weights, their gradient and masks, two checkpoints, and an update being sent.
@@ -143,7 +156,7 @@ def list_stage_plans(spec: TrainSpec, *, on_gpu: bool, num_vectors: int = _STAGE
             plans.append(MemoryPlan(group, state + _pinned_bytes(spec, group), stage_device_bytes(spec, group)))
         else:
             plans.append(MemoryPlan(group, stage_bytes(spec, group), 0))
-    return tuple(plans)
+    return (*plans, *_list_offloaded_plans(spec, num_vectors * _vector_bytes(spec, 0), on_gpu=on_gpu))
 
 
 def list_pipeline_plans(spec: TrainSpec, state: PipelineState, *, on_gpu: bool) -> tuple[MemoryPlan, ...]:
@@ -162,7 +175,27 @@ def list_pipeline_plans(spec: TrainSpec, state: PipelineState, *, on_gpu: bool) 
             # The vectors that are allocated after the passes reuse the memory of the freed activations.
             activations = max(0, largest_pass - _PASS_VECTORS * max(vector_sizes(spec)))
             plans.append(MemoryPlan(group, host + base_bytes(spec, group=group) + activations, 0))
-    return tuple(plans)
+    return (*plans, *_list_offloaded_plans(spec, state.host_bytes, on_gpu=on_gpu))
+
+
+def _list_offloaded_plans(spec: TrainSpec, state_bytes: int, *, on_gpu: bool) -> list[MemoryPlan]:
+    """Return the plan that streams the trained layers, if the run has one. The host holds `state_bytes` beside it."""
+    if spec.model.is_lora or spec.training.local_steps == 1:
+        return []
+    group = spec.training.num_microbatches
+    host = _common_bytes(spec) + state_bytes + _local_state_bytes(spec) + _waiting_bytes(spec, 0, group)
+
+    table = _FLOAT_BYTES * spec.model.vocab_size * spec.model.dim
+    in_head = _HEAD_COPIES * table + _logit_bytes(spec)
+    # The gradient of a tied table waits on the device while the layers are stepped.
+    in_layer = _LAYER_COPIES[spec.training.optimizer] * _FLOAT_BYTES * spec.model.layer_trained
+    in_layer += 2 * _layer_bytes(spec, spec.training.precision) + _stepping_bytes(spec)
+    in_layer += table  # The gradient of a tied table waits for the backward pass of the embedding.
+    device = max(in_head, in_layer) + _group_state_bytes(spec, group, _OFFLOADED_STATE_COPIES)
+    device += _workspace_bytes(spec, "cuda" if on_gpu else "cpu")
+    if on_gpu:
+        return [MemoryPlan(group, host + 2 * PINNED_BUFFER_BYTES, GPU_RUNTIME_BYTES + device)]
+    return [MemoryPlan(group, host + device, 0)]
 
 
 def with_device_optimizer(spec: TrainSpec, plans: Sequence[MemoryPlan], device: str) -> Sequence[MemoryPlan]:
@@ -245,6 +278,14 @@ def streamed_bytes_per_step(spec: TrainSpec) -> int:
     return num_groups * num_passes * layer_bytes
 
 
+def offloaded_bytes_per_step(spec: TrainSpec) -> int:
+    """Return the bytes that a stage with streamed trained layers copies to and from its device in a step."""
+    # The forward pass reads the weights. The backward pass reads them with their moments, and writes all back.
+    return _vector_bytes(spec, 0) + 2 * (
+        _local_state_bytes(spec) + _waiting_bytes(spec, 0, spec.training.num_microbatches)
+    )
+
+
 def stage_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
     """Return the memory of training the largest stage on a CPU, with its part of the base model."""
     stages = spec.parallelism.stages
@@ -312,13 +353,10 @@ def _waiting_bytes(spec: TrainSpec, stage: int, group: int) -> int:
 
 
 def _pinned_bytes(spec: TrainSpec, group: int) -> int:
-    """Return the pinned memory of streaming to a GPU. Torch rounds each block up to a power of two."""
+    """Return the host's buffers for streaming frozen layers to a GPU: the pinned ones, and a layer that is cast."""
     if group == RESIDENT:
         return 0
-    layer = 2 * max(_frozen_bytes(spec.model, 0, 1, precision=spec.training.precision).layers)
-    input_bytes = _FLOAT_BYTES * _microbatch_tokens(spec) * spec.model.dim
-    rounding = (1 << (input_bytes - 1).bit_length()) - input_bytes
-    return layer + group * _num_layers(spec, _DEEPEST_STAGE) * rounding
+    return 2 * PINNED_BUFFER_BYTES + max(_frozen_bytes(spec.model, 0, 1, precision=spec.training.precision).layers)
 
 
 def _pass_bytes(spec: TrainSpec, stage: int, device_type: str, *, group: int = RESIDENT) -> int:
@@ -329,23 +367,20 @@ def _pass_bytes(spec: TrainSpec, stage: int, device_type: str, *, group: int = R
     portable = spec.compute_class.is_portable
     activations = layers * _layer_bytes(spec, precision)
     if group != RESIDENT:
-        # Each microbatch of the group keeps a few hidden states, and at most two attention masks.
-        numbers_per_token = _GROUP_STATE_COPIES * model.dim + 2 * _mask_row(model, portable=portable)
-        waiting = _FLOAT_BYTES * group * tokens * numbers_per_token
-        activations = 2 * _layer_bytes(spec, precision) + waiting
+        activations = 2 * _layer_bytes(spec, precision) + _group_state_bytes(spec, group, _GROUP_STATE_COPIES)
     elif needs_activation_checkpointing(spec, stage):
         # Only the input of each layer is kept. Two layers are counted in full for the recomputation.
         activations = 2 * _layer_bytes(spec, precision) + _FLOAT_BYTES * layers * tokens * model.dim
-    workspace = _decoding_bytes(model, device_type, portable=portable)
-    if portable:
-        workspace += _tile_bytes(spec) + model.num_layers * model.layer_weights // _WEIGHTS_PER_SCALE_BYTE
+    workspace = _workspace_bytes(spec, device_type)
     if spec.training.local_steps > 1:
-        workspace += _inner_optimizer_bytes(spec)
+        moments = _local_state_bytes(spec) - _vector_bytes(spec, 0)
+        # A tied embedding keeps its outputs and their gradients until the step.
+        workspace += moments + _stepping_bytes(spec) + _group_state_bytes(spec, spec.training.num_microbatches, 2)
     if spec.training.uses_reference_model:
         activations += _vector_bytes(spec, stage)  # The reference model may have an adapter.
     if stage < spec.parallelism.stages - 1:
         return activations + workspace
-    logits = _FLOAT_BYTES * _LOGIT_COPIES * min(tokens * model.vocab_size, MAX_LOGITS)
+    logits = _logit_bytes(spec)
     sampling = spec.training.sampling
     if sampling is None:
         return workspace + activations + logits
@@ -356,15 +391,36 @@ def _pass_bytes(spec: TrainSpec, stage: int, device_type: str, *, group: int = R
     return workspace + max(activations + logits, wave)  # The last wave ends before the passes begin.
 
 
-def _inner_optimizer_bytes(spec: TrainSpec) -> int:
-    """Return the device memory of the optimizer of local steps. AdamW keeps two moments, and Muon only one."""
-    numbers = 2 * flat_size(spec.model, 0, 1)
-    if spec.training.optimizer == "muon":
-        sizes = [parameter.size for parameter in get_parameter_specs(spec.model, 0, 1) if parameter.is_hidden_matrix]
-        numbers += _MUON_COPIES * max(sizes) - sum(sizes)
-    if spec.compute_class.is_portable:  # AdamW takes the square root of the whole embedding's second moment.
-        numbers += _SQRT_COPIES * max(parameter.size for parameter in get_parameter_specs(spec.model, 0, 1))
-    return _FLOAT_BYTES * numbers
+def _group_state_bytes(spec: TrainSpec, group: int, copies: int) -> int:
+    """Return what a group of microbatches keeps on the device: a few hidden states, and two attention masks."""
+    mask_row = _mask_row(spec.model, portable=spec.compute_class.is_portable)
+    return _FLOAT_BYTES * group * _microbatch_tokens(spec) * (copies * spec.model.dim + 2 * mask_row)
+
+
+def _workspace_bytes(spec: TrainSpec, device_type: str) -> int:
+    """Return the temporaries of matrix products and of attention."""
+    model, portable = spec.model, spec.compute_class.is_portable
+    workspace = _decoding_bytes(model, device_type, portable=portable)
+    if portable:
+        workspace += _tile_bytes(spec) + model.num_layers * model.layer_weights // _WEIGHTS_PER_SCALE_BYTE
+    return workspace
+
+
+def _logit_bytes(spec: TrainSpec) -> int:
+    return _FLOAT_BYTES * _LOGIT_COPIES * min(_microbatch_tokens(spec) * spec.model.vocab_size, MAX_LOGITS)
+
+
+def _local_state_bytes(spec: TrainSpec) -> int:
+    """Return the size of the trained weights with the moments of local steps. AdamW keeps two, and Muon only one."""
+    parameters = get_parameter_specs(spec.model, 0, 1)
+    uses_muon = spec.training.optimizer == "muon"
+    return _FLOAT_BYTES * sum(item.size * (2 if uses_muon and item.is_hidden_matrix else 3) for item in parameters)
+
+
+def _stepping_bytes(spec: TrainSpec) -> int:
+    """Return the temporaries of the optimizer of local steps, which updates one matrix or one chunk at a time."""
+    sizes = (item.size for item in get_parameter_specs(spec.model, 0, 1) if item.is_hidden_matrix)
+    return _FLOAT_BYTES * _STEP_COPIES * max(TABLE_CHUNK, *sizes)
 
 
 def _decoding_bytes(model: ModelSection, device_type: str, *, portable: bool) -> int:
@@ -471,13 +527,9 @@ def _frozen_bytes(model: ModelSection, stage: int, num_stages: int, *, precision
         elif ".lora_" not in name:
             keeps_type = precision == "fp32" or name == embedding
             sizes[name] = parameter.numel() * (model.base_bits if keeps_type else 16) // 8
-    transformer = get_meta_model(model)
-    # The cached parameters may belong to an earlier instance of the meta model, so they are matched by name.
-    sizes_here = {transformer.get_parameter(name): size for name, size in sizes.items()}
-    layers = []
-    for layer in get_layers(transformer):
-        weight_sizes = [sizes_here.get(weight, 0) for weight in layer.parameters()]
-        layers.append(sum(weight_sizes))
+    layers = [0] * model.num_layers
+    for name, index in get_layer_indices(model).items():
+        layers[index] += sizes.get(name, 0)
     return _FrozenBytes(layers, sum(sizes.values()) - sum(layers))
 
 

@@ -23,6 +23,12 @@ from sentinel_market.train.config.spec import (
     layers_per_stage,
 )
 
+COPY_SPEED: Final = 10**10
+"""The bytes per second between the host and a GPU, in both directions together. No machine measures or lists it."""
+
+_TABLE_COPY_BYTES: Final = 56
+"""A streamed local step copies this many bytes for each weight of the embedding, while no layer computes: the embedding
+and the head each come in once for the passes, and then come in and go out with two moments."""
 _LAYER_LAUNCH_SECONDS: Final = 1.5e-3
 """Python is assumed to need this long to start one pass of one layer on a GPU. That limits a small model."""
 _PORTABLE_LAYER_LAUNCH_SECONDS: Final = 14e-3
@@ -54,11 +60,12 @@ _GRADER_SECONDS_PER_BYTE: Final = 5e-7
 
 @dataclass(frozen=True, kw_only=True)
 class Streaming:
-    """The layer streaming of a stage whose frozen layers do not fit the memory.
+    """The layer streaming of a stage whose layers do not fit the memory.
 
     Attributes:
         group: The microbatches that go through a layer together.
-        disk_seconds: How long the stage reads layers in a step. It is 0 if the main memory can cache them.
+        disk_seconds: How long the stage reads frozen layers in a step, which is 0 if the main memory can cache them.
+            For trained layers, it is the time of their copies between the host and the device.
     """
 
     group: int
@@ -233,6 +240,8 @@ class Workload:
         if not machine.has_gpu:
             return muon + self.num_trained * _INNER_SECONDS_PER_PARAMETER_ON_CPU
         moving = self.num_trained * _INNER_FLOPS_PER_PARAMETER_ON_GPU / machine.half_flops
+        if self.streaming and not self.model.is_lora:
+            moving += _TABLE_COPY_BYTES * self.model.vocab_size * self.model.dim / COPY_SPEED
         return muon + max(moving, self.launch_seconds(machine))
 
     def _orthogonalizing_seconds(self, machine: Hardware) -> float:
@@ -258,7 +267,7 @@ class Workload:
 
 
 def disk_seconds(streaming: Streaming | None) -> float:
-    """Return how long a step reads layers from the disk."""
+    """Return how long a step reads or copies layers, while it computes."""
     return 0.0 if streaming is None else streaming.disk_seconds
 
 

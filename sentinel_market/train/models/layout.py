@@ -93,13 +93,12 @@ def get_stage_parameters(model: ModelSection, stage: int, num_stages: int) -> di
 
     Parameters before the layers belong to the first stage, and those after them to the last.
     """
-    transformer = get_meta_model(model)
     own_layers = stage_layers(model, stage, num_stages)
-    layer_indices = _get_layer_indices(transformer)
+    layer_indices = get_layer_indices(model)
     head = embedding_and_head_names(model)[1]
     parameters = {}
     layer_index = 0
-    for name, parameter in transformer.named_parameters():
+    for name, parameter in get_meta_model(model).named_parameters():
         # A parameter outside the layers goes with the layer before it, or with layer 0.
         layer_index = layer_indices.get(name, layer_index)
         # A tied head is listed under the embedding's name, but the last stage needs it too.
@@ -108,8 +107,9 @@ def get_stage_parameters(model: ModelSection, stage: int, num_stages: int) -> di
     return parameters
 
 
-def _get_layer_indices(transformer: nn.Module) -> dict[str, int]:
+def get_layer_indices(model: ModelSection) -> dict[str, int]:
     """Return the index of the decoder layer of each parameter that lies in one, by the parameter's name."""
+    transformer = get_meta_model(model)
     names = {parameter: name for name, parameter in transformer.named_parameters()}
     layers = enumerate(get_layers(transformer))
     return {names[parameter]: index for index, layer in layers for parameter in layer.parameters()}
@@ -126,7 +126,7 @@ def get_parameter_specs(model: ModelSection, stage: int, num_stages: int) -> tup
     modules = get_meta_model(model).named_modules()
     linear_weights = {f"{name}.weight" for name, module in modules if isinstance(module, nn.Linear | Conv1D)}
     embedding, head = embedding_and_head_names(model)
-    layer_indices = _get_layer_indices(get_meta_model(model))
+    layer_indices = get_layer_indices(model)
     specs = []
     offset = 0
     outer_layer = EMBEDDING

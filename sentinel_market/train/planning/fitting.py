@@ -17,10 +17,11 @@ from sentinel_market.train.estimates.memory import (
     MemoryPlan,
     list_pipeline_plans,
     needs_activation_checkpointing,
+    offloaded_bytes_per_step,
     pipeline_state,
     streamed_bytes_per_step,
 )
-from sentinel_market.train.estimates.workload import Streaming, Workload, stored_base_bytes
+from sentinel_market.train.estimates.workload import COPY_SPEED, Streaming, Workload, stored_base_bytes
 from sentinel_market.train.models.architecture import cache_sizes
 from sentinel_market.train.planning.hyperparameters import choose_microbatch_size
 from sentinel_market.train.planning.plan import TrainRequest
@@ -171,10 +172,12 @@ def find_memory_shortage(spec: TrainSpec, need: MemoryPlan, hardware: Hardware) 
 def find_streaming(
     spec: TrainSpec, hardware: Hardware, plans: Sequence[MemoryPlan], *, all_stages: bool
 ) -> Streaming | None:
-    """Return how a machine streams its share of the base model, or None if the share fits or the run cannot stream."""
+    """Return how a machine streams its share of the model, or None if the share fits or the run cannot stream."""
     resident, *streamed = plans
     if not streamed or resident.fits(host_bytes=hardware.host_bytes, device_bytes=hardware.gpu_bytes):
         return None
+    if not spec.model.is_lora:  # Trained layers come from the main memory.
+        return Streaming(group=streamed[0].group, disk_seconds=offloaded_bytes_per_step(spec) / COPY_SPEED)
     # On a GPU machine, the layers may stay in the page cache. Assume that it gets half of the unused memory.
     stored_bytes = stored_base_bytes(spec.model, 1 if all_stages else spec.parallelism.stages)
     is_cached = hardware.has_gpu and 2 * stored_bytes < hardware.host_bytes - resident.host_bytes

@@ -327,7 +327,7 @@ def test_only_a_local_run_needs_more_memory_for_more_replicas(home: JobPlan) -> 
 
 
 def test_a_worker_with_a_gpu_needs_six_copies_of_the_weights_on_its_host(home: JobPlan) -> None:
-    [plan] = machines.memory_plans(home.spec, home.workload.worker, "worker")
+    plan = machines.memory_plans(home.spec, home.workload.worker, "worker")[0]
     assert 6 <= plan.host_bytes / (4 * home.workload.num_trained) < 7  # The rest is the program and the data.
 
 

@@ -1,0 +1,203 @@
+"""Does a card hold a local step with streamed trained layers, and how fast is that step? All figures are calculated.
+
+The job's own stage takes one step of 32,768 tokens on the simulated CUDA device, at true width and without values.
+It runs with two layers and with three, and the other layers are extrapolated. Kernels take the time of an RTX 4090
+(see `lab.harness.step_count`). Copies run at 10 GB/s in both directions together, and overlap only with the kernels
+that the stage launches before it waits for those copies. The control lets no copy overlap.
+
+The portable class is traced with its eager kernels, which need the most memory. They are not timed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import importlib
+import json
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, replace
+from typing import Any, Final
+from unittest.mock import patch
+
+import torch
+from torch import Tensor
+
+from lab.bench import price_table, swarm_price
+from lab.harness.machines import MACHINES
+from lab.harness.step_count import time_kernel
+from sentinel_market.node.estimates.machines import job_workload, memory_plans
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.train.config.spec import ComputeClass, ModelSection
+from sentinel_market.train.engine.batches import Microbatch
+from sentinel_market.train.engine.copier import Copier
+from sentinel_market.train.engine.inputs import training_config
+from sentinel_market.train.engine.placement import make_stage
+from sentinel_market.train.estimates import memory
+from sentinel_market.train.estimates.workload import COPY_SPEED, disk_seconds
+from sentinel_market.train.models.architecture import with_architecture
+from tests.support.models import make_job_spec
+from tests.support.simulated_cuda import Gpu, Launch, call_on_gpu, trace_kernels
+from tests.support.simulated_cuda.state import CONTEXT_BYTES
+
+CONFIGS: Final = {
+    "1.1B": swarm_price.CONFIGS["1.1B"],
+    "4B": swarm_price.CONFIGS["4B"],
+    "8B": price_table.CONFIGS["Llama-3.1-8B"],
+}
+CARD_BYTES: Final = {"1.1B": 8 * 10**9, "4B": 12 * 10**9, "8B": 24 * 10**9}
+_SEQ_LEN: Final = 1024
+_LARGE: Final = 1 << 16
+
+
+@dataclass(frozen=True)
+class Trace:
+    """A local step. Times are in seconds.
+
+    Attributes:
+        peak_bytes: The memory of the GPU, with the CUDA context.
+        copied_bytes: The asynchronous copies to and from the GPU.
+        kernels: The time of the kernels, and of the copies that block them.
+        hidden: The time in which a kernel and an asynchronous copy run together.
+    """
+
+    peak_bytes: int
+    copied_bytes: int
+    kernels: float
+    hidden: float
+
+    @property
+    def seconds(self) -> float:
+        """The time of the step."""
+        return self.kernels + self.copied_bytes / COPY_SPEED - self.hidden
+
+
+def make_spec(name: str, kind: str = "bf16", *, optimizer: str = "muon", rows: int = 32, **config: Any) -> JobSpec:
+    """Return a swarm whose `kind` is a precision or `portable`, with the planner's microbatches."""
+    model = with_architecture(ModelSection(name=name, method="full", seq_len=_SEQ_LEN), CONFIGS[name] | config)
+    spec = make_job_spec(model, replicas=2, local_steps=2, optimizer=optimizer, batch_size=rows)
+    if kind != "portable":
+        return replace(spec, training=replace(spec.training, microbatch_size=1, precision=kind))
+    portable = ComputeClass(id="0" * 64, name="portable", kind="portable")
+    return replace(spec, training=replace(spec.training, microbatch_size=2), compute_class=portable)
+
+
+def trace_step(spec: JobSpec, *, streams: bool, num_layers: int = 3) -> Trace:
+    """Trace a step of the job's first layers. Three layers reach the peak of a streamed step."""
+    # Under `python -m`, this module is `__main__`, which the simulated device's process cannot import.
+    module = importlib.import_module("lab.bench.offloading")
+    fields = call_on_gpu(Gpu(has_values=False, memory_gib=1024), module._trace_on_gpu, spec, streams, num_layers)
+    return Trace(**vars(fields))
+
+
+def _trace_on_gpu(spec: JobSpec, streams: bool, num_layers: int) -> Trace:
+    checkpoints = memory.needs_activation_checkpointing(spec, 0)
+    model = with_architecture(spec.model, json.loads(spec.model.architecture) | {"num_hidden_layers": num_layers})
+    spec, config = replace(spec, model=model), training_config(spec)
+    tokens = torch.ones(config.microbatch_size, model.seq_len, dtype=torch.int64)
+    with patch.object(memory, "needs_activation_checkpointing", return_value=checkpoints):
+        stage = make_stage(spec, 0, "cuda", group=config.num_microbatches if streams else memory.RESIDENT)
+    stage.load_weights(torch.empty(stage.size))
+    with _untouched_host_memory(), trace_kernels() as launches, _timing_overlaps(launches) as overlaps:
+        stage.run_microbatches([Microbatch(tokens, tokens)] * config.num_microbatches, config, tokens.numel())
+        stage.step_locally(config.learning_rate, config)
+    peak = torch.cuda.max_memory_allocated() + CONTEXT_BYTES
+    return Trace(peak, _count_copied(launches), _time_kernels(launches), sum(overlaps))
+
+
+def trace_whole_step(spec: JobSpec, *, streams: bool) -> Trace:
+    """Return the trace of all layers. Only a streamed step has a valid peak, which does not grow with the layers."""
+    two, three = (trace_step(spec, streams=streams, num_layers=count) for count in (2, 3))
+    more = spec.model.num_layers - 3
+    totals = {name: value + more * (value - getattr(two, name)) for name, value in vars(three).items()}
+    return replace(Trace(**totals), peak_bytes=three.peak_bytes)
+
+
+def _count_copied(launches: Sequence[Launch]) -> int:
+    return sum(launch.outputs[0].nbytes for launch in launches if launch.name.endswith("_async"))
+
+
+def _time_kernels(launches: Sequence[Launch]) -> float:
+    return sum(time_kernel(launch) for launch in launches if not launch.name.endswith("_async"))
+
+
+@contextmanager
+def _untouched_host_memory() -> Iterator[None]:
+    """Leave the host's copy of the weights and its moments unwritten, so that they take no memory."""
+
+    def skip_writing(original: Callable[..., Tensor]) -> Callable[..., Tensor]:
+        def call(tensor: Tensor, **options: Any) -> Tensor:
+            is_large = tensor.is_cpu and tensor.is_floating_point() and tensor.numel() > _LARGE
+            return torch.empty_like(tensor) if is_large else original(tensor, **options)
+
+        return call
+
+    with ExitStack() as patches:
+        for owner, name in ((Tensor, "clone"), (torch, "zeros_like")):
+            patches.enter_context(patch.object(owner, name, skip_writing(getattr(owner, name))))
+        yield
+
+
+@contextmanager
+def _timing_overlaps(launches: list[Launch]) -> Iterator[list[float]]:
+    """Collect the seconds in which each background job of the `Copier` overlaps with the caller's kernels."""
+    overlaps: list[float] = []
+    jobs: list[float] = []
+    start, prefetch = Copier._start, Copier.prefetch
+
+    def start_and_finish(*args: Any) -> Any:
+        first = len(launches)
+        job = start(*args)
+        job.result()
+        jobs.append(_count_copied(launches[first:]) / COPY_SPEED)
+        return job
+
+    def prefetch_and_time(*args: Any) -> Generator[Any]:
+        with closing(prefetch(*args)) as values:
+            for value in values:
+                first = len(launches)
+                yield value
+                overlaps.append(min(jobs[-1], _time_kernels(launches[first:])))
+
+    with patch.object(Copier, "_start", start_and_finish), patch.object(Copier, "prefetch", prefetch_and_time):
+        yield overlaps
+
+
+def quoted_seconds(spec: JobSpec) -> float:
+    """Return the quote's time of a streamed step on an RTX 4090 whose memory is too small for a resident one."""
+    card = MACHINES["24gb"].model_copy(update={"gpu_bytes": 1})
+    workload = job_workload(spec, card, card)
+    passes = max(workload.compute_seconds(spec.training.batch_size), disk_seconds(workload.streaming))
+    return passes + workload.inner_seconds(card)
+
+
+def _describe(spec: JobSpec, *, is_timed: bool) -> str:
+    plan = memory_plans(spec, MACHINES["24gb"], "worker")[-1]
+    if not is_timed:
+        peak = trace_step(spec, streams=True).peak_bytes
+        return f"GPU {peak / 1e9:.1f} GB (planned {plan.device_bytes / 1e9:.1f}), quoted {quoted_seconds(spec):.1f} s"
+    streamed, resident = (trace_whole_step(spec, streams=streams) for streams in (True, False))
+    return (
+        f"GPU {streamed.peak_bytes / 1e9:.1f} GB (planned {plan.device_bytes / 1e9:.1f}), "
+        f"copies {streamed.copied_bytes / 1e9:.0f} GB (planned {memory.offloaded_bytes_per_step(spec) / 1e9:.0f}), "
+        f"step {streamed.seconds:.1f} s (quoted {quoted_seconds(spec):.1f}), resident {resident.seconds:.1f} s, "
+        f"speed {resident.seconds / streamed.seconds:.2f}, "
+        f"without overlap {resident.seconds / (streamed.seconds + streamed.hidden):.2f}"
+    )
+
+
+def main() -> None:
+    """Print a line for each model."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--models", nargs="+", choices=CONFIGS, default=list(CONFIGS))
+    parser.add_argument("--kind", choices=("bf16", "portable"), default="bf16")
+    parser.add_argument("--optimizer", choices=("muon", "adamw"), default="muon")
+    parser.add_argument("--memory-only", action="store_true", help="trace only the peak, which takes a third as long")
+    arguments = parser.parse_args()
+    for name in arguments.models:
+        spec = make_spec(name, arguments.kind, optimizer=arguments.optimizer)
+        is_timed = arguments.kind == "bf16" and not arguments.memory_only
+        print(f"{name}, {arguments.kind}, {arguments.optimizer}: {_describe(spec, is_timed=is_timed)}", flush=True)
+
+
+if __name__ == "__main__":
+    main()

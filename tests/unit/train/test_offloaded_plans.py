@@ -1,0 +1,79 @@
+"""The plans of local steps that stream their trained layers, against traces at true width on the simulated device."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from lab.bench.offloading import CARD_BYTES, make_spec, quoted_seconds, trace_step, trace_whole_step
+from lab.bench.swarm_price import make_swarm_request
+from lab.harness.machines import MACHINES
+from sentinel_market.node.estimates.machines import job_workload, memory_plans
+from sentinel_market.train.estimates import memory
+from sentinel_market.train.planning.hyperparameters import choose_batch_size
+from sentinel_market.train.planning.local import list_local_plans
+from tests.support.variants import soak
+
+pytestmark = pytest.mark.slow
+
+CARD = MACHINES["24gb"]
+
+
+@pytest.mark.parametrize("kind", ["bf16", "portable"])
+@pytest.mark.parametrize("name", CARD_BYTES)
+def test_a_card_that_cannot_hold_a_model_streams_it(name: str, kind: str) -> None:
+    spec = make_spec(name, kind)
+    for plans in (
+        *(memory_plans(spec, CARD, role) for role in ("worker", "verifier")),
+        list_local_plans(spec, on_gpu=True),
+    ):
+        resident, streamed = plans
+        assert streamed.device_bytes <= CARD_BYTES[name] < resident.device_bytes
+        assert streamed.group == spec.training.num_microbatches
+
+
+def test_other_full_training_does_not_stream() -> None:
+    spec = make_spec("1.1B")
+    synchronous = replace(spec, training=replace(spec.training, local_steps=1, optimizer="adamw"))
+    assert [plan.group for plan in memory_plans(synchronous, CARD, "worker")] == [memory.RESIDENT]
+
+
+@pytest.mark.parametrize(
+    ("name", "kind", "optimizer", "rows", "is_tied"),
+    [
+        ("4B", "bf16", "muon", 2, False),
+        soak("4B", "bf16", "adamw", 32, True),
+        soak("4B", "portable", "muon", 4, True),
+        soak("1.1B", "portable", "adamw", 4, False),
+        soak("1.1B", "fp32", "adamw", 32, False),
+    ],
+)
+def test_a_step_stays_within_its_plan(name: str, kind: str, optimizer: str, rows: int, is_tied: bool) -> None:
+    spec = make_spec(name, kind, optimizer=optimizer, rows=rows, tie_word_embeddings=is_tied, num_hidden_layers=3)
+    trace, plan = trace_step(spec, streams=True), memory_plans(spec, CARD, "worker")[-1]
+    print(f"peak {trace.peak_bytes / 1e9:.2f} GB, estimate {plan.device_bytes / 1e9:.2f} GB")  # noqa: T201
+    assert plan.device_bytes / 2 < trace.peak_bytes <= plan.device_bytes
+    assert trace.copied_bytes == pytest.approx(memory.offloaded_bytes_per_step(spec), rel=0.1)
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+def test_a_streamed_4b_step_has_four_fifths_of_the_resident_speed() -> None:
+    spec = make_spec("4B")
+    streamed, resident = (trace_whole_step(spec, streams=streams) for streams in (True, False))
+    assert streamed.peak_bytes <= memory_plans(spec, CARD, "worker")[-1].device_bytes
+    assert resident.seconds / streamed.seconds >= 0.8
+    assert quoted_seconds(spec) == pytest.approx(streamed.seconds, rel=0.15)
+
+
+def test_the_default_batch_outlasts_the_copies() -> None:
+    request = make_swarm_request("4B", link={}, verifier_gb=128, replicas=2)
+    workload = job_workload(make_spec("4B", optimizer="adamw", vocab_size=1024), CARD, CARD)
+    assert workload.streaming is not None
+
+    def step_seconds(streams: bool) -> float:
+        planned = workload if streams else replace(workload, streaming=None)
+        return workload.compute_seconds(choose_batch_size(planned, request.shape, request.options, upload_seconds=0))
+
+    assert step_seconds(streams=False) < workload.streaming.disk_seconds <= step_seconds(streams=True)
