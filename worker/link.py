@@ -120,7 +120,7 @@ class StepLink(PipelineLink):
 
     def _digest(self, inputs: tuple[Microbatch, ...], update: Update) -> ClaimDigests:
         claim = StepClaim(self._weights, replace(self._batch.take_steps(update.num_steps), microbatches=inputs), update)
-        class_id = self._model.process.compute_class.id
+        class_id = self._model.process.spec.compute_class.id
         weights_digest = self._weights_digest.result()
         return digest_claim(self._model, claim, self._config, class_id=class_id, weights_digest=weights_digest)
 

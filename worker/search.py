@@ -52,7 +52,7 @@ NOT_ABOUT_THE_JOB: Final = (RecoverableError, TransactionRejectedError, FatalErr
 
 @dataclass(frozen=True, kw_only=True)
 class Candidate:
-    """A slot that this worker would claim now."""
+    """A slot that this worker would claim now. `spec` has only the class that the worker would take."""
 
     job: Job
     spec: JobSpec
@@ -180,7 +180,7 @@ class JobSearch:
             self._skipped.add_silently(job.id, seconds=participant.idle_seconds)
             return None
         require_current_version(spec.version)
-        self._policy.require_class(spec.compute_class)
+        spec = self._policy.choose_class(spec)
         terms, deployment = job.terms, participant.chain.deployment
         pay = require_worthwhile(
             job,

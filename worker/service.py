@@ -17,6 +17,7 @@ from typing import Final
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.node.availability import Availability
 from sentinel_market.node.discovery import ListingHeartbeat, OpenJobsPoller
+from sentinel_market.node.feed import Feed
 from sentinel_market.node.job_process import JobProcess, require_working_devices
 from sentinel_market.node.maintenance import collect_money, remove_old_files
 from sentinel_market.node.participant import Participant
@@ -26,9 +27,7 @@ from sentinel_market.node.session import FLUSH_SECONDS, JobSession, require_job_
 from sentinel_market.protocol.costs.storage import worker_disk_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Lease
-from sentinel_market.protocol.messages import (
-    EMPTY_TOPIC,
-)
+from sentinel_market.protocol.messages import EMPTY_TOPIC, NEWCOMERS_TOPIC, QualifyingStepMessage
 from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import (
@@ -275,8 +274,9 @@ class Worker:
             ConfigError, ProcessFailedError: This machine cannot serve the job.
         """
         stage = slot % job.terms.stages
-        if self._trainer is not None and (self._trainer_job_id, self._trainer.stage) == (job.id, stage):
-            return self._trainer
+        ready = self._trainer
+        if ready is not None and (self._trainer_job_id, ready.stage, ready.process.spec) == (job.id, stage, spec):
+            return ready
         participant, policy = self._participant, self._policy
         policy.require_sandbox(spec)
         policy.require_model_access(spec.model, job.submitter)
@@ -363,7 +363,7 @@ class Worker:
                 require_working_disks(self._participant.directory)
                 presence.set("preparing")
                 with disk_errors():
-                    spec = require_job_file(self._participant, job)
+                    spec = self._choose_class(job, lease_manager.lease)
                     trainer = self._prepare_trainer(
                         job, spec, lease_manager.lease.id.slot, stopping=self._participant.stopping
                     )
@@ -383,6 +383,17 @@ class Worker:
             raise
         self._delete_files(job)
         return mismatch
+
+    def _choose_class(self, job: Job, lease: Lease) -> JobSpec:
+        """Return the job in the class of a lease. A lease that has qualified before a restart keeps its class."""
+        spec = require_job_file(self._participant, job)
+        if spec.portable is not None:
+            feed = Feed(self._participant.coordinator, job.id, NEWCOMERS_TOPIC)
+            feed.poll()
+            signed = feed.find_worker_message(QualifyingStepMessage, lease)
+            if signed is not None:
+                return spec.in_class(signed.message.claim.compute_class)
+        return self._policy.choose_class(spec)
 
     def _train(self, spec: JobSpec, lease_manager: LeaseManager, trainer: StageTrainer) -> None:
         """Connect to the job, train until the lease is over, and finish the uploads that a record may still pay."""

@@ -157,7 +157,7 @@ class SwarmMember:
         except NonFiniteError as error:
             log.warning("Job %d: the qualifying step has failed: %s.", self._session.snapshot.job.number, error)
             return None
-        digests = digest_claim(model, claim, training_config(spec), class_id=model.process.compute_class.id)
+        digests = digest_claim(model, claim, training_config(spec), class_id=spec.compute_class.id)
         return QualifyingStepMessage(
             job=self._session.job_id, worker=self._context.lease_manager.lease.id, claim=digests
         )

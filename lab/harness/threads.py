@@ -23,6 +23,7 @@ from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.network.manifest import Network
 from sentinel_market.node.job_process import JobProcess
 from sentinel_market.node.participant import Participant
+from sentinel_market.node.rank import PORTABLE_STAGE
 from sentinel_market.protocol.market import Domain
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.estimates.memory import RESIDENT, MemoryPlan
@@ -48,14 +49,17 @@ class _InProcess(JobProcess):
 
     def _start(self) -> list[tuple[ParameterSpec, ...]]:
         spec = self.spec
-        self.compute_class, self._class_fields = spec.compute_class, {}
+        self._class_fields = {}
         self.memory_plan = MemoryPlan(RESIDENT, 0, 0)
+        max_kept, portable = int(self._role == "worker"), spec.compute_class.is_portable
         with _COMPUTING:
             self._models = {
-                stage: StageModel(spec.model, stage, spec.parallelism.stages, max_kept=int(self._role == "worker"))
+                stage: StageModel(spec.model, stage, spec.parallelism.stages, max_kept=max_kept, portable=portable)
                 for stage in self._indices
             }
-        return [model.specs for model in self._models.values()]
+            if spec.portable is not None:
+                self._models[PORTABLE_STAGE] = StageModel(spec.model, portable=True)
+        return [self._models[stage].specs for stage in self._indices]
 
 
 def _share_one_core(stack: ExitStack) -> None:

@@ -79,7 +79,7 @@ def show(context: CommandContext, number: int) -> None:
         "id": job.id,
         "submitter": context.display_name(job.submitter),
         "steps": f"{job.recorded_steps} of {terms.steps}, in {job.rounds} records",
-        "compute class": str(compute_class or "unknown, because the job file is not available"),
+        "compute class": "unknown, because the job file is not available" if spec is None else spec.describe_classes(),
         "verifiers": f"{_names(context, terms.verifiers)} ({terms.threshold} must sign)",
         "workers": _names(context, terms.allowed_workers) or "anybody",
         "price": f"{show_amount(terms.opening_price)} to {show_amount(terms.highest_price)} for a step",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -12,7 +12,7 @@ from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Report
-from sentinel_market.protocol.messages import MAX_INDEX_BYTES, EvidenceIndex
+from sentinel_market.protocol.messages import MAX_INDEX_BYTES, EvidenceIndex, UpdateMessage, open_envelope
 from sentinel_market.train.compute.device import Devices
 from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError
 from sentinel_market.utils.files import write_atomically
@@ -31,6 +31,23 @@ if TYPE_CHECKING:  # Downloading evidence needs no torch.
     from sentinel_market.node.policy import ModelPolicy
     from sentinel_market.train.engine.stage import Stage
     from sentinel_market.verification.judge import Ruling
+
+
+def choose_reported_class(coordinator: CoordinatorClient, report: Report, spec: JobSpec) -> JobSpec:
+    """Return the job in the class in which a judge would replay a report, without downloading its tensors.
+
+    Evidence that states no class of the job counts as the main class, whose judges then refuse the report.
+
+    Raises:
+        RecoverableError: The index of the evidence is missing or too large, or the coordinator does not answer.
+    """
+    if spec.portable is not None:
+        index = _download(coordinator, report.job, report.evidence, max_bytes=MAX_INDEX_BYTES)
+        with suppress(MalformedError):
+            message = open_envelope(EvidenceIndex.from_bytes(index).false_step.message).message
+            if isinstance(message, UpdateMessage):
+                return spec.in_class(message.claim.compute_class)
+    return spec.by_class[0]
 
 
 def pull_evidence(chain: ChainClient, coordinator: CoordinatorClient, report: Report, folder: Path) -> None:

@@ -66,7 +66,7 @@ class Feed:
         self._position = 0  # The next poll reads the feed after this position.
         self._cursors: Sequence[int] = ()  # These are the cursors of the newest round record, by replica.
         self._steps: _Index[tuple[object, ...]] = _Index()
-        self._others: _Index[str] = _Index()
+        self._others: _Index[Hashable] = _Index()
         self._ranks = itertools.count()
         self._signed_twice: set[tuple[str, LeaseId]] = set()
 
@@ -131,7 +131,7 @@ class Feed:
     def find_worker_message(self, kind: type[M], worker: Lease) -> Signed[M] | None:
         """Return a worker's first message of a kind that is about no step."""
         with self._lock:
-            return cast("Signed[M] | None", self._steps.messages.get((kind, worker.key, worker.id)))
+            return cast("Signed[M] | None", self._others.messages.get((kind, worker.key, worker.id)))
 
     def find_rank(self, signed: Signed[Message]) -> float:
         """Return a number that orders the messages as the feed does, or infinity if it is no longer cached."""
@@ -193,8 +193,8 @@ class Feed:
             if is_conflicting and isinstance(message, UpdateMessage) and len(self._signed_twice) < MAX_SLOTS:
                 self._signed_twice.add((signed.signer, message.worker))
             self._steps.add(key, signed, rank)
-        elif isinstance(message, WorkerMessage):
-            self._steps.add((type(message), signed.signer, message.worker), signed, rank)
+        elif isinstance(message, WorkerMessage):  # A worker's flood of steps must not evict its first qualifying step.
+            self._others.add((type(message), signed.signer, message.worker), signed, rank)
         elif not isinstance(message, AuditMessage | LinkMessage):  # No participant reads these, and they never expire.
             self._others.add(signed.signer + signed.digest, signed, rank)
 

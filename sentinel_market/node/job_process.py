@@ -55,14 +55,18 @@ _MIN_PASS_SECONDS: Final = 120
 class RemoteStage(Stage):
     """A proxy of a stage that computes in a `JobProcess`. Its methods raise the errors of `JobProcess.call`.
 
+    Args:
+        key: The number by which the child knows the stage: its index, or `rank.PORTABLE_STAGE`.
+
     Attributes:
         compute_seconds: The time of all its passes, local steps, tool calls and rewards so far.
     """
 
-    def __init__(self, process: JobProcess, stage: int, specs: Sequence[ParameterSpec]) -> None:
+    def __init__(self, process: JobProcess, stage: int, specs: Sequence[ParameterSpec], *, key: int) -> None:
         spec = process.spec
         super().__init__(spec.model, stage, spec.parallelism.stages, specs)
         self.process = process
+        self._key = key
         self.compute_seconds = 0.0
         self._choose_group()
 
@@ -72,16 +76,16 @@ class RemoteStage(Stage):
             self.parallel_microbatches = max(len(process.rank_devices), process.memory_plan.group)
 
     def initial_weights(self, seed: int) -> Tensor:
-        weights, *_ = self.process.call(rank.initial_weights, self.stage, seed)
+        weights, *_ = self.process.call(rank.initial_weights, self._key, seed)
         assert weights is not None
         return weights
 
     def load_weights(self, weights: Tensor) -> None:
-        self.process.call(rank.load_weights, self.stage, weights)
+        self.process.call(rank.load_weights, self._key, weights)
         self._choose_group()  # A process that was started again has planned its memory anew.
 
     def load_reference(self, weights: Tensor) -> None:
-        self.process.call(rank.load_reference, self.stage, weights)
+        self.process.call(rank.load_reference, self._key, weights)
 
     def run_microbatches(
         self, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
@@ -89,7 +93,7 @@ class RemoteStage(Stage):
         start = time.monotonic()
         num_passes = math.ceil(len(microbatches) / len(self.process.rank_devices))
         shares = self.process.call(
-            rank.run_microbatches, self.stage, microbatches, config, num_targets, num_passes=num_passes
+            rank.run_microbatches, self._key, microbatches, config, num_targets, num_passes=num_passes
         )
         self.compute_seconds += time.monotonic() - start
         return [output for share in shares for output in share]
@@ -97,7 +101,7 @@ class RemoteStage(Stage):
     def step_locally(self, lr: float, config: TrainingConfig) -> float:
         # A streamed stage runs the backward passes of all microbatches in this call.
         start = time.monotonic()
-        [norm] = self.process.call(rank.step_locally, self.stage, lr, config, num_passes=self.parallel_microbatches)
+        [norm] = self.process.call(rank.step_locally, self._key, lr, config, num_passes=self.parallel_microbatches)
         self.compute_seconds += time.monotonic() - start
         if norm is None:
             raise NonFiniteError("the norm of the gradient is NaN or Inf")
@@ -105,18 +109,18 @@ class RemoteStage(Stage):
 
     def compute_layer_gradient(self, batch: Batch, layer: int, config: TrainingConfig) -> Tensor:
         [gradient] = self.process.call(
-            rank.compute_layer_gradient, self.stage, batch, layer, config, num_passes=len(batch.microbatches)
+            rank.compute_layer_gradient, self._key, batch, layer, config, num_passes=len(batch.microbatches)
         )
         return gradient
 
     def pause_local_steps(self) -> None:
-        self.process.call(rank.pause_local_steps, self.stage)
+        self.process.call(rank.pause_local_steps, self._key)
 
     def resume_local_steps(self) -> None:
-        self.process.call(rank.resume_local_steps, self.stage)
+        self.process.call(rank.resume_local_steps, self._key)
 
     def read_weights(self) -> Tensor:
-        [weights] = self.process.call(rank.read_weights, self.stage)
+        [weights] = self.process.call(rank.read_weights, self._key)
         return weights
 
     def sample(
@@ -127,7 +131,7 @@ class RemoteStage(Stage):
         claimed: Completions | None = None,
         live: LiveEpisodes | None = None,
     ) -> tuple[Tensor, Tensor]:
-        [sampled] = self.process.call(rank.sample, self.stage, prompts, config, index, claimed, live)
+        [sampled] = self.process.call(rank.sample, self._key, prompts, config, index, claimed, live)
         return sampled
 
     def compute_completions(
@@ -144,7 +148,7 @@ class RemoteStage(Stage):
         return completions
 
     def accumulated_gradient(self) -> Tensor:
-        gradient, *_ = self.process.call(rank.accumulated_gradient, self.stage)
+        gradient, *_ = self.process.call(rank.accumulated_gradient, self._key)
         assert gradient is not None
         return gradient
 
@@ -161,12 +165,13 @@ class JobProcess:
         stage_class: The type of `stages`.
 
     Attributes:
-        compute_class: The class that the child detected at its start. It equals the job's.
+        stages: The stages in the job's main class.
+        stages_by_class: The stages in each class of the job, by the id of the class.
         memory_plan: Whether the child streams the layers, which it does if they do not fit in the free memory.
         stopping: Cancels a running call when set. With None, calls run to their end.
 
     Raises:
-        ConfigError: This machine lacks the job's class, or cannot hold its model.
+        ConfigError: This machine lacks a class of the job, or cannot hold its model.
         ProcessFailedError: The job has made the child fail.
     """
 
@@ -191,7 +196,12 @@ class JobProcess:
         self._cleanup = ExitStack()
         self._call_lock = threading.Lock()
         parameters = self._start()
-        self.stages = [stage_class(self, stage, specs) for stage, specs in zip(self._indices, parameters, strict=True)]
+        built = zip(self._indices, parameters, strict=True)
+        self.stages = [stage_class(self, stage, specs, key=stage) for stage, specs in built]
+        self.stages_by_class = {spec.compute_class.id: self.stages}
+        if spec.portable is not None:
+            portable_stage = stage_class(self, 0, parameters[0], key=rank.PORTABLE_STAGE)
+            self.stages_by_class[spec.portable.compute_class.id] = [portable_stage]
 
     def __enter__(self) -> Self:
         return self
@@ -229,15 +239,15 @@ class JobProcess:
         fields = "; ".join(f"{name} {value}" for name, value in self._class_fields.items())
         return (
             "A qualifying step that differs is not paid, and is not a violation. Either one machine is broken, or the "
-            f"two differ in a way that the class {self.compute_class} does not capture. Compare the output of "
-            f"`sentinel doctor --device {self.rank_devices[0]}` on both. This machine has: {fields}."
+            f"two differ in a way that the class {self.spec.describe_classes()} does not capture. Compare the output "
+            f"of `sentinel doctor --device {self.rank_devices[0]}` on both. This machine has: {fields}."
         )
 
     def _start(self) -> list[tuple[ParameterSpec, ...]]:
         """Start the children, and build the stages. Return the trained parameters of each stage."""
         spec = self.spec
         implementation = None
-        if spec.compute_class.is_portable:
+        if spec.classes[-1].is_portable:
             implementation = require_implementation(self.rank_devices[0], self.stopping)
         self._cleanup.enter_context(BACKGROUND_COMPILER.paused())
         for device in self.rank_devices:
@@ -247,8 +257,8 @@ class JobProcess:
                 self.close()
                 raise
             self._children.append(child)
-            [(self.compute_class, self._class_fields)] = self._call(
-                [child], rank.enter_class, spec.compute_class, device, implementation, timeout=COMPILE_SECONDS
+            [self._class_fields] = self._call(
+                [child], rank.enter_classes, spec.classes, device, implementation, timeout=COMPILE_SECONDS
             )
         first = self._children[:1]
         [self.memory_plan] = self._call(first, rank.admit_job, spec, self._policy, self._role, len(self._children))

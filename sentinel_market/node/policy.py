@@ -117,6 +117,15 @@ class JobPolicy:
             own = " and ".join(map(str, self.listed_classes))
             raise ConfigError(f"it needs the compute class {wanted}, and this machine has {own}")
 
+    def choose_class(self, spec: JobSpec) -> JobSpec:
+        """Return a job in the fastest of its classes that this machine has. Raises ConfigError if it has none.
+
+        A machine that lists no classes takes the portable class of a mixed job, which needs no probe.
+        """
+        chosen = spec.by_class[-1] if self.machine is None else self.machine.choose_class(spec)
+        self.require_class(chosen.compute_class)
+        return chosen
+
     def require_disk(self, spec: JobSpec, needed: int, directory: Path) -> None:
         """Raise JobUnavailableError unless this many bytes of a job's files fit into an existing directory."""
         free = shutil.disk_usage(directory).free

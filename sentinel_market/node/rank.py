@@ -10,7 +10,7 @@ import os
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 import torch.distributed as dist
 from torch import Tensor
@@ -49,18 +49,21 @@ from sentinel_market.utils.memory import free_memory, reuse_freed_memory
 Role = Literal["worker", "verifier"]
 """A worker trains one stage, and a verifier audits all stages, one at a time."""
 
+PORTABLE_STAGE: Final = -1
+"""The number by which calls name the single stage of a mixed job in the portable class."""
+
 # The state of this child.
 _device = "cpu"
 _stages: dict[int, StageModel] = {}
 
 
-def enter_class(
-    wanted: ComputeClass, device: str, implementation: Implementation | None
-) -> tuple[ComputeClass, dict[str, str]]:
-    """Apply the settings of a class, and return the class that this process then detects, with its fields.
+def enter_classes(wanted: Sequence[ComputeClass], device: str, implementation: Implementation | None) -> dict[str, str]:
+    """Apply the settings of a job's classes, check that this process is in them, and return the first class's fields.
+
+    A process can be in a native class and the portable class at once, because no native setting changes a portable bit.
 
     Args:
-        implementation: The portable class's implementation that has passed the self-test, or None for a native class.
+        implementation: The portable class's implementation that has passed the self-test, or None without that class.
 
     Raises:
         ConfigError: The process is in another class.
@@ -69,26 +72,25 @@ def enter_class(
     global _device  # noqa: PLW0603
     _device = device
     start_logging()
-    apply_settings(wanted.threads)
+    apply_settings(wanted[0].threads)
     try:
         require_device(device)
     except ConfigError as error:
         raise ProcessFailedError(str(error)) from None  # The program then tests its device.
     find_backend(device).select(device)
-    if implementation is None:
-        own, fields = identify_class(device, tensor_parallel=wanted.tensor_parallel), class_fields(device)
-    else:
-        own, fields = portable_class(), portable_fields()
-    if own != wanted:
-        raise ConfigError(
-            f"it needs the compute class {wanted}, and --device {device} is {own}; use a machine of that class, "
-            "with the same release of this program"
-        )
+    for item in wanted:
+        own = portable_class() if item.is_portable else identify_class(device, tensor_parallel=item.tensor_parallel)
+        if own != item:
+            raise ConfigError(
+                f"it needs the compute class {item}, and --device {device} is {own}; use a machine of that class, "
+                "with the same release of this program"
+            )
+    fields = portable_fields() if wanted[0].is_portable else class_fields(device)
     if implementation is not None:
         enter_implementation(device, implementation)
     if is_cpu(device):
         limit_memory()  # This comes last, because a compiler would inherit the limit.
-    return own, fields
+    return fields
 
 
 def admit_job(spec: JobSpec, policy: ModelPolicy | None, role: Role, num_ranks: int) -> MemoryPlan:
@@ -105,7 +107,8 @@ def admit_job(spec: JobSpec, policy: ModelPolicy | None, role: Role, num_ranks: 
         plan = require_free_memory(list_rank_plans(spec, _device, role=role, num_ranks=num_ranks), _device)
     except InsufficientMemoryError as error:
         raise JobUnavailableError(str(error)) from None
-    require_trainable_spec(spec)
+    for in_class in spec.by_class:
+        require_trainable_spec(in_class)
     return plan
 
 
@@ -153,6 +156,8 @@ def build_stage(
 ) -> tuple[ParameterSpec, ...]:
     """Put this rank's part of a stage on its device, and return the stage's trained parameters.
 
+    A mixed job's stage is built once for each class.
+
     Args:
         group: The value of `MemoryPlan.group`.
     """
@@ -164,7 +169,8 @@ def build_stage(
     else:
         keeps_passes = role == "worker" and group == memory.RESIDENT and stage < spec.parallelism.stages - 1
         max_kept = _count_kept_passes(spec, stage) if keeps_passes else 0
-        _stages[stage] = make_stage(spec, stage, _device, group=group, max_kept=max_kept)
+        for key, in_class in zip((stage, PORTABLE_STAGE), spec.by_class, strict=False):
+            _stages[key] = make_stage(in_class, stage, _device, group=group, max_kept=max_kept)
     return _stages[stage].specs
 
 
@@ -187,6 +193,7 @@ def initial_weights(stage: int, seed: int) -> Tensor | None:
 
 
 def load_weights(stage: int, weights: Tensor) -> None:
+    _unload_other_class(stage)
     _stages[stage].load_weights(weights)
 
 
@@ -220,6 +227,7 @@ def pause_local_steps(stage: int) -> None:
 
 
 def resume_local_steps(stage: int) -> None:
+    _unload_other_class(stage)
     _stages[stage].resume_local_steps()
 
 
@@ -231,6 +239,12 @@ def accumulated_gradient(stage: int) -> Tensor | None:
     gradient = _stages[stage].accumulated_gradient()  # All ranks take part.
     _stages[stage].zero_grad()  # A verifier's device then holds the gradient of only one stage.
     return gradient if _is_first_rank() else None
+
+
+def _unload_other_class(stage: int) -> None:
+    """In a mixed job, free the stage that does not compute now, so that the device never holds two sets of moments."""
+    if PORTABLE_STAGE in _stages:
+        _stages[0 if stage == PORTABLE_STAGE else PORTABLE_STAGE].unload()
 
 
 def _is_first_rank() -> bool:

@@ -2,6 +2,7 @@
 
 The submitter writes a `JobSpec` and puts its digest on the chain. Workers and verifiers read it with
 `JobSpec.from_bytes`, so all of them have the same bytes. `JobSpec.round_kind` chooses `SoloKind` or `SwarmKind`.
+A *mixed* job names the portable class beside its native class. `JobSpec.by_class` has an ordinary job for each class.
 
 The file is public JSON. It holds no examples, no local paths and no money. Prices and verifiers are terms on the chain.
 """
@@ -12,7 +13,7 @@ import math
 import operator
 from abc import ABC, abstractmethod
 from collections.abc import Collection
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from typing import Annotated, Any, ClassVar, Final, Literal
 
 from pydantic import Field, TypeAdapter, ValidationError, with_config
@@ -21,14 +22,17 @@ from sentinel_market.protocol.limits import MAX_LAG, MAX_LOCAL_ROUND_SECONDS, ma
 from sentinel_market.train.config.spec import (
     STRICT,
     ComputeClass,
+    NumLocalSteps,
     Steps,
     TrainSpec,
     describe_errors,
 )
-from sentinel_market.utils.errors import SpecError
+from sentinel_market.utils.errors import MalformedError, SpecError
 from sentinel_market.utils.version import PROTOCOL_VERSION
 
 MAX_JOB_FILE_BYTES: Final = 128 * 1024
+MAX_SLOWDOWN: Final = 10
+"""A swarm's worker that adds this many times fewer steps than the median worker is a laggard."""
 SandboxVersion = Annotated[str, Field(pattern=r"^[ -~]{0,40}$")]
 
 # The submitter's options share these ranges with the job file.
@@ -90,17 +94,32 @@ class RoundsSection:
 
 @with_config(STRICT)
 @dataclass(frozen=True, kw_only=True, slots=True)
+class PortableSection:
+    """The second class of a mixed job, for the workers that lack its native class. They compute in fp32.
+
+    Attributes:
+        local_steps: The most steps in an update of such a worker. A step in this class takes longer to replay.
+    """
+
+    compute_class: ComputeClass
+    local_steps: NumLocalSteps
+
+
+@with_config(STRICT)
+@dataclass(frozen=True, kw_only=True, slots=True)
 class JobSpec(TrainSpec):
     """The content of a job file. Its `digest` is stored on the chain with the job's terms.
 
     Attributes:
         sandbox: The version of the sandbox for its Python rewards. It is empty if the job has none.
+        portable: The second class of a mixed job. The loss check and the evaluations use `compute_class`.
     """
 
     version: int = PROTOCOL_VERSION
     rounds: RoundsSection
     verification: VerificationSection = field(default_factory=VerificationSection)
     sandbox: Annotated[SandboxVersion, Field(exclude_if=operator.not_)] = ""
+    portable: Annotated[PortableSection | None, Field(exclude_if=operator.not_)] = None
 
     @classmethod
     def from_train_spec(cls, spec: TrainSpec, *, rounds: RoundsSection, verification: VerificationSection) -> JobSpec:
@@ -166,6 +185,53 @@ class JobSpec(TrainSpec):
             SpecError: The job file is invalid. The message lists all problems.
         """
         return self.from_bytes(self.to_bytes())
+
+    def find_contradictions(self) -> list[str]:
+        problems = TrainSpec.find_contradictions(self)
+        portable, local_steps = self.portable, self.training.local_steps
+        if portable is None:
+            return problems
+        second = portable.compute_class
+        if self.compute_class.is_portable or not second.is_portable or second.id == self.compute_class.id:
+            problems.append(f"the classes are {self.compute_class} and {second}; name a native and the portable class")
+        fewest = min_portable_steps(local_steps)
+        if not fewest <= portable.local_steps <= local_steps:
+            problems.append(f"portable.local_steps is {portable.local_steps}; it must be {fewest} to {local_steps}")
+        return problems
+
+    @property
+    def by_class(self) -> tuple[JobSpec, ...]:
+        """The job as the workers of each named class compute it, the main class first. Each has only that class.
+
+        In the portable class of a mixed job, a round has fewer steps, and a step may take longer by the same factor.
+        """
+        if self.portable is None:
+            return (self,)
+        native = replace(self, portable=None)
+        native_steps, portable_steps = self.training.local_steps, self.portable.local_steps
+        rounds = replace(
+            self.rounds,
+            steps=max(1, self.rounds.steps * portable_steps // native_steps),
+            step_seconds=self.rounds.step_seconds * native_steps // portable_steps,
+        )
+        training = replace(self.training, precision="fp32", local_steps=portable_steps)
+        return native, replace(native, compute_class=self.portable.compute_class, training=training, rounds=rounds)
+
+    def in_class(self, class_id: str) -> JobSpec:
+        """Return the entry of `by_class` for a class. Raises MalformedError if the job does not name the class."""
+        for spec in self.by_class:
+            if spec.compute_class.id == class_id:
+                return spec
+        raise MalformedError(f"it was computed in the class {class_id[:8]}, which the job does not name")
+
+    @property
+    def classes(self) -> list[ComputeClass]:
+        """The classes that the job names, the main class first."""
+        return [spec.compute_class for spec in self.by_class]
+
+    def describe_classes(self) -> str:
+        """Return the names of the job's classes, for display."""
+        return " and ".join(map(str, self.classes))
 
     @property
     def round_kind(self) -> RoundKind:
@@ -307,6 +373,11 @@ _VERSION = TypeAdapter(_Versioned)
 
 def _train_fields(spec: TrainSpec) -> dict[str, Any]:
     return {item.name: getattr(spec, item.name) for item in fields(TrainSpec)}
+
+
+def min_portable_steps(local_steps: int) -> int:
+    """Return the lowest `PortableSection.local_steps`. With it, a worker that takes all its steps is no laggard."""
+    return max(2, math.ceil(local_steps / MAX_SLOWDOWN))
 
 
 def is_slashable(compute_class: ComputeClass, named_ids: Collection[str], *, test_token: bool) -> bool:

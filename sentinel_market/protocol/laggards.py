@@ -11,13 +11,12 @@ from itertools import pairwise
 from statistics import median_high
 from typing import Final
 
-from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.job import MAX_SLOWDOWN, JobSpec
 from sentinel_market.protocol.market import LeaseId, RoundRecord
 from sentinel_market.protocol.rounds import plan_round
 
 NUM_RECENT_RECORDS: Final = 4
 """The records of three rounds, and the preceding record, which has the roster of the first round."""
-_MAX_SLOWDOWN: Final = 10
 
 
 def find_laggards(spec: JobSpec, records: Sequence[RoundRecord]) -> set[LeaseId]:
@@ -36,7 +35,7 @@ def max_step_seconds(spec: JobSpec) -> float:
     if not spec.round_kind.merges_updates:
         return spec.rounds.step_seconds
     # A round lasts up to twice its stated time. In that time, the worker must reach a tenth of the median's steps.
-    return 2 * spec.rounds.seconds / math.ceil(2 * spec.usual_update_steps / _MAX_SLOWDOWN)
+    return 2 * spec.rounds.seconds / math.ceil(2 * spec.usual_update_steps / MAX_SLOWDOWN)
 
 
 def _find_behind(spec: JobSpec, parent: RoundRecord, record: RoundRecord) -> set[LeaseId]:
@@ -47,6 +46,6 @@ def _find_behind(spec: JobSpec, parent: RoundRecord, record: RoundRecord) -> set
     for replica in plan_round(record.job, spec, parent, record.parent).replicas:
         steps = record.cursors[replica.replica] - replica.cursor
         # Near the job's end, a few steps can be all that is left of a replica's share.
-        if steps < replica.steps and _MAX_SLOWDOWN * steps < median:
+        if steps < replica.steps and MAX_SLOWDOWN * steps < median:
             behind.update(replica.members)
     return behind

@@ -11,7 +11,7 @@ from typing import Annotated, Final, Literal
 
 from pydantic import AfterValidator, Field, ValidationInfo, field_validator
 
-from sentinel_market.protocol.job import SandboxVersion
+from sentinel_market.protocol.job import JobSpec, SandboxVersion
 from sentinel_market.protocol.market import Address
 from sentinel_market.train.config.hardware import MIN_RATE, Bytes, Hardware, Rate
 from sentinel_market.train.config.spec import ComputeClass, Digest
@@ -75,6 +75,15 @@ class Machine(Hardware):
     def class_flops(self, compute_class: ComputeClass) -> int:
         """Return its FLOP/s in one of its classes, at the default precision of that class."""
         return self.flops(compute_class.default_precision, portable=compute_class.is_portable)
+
+    def choose_class(self, spec: JobSpec) -> JobSpec:
+        """Return a job in the fastest of its classes that this machine lists, or else in its last class."""
+
+        def flops(item: JobSpec) -> int:
+            return self.flops(item.training.precision, portable=item.compute_class.is_portable)
+
+        listed = (item for item in spec.by_class if item.compute_class in self.classes)
+        return max(listed, key=flops, default=spec.by_class[-1])
 
 
 class Listing(JsonModel):

@@ -96,7 +96,7 @@ class ClaimDigests:
     The worker signs them, so it cannot later deny any tensor that an audit reads.
 
     Attributes:
-        compute_class: The id of the compute class that the worker's process detected at its start.
+        compute_class: The id of the compute class in which the worker has computed the step.
         setup: The digest of the model, the stage and the training settings.
         batch: The digest of the tokens and targets, or of the prompts with their seed.
         losses: The digest of the losses, or of the completions with their rewards.
@@ -149,7 +149,10 @@ class WorkerMessage(_JobMessage):
 
 
 class QualifyingStepMessage(WorkerMessage):
-    """A swarm's newcomer has caught up. `claim` has the digests of the step of `verification.qualifying`."""
+    """A swarm's newcomer has caught up. `claim` has the digests of the step of `verification.qualifying`.
+
+    In a mixed job, a lease's first such message in the feed fixes the class of the lease.
+    """
 
     kind: Literal["qualifying_step"] = "qualifying_step"
     claim: ClaimDigests

@@ -43,6 +43,7 @@ from sentinel_market.submitter.records import (
     read_recorded_metrics,
 )
 from sentinel_market.train.config.metrics import StepMetrics, ValidationPoint
+from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.utils.errors import ChainUnavailableError, CoordinatorUnavailableError, MalformedError
 from sentinel_market.verification.cases import Case, collect_cases
 from sentinel_market.verification.ledger import AuditLedger, AuditTally, count_due_records, is_convicted
@@ -88,6 +89,7 @@ class JobHistory:
         rounds: The rounds that have a record, oldest first.
         block_hashes: The hash of the block of each record.
         leases: Every lease so far, with the worker's account and signing key.
+        classes: The job's compute classes that each lease states in its updates.
         votes: The votes for the records on the chain, by the record's number and the verifier's account.
         cases: The reports against the job's workers, with their rulings and slashes.
         metrics: The loss or reward and the other metrics that the workers state, by position. A single
@@ -109,6 +111,7 @@ class JobHistory:
         self.rounds: list[RecordedRound] = []
         self.block_hashes: list[str] = []
         self.leases: dict[LeaseId, Lease] = {}
+        self.classes: dict[LeaseId, set[ComputeClass]] = defaultdict(set)
         self.metrics: dict[int, StepMetrics] = {}
         self.cases: list[Case] = []
         self._slashes: list[Slash] = []
@@ -431,6 +434,9 @@ class JobHistory:
         """Keep an update's metrics if a worker of that step has signed it. Each worker's first version counts."""
         if self._is_from_member(signer, update):
             members = self._find_members(update.run, update.cursor)
+            self.classes[update.worker].update(
+                item for item in self.spec.classes if item.id == update.claim.compute_class
+            )
             stages = self._stated.setdefault((update.run, update.cursor), {})
             stages.setdefault(members.index(update.worker), update.read_metrics())
             if update.run in self._runs:

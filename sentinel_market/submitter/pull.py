@@ -154,24 +154,34 @@ def _make_run_record(history: JobHistory, receipt: Receipt, source: RunSources) 
         first_reward=first.get("reward"),
         last_reward=last.get("reward"),
         validation=tuple(point for point in history.validation if point.steps <= steps),
-        provenance=_describe_provenance(receipt) | {"cost of the job": str(read_cost(history))},
+        provenance=_describe_provenance(history, receipt) | {"cost of the job": str(read_cost(history))},
         warnings=receipt.warnings(),
     )
 
 
-def _describe_provenance(receipt: Receipt) -> dict[str, str]:
+def _describe_provenance(history: JobHistory, receipt: Receipt) -> dict[str, str]:
     """Return the market's rows of the model card."""
     steps_by_account = receipt.steps_by_account()
     rows = {
         "job": str(receipt.job_number),
-        # The class's name comes from a stranger's listing, so it must not be read as Markdown.
-        "compute class": re.sub(r"[^\w .,()@+-]", " ", str(receipt.spec.compute_class)),
+        # A class's name comes from a stranger's listing, so it must not be read as Markdown.
+        "compute class": re.sub(r"[^\w .,()@+-]", " ", _describe_classes(history, receipt)),
         "replayed": "every step" if receipt.spec.audits_every_step else "only a sample of the steps",
         "audits": " ".join(tally.describe() for tally in receipt.audits),
     }
     for account, steps in steps_by_account.items():
         rows[f"work done by {account}"] = f"{100 * steps / sum(steps_by_account.values()):.1f} %"
     return rows
+
+
+def _describe_classes(history: JobHistory, receipt: Receipt) -> str:
+    """Name the classes of the paid workers. A worker whose updates the feed has lost may have taken any."""
+    spec, taken = receipt.spec, set()
+    for signer in receipt.signers:
+        taken.update(history.classes[signer.worker] or spec.classes)
+    if len(taken) > 1:
+        return f"{spec.describe_classes()}, so no local run has the bits of this model"
+    return str(next(iter(taken), spec.compute_class))
 
 
 def _write_best(history: JobHistory, folder: Path, last: RunRecord, *, base_folder: Path) -> int | None:

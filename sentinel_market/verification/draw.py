@@ -120,7 +120,8 @@ def list_draws(
     if spec.audits_every_step:
         return list(record.work)
     stated_steps = sum(work.steps for work in record.work)
-    possible_steps = sum(worker != GAP for worker in roster) * spec.training.local_steps
+    # A record does not show its workers' classes, so each worker of a mixed job counts with the portable class.
+    possible_steps = sum(worker != GAP for worker in roster) * spec.by_class[-1].training.local_steps
     counted_steps = max(Fraction(stated_steps), _MIN_STATED_SHARE * possible_steps)
     draws_per_job = spec.verification.num_audits * spec.parallelism.replicas
     drawn = []

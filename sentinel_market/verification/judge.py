@@ -1,6 +1,6 @@
 """Decide a case from its folder of evidence, for verifiers and for `sentinel case replay`.
 
-`judge_evidence` checks the worker's signatures, and replays two of the worker's steps in the job's compute class.
+`judge_evidence` checks the worker's signatures, and replays two of the worker's steps in the class that both state.
 A report is upheld only if all of these hold:
 
 - The qualifying step equals the judge's replay, so the worker's machine is in the class.
@@ -67,17 +67,18 @@ def judge_evidence(folder: Path, open_stage: Callable[[JobSpec, int], AbstractCo
     """Rule on a report.
 
     Args:
-        open_stage: Builds a stage of the job's model in the job's compute class. Called at most once.
+        open_stage: Builds a stage of a job that has only the worker's compute class. Called at most once.
 
     Raises:
-        SentinelError, OSError: A file is damaged, or this machine lacks the job's compute class or cannot compute the
-            steps. An error is not a ruling.
+        SentinelError, OSError: A file is damaged, or this machine lacks the worker's compute class or cannot compute
+            the steps. An error is not a ruling.
     """
     case = read_case_file(folder)
     spec, report = read_job_file(folder, case), case.report
     try:
         index = EvidenceIndex.from_bytes(read_file(folder / INDEX_FILE, MAX_INDEX_BYTES, report.evidence))
         qualifying_message, false_message = _open_messages(index, report)
+        spec = spec.in_class(false_message.claim.compute_class)
     except MalformedError as error:
         return Ruling("refused", str(error))
 
@@ -111,7 +112,7 @@ def _open_messages(
     """Return the messages of the qualifying step and of the reported step.
 
     Raises:
-        MalformedError: The messages are not two steps of the accused lease, in this order.
+        MalformedError: The messages are not two steps of the accused lease in one class, in this order.
     """
     earlier, later = open_envelope(index.qualifying_step.message), open_envelope(index.false_step.message)
     qualifying, reported = earlier.message, later.message
@@ -122,6 +123,8 @@ def _open_messages(
     for signer, message in ((earlier.signer, qualifying), (later.signer, reported)):
         if (signer, message.job, message.worker) != (report.key, report.job, report.accused):
             raise MalformedError("the accused worker has not signed the message in this slot of this job")
+    if qualifying.claim.compute_class != reported.claim.compute_class:
+        raise MalformedError("the qualifying step is of another compute class than the reported one")
     if isinstance(qualifying, QualifyingStepMessage):  # A swarm's qualifying step precedes all training.
         return qualifying, reported
     if qualifying.run == reported.run and qualifying.cursor >= reported.cursor:

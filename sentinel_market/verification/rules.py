@@ -57,7 +57,7 @@ def require_signed_claim(
     a wrong start or a wrong batch.
 
     Args:
-        class_id: The id of the job's compute class.
+        class_id: The id of the worker's compute class.
         weights_digest: As in `digest_claim`.
 
     Raises:

@@ -6,6 +6,8 @@
     job.wait(60)                                   # a minute passes
     job.findings, job.records, job.dropped         # the outcome
 
+With `portable_steps`, the job is mixed, and the workers of `portable_slots` take the portable class.
+
 Steps are real, on a tiny model in this process.
 """
 
@@ -31,7 +33,7 @@ from sentinel_market.node.presence import Presence, send_status
 from sentinel_market.node.session import JobSession
 from sentinel_market.node.snapshot import JobSnapshot, poll_job
 from sentinel_market.protocol.causes import Trigger
-from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
+from sentinel_market.protocol.job import JobSpec, PortableSection, RoundsSection, VerificationSection
 from sentinel_market.protocol.market import LeaseId, RoundRecord, Terms
 from sentinel_market.protocol.messages import (
     AuditMessage,
@@ -51,6 +53,7 @@ from sentinel_market.protocol.messages import (
 from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.protocol.status import State
+from sentinel_market.train.compute.classes import portable_class
 from sentinel_market.train.config.manifest import CheckpointManifest, with_manifest
 from sentinel_market.train.config.spec import ComputeClass, ModelSection, StartSection, shard_bytes
 from sentinel_market.train.data.corpus import Corpus
@@ -132,9 +135,10 @@ class LocalStage(Stage):
     """
 
     def __init__(self, spec: JobSpec, stage: int) -> None:
-        self._model = model = _build_model(spec.model, stage, spec.parallelism.stages)
+        options = {"portable": True} if spec.compute_class.is_portable else {}
+        self._model = model = _build_model(spec.model, stage, spec.parallelism.stages, **options)
         super().__init__(model.section, stage, model.num_stages, model.specs)
-        self.process = SimpleNamespace(compute_class=spec.compute_class)
+        self.process = SimpleNamespace(spec=spec)
         self.lie: Lie | None = None
         self.num_runs = 0
         self.seconds_per_run = self.compute_seconds = 0.0
@@ -243,21 +247,26 @@ class Verifier:
     def __init__(self, job: ScriptedJob, participant: Participant, *, audit_seconds: float = 0.0) -> None:
         self.participant = participant
         self._storage = job.storage
-        self.stages = job.build_stages()
+        self.stages_by_class = job.build_stages_by_class()
+        self.stages = self.stages_by_class[job.spec.compute_class.id]
         self.session = SteppedSession(participant, JOB, job.spec)
         self.presence = Presence(participant, JOB, "verifier")
         self.presence.set("working")
         self.presence.renew()
-        qualifying_steps = QualifyingSteps(participant.directory / JOB / "qualifying_steps")
+        qualifying_steps = QualifyingSteps(participant.directory / JOB / "qualifying_steps", job.spec)
         self.replays = ReplayQueue()
         self.context = JobContext(
             session=self.session,
             presence=self.presence,
             corpus=job.open_corpus(partial(fetch_spooled, self.session)),
-            process=SimpleNamespace(stages=self.stages, describe_mismatch=lambda: "Compare the machines."),
+            process=SimpleNamespace(
+                stages=self.stages,
+                stages_by_class=self.stages_by_class,
+                describe_mismatch=lambda: "Compare the machines.",
+            ),
             checker=StepChecker(
                 job.spec,
-                self.stages,
+                self.stages_by_class,
                 qualifying_steps,
                 folder=participant.directory / JOB / "audits",
                 proofs=ProofStore(self.session),
@@ -317,6 +326,7 @@ class ScriptedJob:
         workers: The participant of each lease.
         worker_states: The status that each lease keeps renewing. One without an entry is out of contact.
         worker_reasons: The reason in each of those statuses, if any.
+        portable_slots: The slots of a mixed job whose workers compute and sign in the portable class.
     """
 
     def __init__(
@@ -332,6 +342,8 @@ class ScriptedJob:
         corpus: Corpus | None = None,
         compute_class: ComputeClass | None = None,
         start_states: Sequence[Checkpoint] = (),
+        portable_steps: int = 0,
+        portable_slots: Collection[int] = (),
         **settings: Any,
     ) -> None:
         self.corpus = corpus or _chats()
@@ -343,6 +355,9 @@ class ScriptedJob:
             rounds=rounds,
             verification=VerificationSection(audit=audit, num_audits=num_audits, lag=lag),
             compute_class=compute_class or spec.compute_class,
+            portable=PortableSection(compute_class=portable_class(), local_steps=portable_steps)
+            if portable_steps
+            else None,
             start=StartSection(checkpoint=digest_blob(start_blobs[-1]) if start_blobs else ""),
         ).checked()
         self.clock = ManualClock()
@@ -369,7 +384,9 @@ class ScriptedJob:
         self.workers: dict[LeaseId, Participant] = {}
         self.worker_states: dict[LeaseId, State] = {}
         self.worker_reasons: dict[LeaseId, str] = {}
-        self._stages = self.build_stages()
+        self.portable_slots = set(portable_slots)
+        self._stages_by_class = self.build_stages_by_class()
+        self._stages = self._stages_by_class[spec.compute_class.id]
         self._runs: dict[str, _Run] = {}
 
     def open_corpus(self, fetch_blob: Callable[..., bytes | None]) -> Corpus:
@@ -381,6 +398,14 @@ class ScriptedJob:
 
     def build_stages(self) -> list[LocalStage]:
         return [LocalStage(self.spec, stage) for stage in range(self.spec.parallelism.stages)]
+
+    def build_stages_by_class(self) -> dict[str, list[LocalStage]]:
+        indices = range(self.spec.parallelism.stages)
+        return {spec.compute_class.id: [LocalStage(spec, stage) for stage in indices] for spec in self.spec.by_class}
+
+    def find_spec(self, lease: LeaseId) -> JobSpec:
+        """Return the job in the class that a worker takes now."""
+        return self.spec.by_class[-1 if lease.slot in self.portable_slots else 0]
 
     def add_participant(self, account: str | None = None) -> Participant:
         """Return a participant with a new hot key, and enough stake for a slot."""
@@ -426,7 +451,8 @@ class ScriptedJob:
 
     def qualify(self, lease: LeaseId, lie: Lie | None = None) -> None:
         """Post the qualifying step of a swarm's newcomer."""
-        spec, stage = self.spec, self._stages[lease.slot % len(self._stages)]
+        spec = self.find_spec(lease)
+        stage = self._stages_by_class[spec.compute_class.id][lease.slot % len(self._stages)]
         stage.lie = lie
         claim = compute_qualifying_claim(stage, spec, self.corpus)
         digests = digest_claim(stage, claim, training_config(spec), class_id=spec.compute_class.id)
@@ -494,11 +520,13 @@ class ScriptedJob:
         if own.run not in self._runs:
             self._runs[own.run] = _Run(self.rebuild(), own.cursor, list(own.previous))
         run = self._runs[own.run]
-        for stage in self._stages:
+        spec = self.find_spec(own.members[0])
+        stages = self._stages_by_class[spec.compute_class.id]
+        for stage in stages:
             stage.lie = (lies or {}).get(stage.stage)
         for _ in range(steps):
-            batch = train_batch(self.spec, self.corpus, replica, run.cursor, steps=local_steps, position=own.position)
-            _ScriptedStep(self, own, run, change).publish(self._stages, batch, own.position + run.cursor - own.cursor)
+            batch = train_batch(spec, self.corpus, replica, run.cursor, steps=local_steps, position=own.position)
+            _ScriptedStep(self, own, run, change).publish(stages, batch, own.position + run.cursor - own.cursor)
             run.cursor += batch.num_steps
         if settle:
             self.settle()
@@ -639,7 +667,7 @@ class _ScriptedStep:
     change: Callable[[Any], Message | None]
 
     def publish(self, stages: Sequence[LocalStage], batch: Batch, position: int) -> None:
-        spec, states = self.job.spec, self.run.states
+        spec, states = self.job.find_spec(self.replica.members[0]), self.run.states
         config = training_config(spec)
         batches = [batch]
         outputs: Sequence[MicrobatchOutput] = ()
@@ -679,7 +707,7 @@ class _ScriptedStep:
             self._send(TensorMessage(**fields, direction=direction, microbatch=index))
 
     def _describe(self, model: Stage, batch: Batch, update: Update, blob: bytes) -> dict[str, Any]:
-        spec = self.job.spec
+        spec = self.job.find_spec(self.replica.members[0])
         claim = StepClaim(self.run.states[model.stage].weights, batch, update)
         digests = digest_claim(model, claim, training_config(spec), class_id=spec.compute_class.id)
         self.job.storage.blobs[digest_blob(blob)] = blob

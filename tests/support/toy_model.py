@@ -25,12 +25,15 @@ class ToyModel(Stage):
     Each element of the bias is a sum of trained weights. The embedding, which is also the head, is random and frozen.
     So a step depends on the weights, the batch and the neighbours' tensors, and has a true gradient.
     It knows only SFT. `tests/unit/train/engine/test_stage.py` tests it beside `StageModel`.
+
+    Args:
+        portable: Stands in for the portable class, by giving other bits.
     """
 
-    def __init__(self, section: ModelSection, stage: int = 0, num_stages: int = 1) -> None:
+    def __init__(self, section: ModelSection, stage: int = 0, num_stages: int = 1, *, portable: bool = False) -> None:
         super().__init__(section, stage, num_stages, get_parameter_specs(section, stage, num_stages))
         generator = torch.Generator().manual_seed(0)
-        self._embedding = torch.randn(section.vocab_size, section.dim, generator=generator) / 4
+        self._embedding = torch.randn(section.vocab_size, section.dim, generator=generator) / (4.01 if portable else 4)
         self._factors = torch.zeros(self.size)  # They stay zero in the padding between two parameters.
         for spec in self.specs:
             spec.view(self._factors).normal_(std=0.1, generator=generator)

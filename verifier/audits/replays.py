@@ -40,11 +40,15 @@ def read_stored_step(context: JobContext, step: StoredStep, checkpoints: Checkpo
         CoordinatorUnavailableError: The coordinator does not answer.
     """
     session, plan = context.session, step.plan
+    source = _StoredSource(session, step)
+    # The update was accepted, so it states the class that its lease had in that round.
+    spec = session.spec.in_class(source.find(ExpectedMessage(0, "update")).message.claim.compute_class)
     collector = StepCollector(
         session,
         context.stages,
-        _StoredSource(session, step),
-        batch=train_batch(session.spec, context.corpus, plan.replica, plan.cursor, position=plan.position),
+        source,
+        spec=spec,
+        batch=train_batch(spec, context.corpus, plan.replica, plan.cursor, position=plan.position),
         weights=checkpoints.read_weights(step.checkpoint),
         previous=plan.previous,
     )
@@ -61,13 +65,14 @@ def read_evidence(context: JobContext, evidence: StepEvidence, accused: Lease) -
         MalformedError: The evidence is absent, or is not a claim that the accused worker has signed.
         CoordinatorUnavailableError: The coordinator does not answer.
     """
-    session, spec = context.session, context.session.spec
+    session = context.session
     signed = open_envelope(evidence.message)
     message = signed.message
     if not isinstance(message, UpdateMessage | TensorMessage):
         raise MalformedError("the evidence is not about a step")
     if (signed.signer, message.job, message.worker) != (accused.key, accused.job, accused.id):
         raise MalformedError("the accused worker has not signed the evidence")
+    spec = session.spec.in_class(message.claim.compute_class)
     model, config = context.stages[accused.id.slot % len(context.stages)], training_config(spec)
     tensors = session.fetch_blob(evidence.tensors, max_bytes=evidence_bytes(spec))
     claim = decode_evidence(tensors or b"", model, config)
@@ -89,14 +94,15 @@ def find_false_claim(
         ProcessFailedError, JobUnavailableError: See `JobProcess.call`.
     """
     checker = context.checker
+    model = context.process.stages_by_class[drawn.class_id][0]
 
     def offer_device(_loss: float) -> None:
         if cancelled.is_set():
             raise StoppedError("the replay is cancelled")
         # The state moves to the host only if the loop takes the device now.
-        context.stages[0].pause_local_steps()
+        model.pause_local_steps()
         checker.device.yield_turn()
-        context.stages[0].resume_local_steps()
+        model.resume_local_steps()
 
     def replay(claim: SignedStepClaim) -> FailedAudit | None:
         audit = checker.replay(claim, after_local_step=offer_device)

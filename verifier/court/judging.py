@@ -21,7 +21,7 @@ from typing import Final
 import verifier.turns
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.node.estimates.machines import require_worker_memory
-from sentinel_market.node.evidence import judge_folder, pull_evidence
+from sentinel_market.node.evidence import choose_reported_class, judge_folder, pull_evidence
 from sentinel_market.node.job_process import require_working_devices
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
@@ -77,7 +77,7 @@ def count_turns(
     """Return the number of turns before a verifier replays a case, or None if its ruling is not needed.
 
     Args:
-        with_class: The verifiers that list the job's compute class. These verifiers come first.
+        with_class: The verifiers that list all classes of the job. These verifiers come first.
     """
     num_upheld = len(case.countersignatures)
     num_needed = countersignatures - num_upheld
@@ -234,7 +234,7 @@ class Judge:
         with_class = {
             listing.account
             for listing in listings
-            if listing.role == "verifier" and spec.compute_class in listing.machine.classes
+            if listing.role == "verifier" and set(spec.classes).issubset(listing.machine.classes)
         }
         turn_seconds = min(
             TURN_PERIODS * chain.network.contact_seconds + spec.rounds.step_seconds,
@@ -307,9 +307,10 @@ class Judge:
 
     def _replay(self, item: _DueReplay) -> Ruling:
         """Download and judge a case. Any error means that this machine cannot rule on the case now."""
-        participant, policy, spec, case = self._participant, self._policy, item.spec, item.case
+        participant, policy, case = self._participant, self._policy, item.case
         folder = self._directory / case.id
         try:
+            spec = choose_reported_class(participant.coordinator, case.report, item.spec)
             if not participant.chain.network.slashes_in(spec.compute_class):
                 return Ruling("undecided", f"this network does not slash in the class {spec.compute_class}")
             policy.require_class(spec.compute_class)

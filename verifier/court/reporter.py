@@ -121,14 +121,15 @@ class Reporter:
     def _pack_violation(self, worker: LeaseId, audit: FailedAudit | None) -> list[bytes]:
         """Return the blobs of the evidence with the index last, or no blobs if the step is no violation.
 
-        A violation is a step that differs from its replay, by a worker that has qualified, in a compute class in
-        which the network slashes.
+        A violation is a step that differs from its replay, in a compute class in which the worker has qualified and
+        the network slashes.
         """
-        session = self._session
-        is_slashable = session.participant.chain.network.slashes_in(session.spec.compute_class)
-        if audit is None or audit.result is None or not is_slashable:
+        if audit is None or audit.result is None:
             return []
-        qualifying = self._qualifying_steps.read(worker)
+        compute_class = self._session.spec.in_class(audit.claim.class_id).compute_class
+        if not self._session.participant.chain.network.slashes_in(compute_class):
+            return []
+        qualifying = self._qualifying_steps.read(worker, compute_class.id)
         if qualifying is None:
             return []
         qualifying_step, qualifying_tensors = qualifying

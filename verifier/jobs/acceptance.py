@@ -12,7 +12,12 @@ from typing import TYPE_CHECKING, Final
 
 from sentinel_market.node import rank
 from sentinel_market.node.estimates.deterrence import CourtState, find_weak_deterrence, relies_on_slash
-from sentinel_market.node.estimates.machines import find_verifier_delay, verifier_seconds, workload_on
+from sentinel_market.node.estimates.machines import (
+    find_verifier_delay,
+    verifier_seconds,
+    verifier_start_seconds,
+    workload_on,
+)
 from sentinel_market.node.job_process import choose_rank_devices
 from sentinel_market.node.policy import JobPolicy, ModelPolicy, may_be_public, require_public_model
 from sentinel_market.protocol.costs import fees, rates
@@ -88,7 +93,8 @@ def inspect_job(participant: Participant, job: Job, spec: JobSpec, policy: JobPo
         CoordinatorUnavailableError: The coordinator does not answer, or lacks a file of the job so far.
         ProcessFailedError: The device does not work.
     """
-    policy.require_class(spec.compute_class)
+    for compute_class in spec.classes:
+        policy.require_class(compute_class)
     policy.require_sandbox(spec)
     policy.require_model_access(spec.model, job.submitter)
     policy.require_named_workers(spec.model, job.terms.allowed_workers)
@@ -97,10 +103,10 @@ def inspect_job(participant: Participant, job: Job, spec: JobSpec, policy: JobPo
     with closing(ChildProcess(stopping=stopping)) as child:
         if not policy.listed_classes:  # Only a probe of the device can tell whether this machine has the job's class.
             implementation = None
-            if spec.compute_class.is_portable:  # An inspection needs no compiled kernels.
+            if spec.classes[-1].is_portable:  # An inspection needs no compiled kernels.
                 implementation = replace(require_implementation(devices.name, stopping), compiled=False)
-            entry = (spec.compute_class, devices.name, implementation)
-            call_all([child], rank.enter_class, *entry, timeout=START_SECONDS, stopping=stopping)
+            entry = (spec.classes, devices.name, implementation)
+            call_all([child], rank.enter_classes, *entry, timeout=START_SECONDS, stopping=stopping)
         arguments = (spec, data, devices, policy.machine, policy.for_models(job.submitter))
         try:
             [inspection] = call_all([child], _inspect, *arguments, timeout=INSPECTION_SECONDS, stopping=stopping)
@@ -118,7 +124,7 @@ def _read_court(participant: Participant, job: Job, spec: JobSpec) -> CourtState
     listings = (item for item in participant.coordinator.get_listings() if item.role == "verifier")
     judges = (item for item in listings if is_public or item.serves_private_model(job.submitter))
     return CourtState(
-        slashes=chain.network.slashes_in(spec.compute_class),
+        slashing=tuple(filter(chain.network.slashes_in, spec.classes)),
         judges=tuple(judge for judge in judges if judge.account in admitted),
         countersignatures=chain.deployment.countersignatures,
         slashable_period=chain.deployment.slashable_period,
@@ -127,11 +133,12 @@ def _read_court(participant: Participant, job: Job, spec: JobSpec) -> CourtState
 
 def require_deterrence(spec: JobSpec, court: CourtState, terms: Terms) -> None:
     """Raise ConfigError if skipping work would pay. This builds the model's skeleton, so run in a child process."""
-    obstacle = find_weak_deterrence(
-        spec, court, verifiers=terms.verifiers, stake=terms.stake, highest_price=terms.highest_price
-    )
-    if obstacle:
-        raise ConfigError("; ".join(obstacle))
+    for in_class in spec.by_class:
+        obstacle = find_weak_deterrence(
+            in_class, court, verifiers=terms.verifiers, stake=terms.stake, highest_price=terms.highest_price
+        )
+        if obstacle:
+            raise ConfigError("; ".join(obstacle))
 
 
 def _download_inputs(coordinator: CoordinatorClient, job: Job, spec: JobSpec) -> bytes:
@@ -158,12 +165,13 @@ def _inspect(
 
     `data` is None for an accepted job, which the checks of the data, the disk and the speed can no longer refuse.
     """
-    if machine is not None and machine.classes:  # Otherwise `enter_class` has set the limit that the device allows.
+    if machine is not None and machine.classes:  # Otherwise `enter_classes` has set the limit that the device allows.
         limit_memory()
     require_valid_architecture(spec.model)
     if policy.public_only:
         require_public_model(spec.model)
-    require_trainable_spec(spec)
+    for in_class in spec.by_class:
+        require_trainable_spec(in_class)
     if data is not None:
         corpus = read_corpus(spec, data)
         require_valid_reference(spec, corpus)
@@ -180,8 +188,9 @@ def _inspect(
     delay = None if data is None else find_verifier_delay(spec, machine)
     if delay:
         raise ConfigError(f"this machine is {delay.reason}")
-    workload = workload_on(spec, machine)
-    compute_seconds = workload.checking_seconds(spec) / spec.training.steps
+    # All workers of a mixed job may take its slowest class.
+    workloads = [(workload_on(item, machine), item) for item in spec.by_class]
+    compute_seconds = max(workload.checking_seconds(item) for workload, item in workloads) / spec.training.steps
     demand = Resources(
         host_bytes=plan.host_bytes,
         gpu_bytes=num_ranks * plan.device_bytes,
@@ -193,8 +202,8 @@ def _inspect(
         demand=demand,
         paid_seconds=paid_seconds,
         compute_seconds=compute_seconds,
-        audit_seconds=workload.update_audit_seconds(spec.training),
-        start_seconds=workload.start_seconds(spec),
+        audit_seconds=max(workload.update_audit_seconds(item.training) for workload, item in workloads),
+        start_seconds=verifier_start_seconds(spec, machine),
     )
 
 

@@ -333,16 +333,20 @@ class JobTable:
                 # Keep the data and the job file on disk, to upload them again if the coordinator loses them.
                 session.outbox.add("job", blobs=[data], job_file=spec.to_bytes())
                 del data
-                log.info("Job %d: verifying %s (compute class %s).", job.number, spec.name, spec.compute_class)
+                log.info("Job %d: verifying %s (compute class %s).", job.number, spec.name, spec.describe_classes())
                 folder = participant.directory / job.id
-                qualifying_steps = QualifyingSteps(folder / "qualifying_steps")
+                qualifying_steps = QualifyingSteps(folder / "qualifying_steps", spec)
                 context = JobContext(
                     session=session,
                     presence=presence,
                     corpus=corpus,
                     process=process,
                     checker=StepChecker(
-                        spec, process.stages, qualifying_steps, folder=folder / "audits", proofs=ProofStore(session)
+                        spec,
+                        process.stages_by_class,
+                        qualifying_steps,
+                        folder=folder / "audits",
+                        proofs=ProofStore(session),
                     ),
                     qualifying_steps=qualifying_steps,
                     audit_seconds=inspection.audit_seconds,

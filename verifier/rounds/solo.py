@@ -105,7 +105,7 @@ class SoloTracker(ReplicaTracker):
     def __init__(
         self, context: JobContext, snapshot: JobSnapshot, plan: ReplicaPlan, *, start: Sequence[Checkpoint]
     ) -> None:
-        super().__init__(context, snapshot, plan, weights=[state.weights for state in start])
+        super().__init__(context, snapshot, plan, spec=context.session.spec, weights=[state.weights for state in start])
         self.states = list(start)
         # Each step that was not audited in all stages is a candidate for the last audit. Reservoir sampling keeps
         # only the chosen step in memory. Nothing that a worker can observe depends on that choice.

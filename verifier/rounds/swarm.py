@@ -118,6 +118,9 @@ class SwarmRound(Round["SwarmTracker"]):
 
         # No update is late until all messages before the cut are checked. Reset first, in case a check raises.
         self._is_cut = False
+        for index, tracker in enumerate(self.trackers):
+            if tracker.spec != self._find_spec(tracker.replica_plan):  # See `Newcomers.find_class`.
+                self.trackers[index] = self._make_tracker(tracker.replica_plan)
         has_progressed |= self._check_updates(is_cut=has_cut)
         has_progressed |= self._check_nan_reports()
         self._is_cut = has_cut
@@ -278,9 +281,18 @@ class SwarmRound(Round["SwarmTracker"]):
     def _accepted(self) -> list[SwarmTracker]:
         return [tracker for tracker in self.trackers if tracker.result().steps]
 
+    def _find_spec(self, replica: ReplicaPlan) -> JobSpec:
+        """Return the job in the class of a replica's workers. A mixed job has a single stage."""
+        return self._session.spec.in_class(self._state.newcomers.find_class(self.start.leases[replica.members[0]]))
+
     def _make_tracker(self, replica: ReplicaPlan) -> SwarmTracker:
         return SwarmTracker(
-            self._context, self.start, replica, weights=self.weights, weights_digests=self._weights_digests
+            self._context,
+            self.start,
+            replica,
+            spec=self._find_spec(replica),
+            weights=self.weights,
+            weights_digests=self._weights_digests,
         )
 
 
@@ -298,20 +310,28 @@ class SwarmTracker(ReplicaTracker):
         snapshot: JobSnapshot,
         plan: ReplicaPlan,
         *,
+        spec: JobSpec,
         weights: Sequence[Tensor],
         weights_digests: dict[int, str],
     ) -> None:
         self.inbox = Inbox(context, snapshot, plan)
         self.contributions: list[Contribution] = []
-        super().__init__(context, snapshot, plan, weights=weights, inbox=self.inbox, weights_digests=weights_digests)
+        super().__init__(
+            context, snapshot, plan, spec=spec, weights=weights, inbox=self.inbox, weights_digests=weights_digests
+        )
 
     def run_trial_step(self, weights: Sequence[Tensor]) -> None:
-        """Compute the replica's first step of this round from these weights, without rewards. Raises NonFiniteError."""
+        """Compute the replica's first step of this round from these weights, in the main class and without rewards.
+
+        Raises:
+            NonFiniteError: The step gives NaN or Inf.
+        """
         context, plan = self._context, self.replica_plan
         spec = context.session.spec
         batch = train_batch(spec, context.corpus, plan.replica, plan.cursor, steps=1, position=plan.position)
+        config = training_config(spec)
         with context.checker.device:
-            compute_pipeline_updates(context.stages, weights, batch, config=self._config, make_responder=make_script)
+            compute_pipeline_updates(context.stages, weights, batch, config=config, make_responder=make_script)
 
     def _take_step(self, step: SignedStep) -> StageFault | None:
         spec, corpus = self._context.session.spec, self._context.corpus
@@ -325,4 +345,4 @@ class SwarmTracker(ReplicaTracker):
         return None
 
     def _run_step(self) -> None:
-        compute_pipeline_updates(self._context.stages, self._weights, self._step.batch, config=self._config)
+        compute_pipeline_updates(self._stages, self._weights, self._step.batch, config=self._config)

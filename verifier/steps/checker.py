@@ -90,6 +90,9 @@ class StageFault:
 class StepChecker:
     """The state of one verifier's checks in one job: the EMA check's baselines, and the secret for the draws.
 
+    Args:
+        stages_by_class: See `JobProcess`.
+
     Attributes:
         proofs: The store to which each replay of an update adds a proof.
         proven: The workers with an update that is proven in this round, before the round's record.
@@ -102,7 +105,7 @@ class StepChecker:
     def __init__(
         self,
         spec: JobSpec,
-        stages: Sequence[Stage],
+        stages_by_class: Mapping[str, Sequence[Stage]],
         qualifying_steps: QualifyingSteps,
         *,
         folder: Path,
@@ -117,7 +120,8 @@ class StepChecker:
         # Each audit that has begun and not passed leaves an empty file here, so a restart repeats the audit.
         self._folder = folder
         self._spec = spec
-        self._stages = stages
+        self._stages_by_class = stages_by_class
+        self._stages = stages_by_class[spec.compute_class.id]
         self._qualifying_steps = qualifying_steps
         self._config = training_config(spec)
         # Workers must not know which steps are drawn for an audit, nor which rows the EMA check reads.
@@ -235,9 +239,9 @@ class StepChecker:
         Raises:
             ProcessFailedError: The step is not deterministic here, so no worker could have matched the replay.
         """
-        audit = partial(
-            audit_claim, self._stages[claim.stage], claim.claim, self._config, after_local_step=after_local_step
-        )
+        model = self._stages_by_class[claim.class_id][claim.stage]
+        config = training_config(self._spec.in_class(claim.class_id))
+        audit = partial(audit_claim, model, claim.claim, config, after_local_step=after_local_step)
         with self.device:
             first = audit()
             result = _check_audit_key(claim.signed.message, first)

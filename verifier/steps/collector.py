@@ -13,6 +13,7 @@ from typing import Final, Literal
 from torch import Tensor
 
 from sentinel_market.node.session import JobSession
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Lease
 from sentinel_market.protocol.messages import (
     ClaimDigests,
@@ -46,6 +47,11 @@ class SignedStepClaim:
     stage: int
     claim: StepClaim
     signed: SignedPart
+
+    @property
+    def class_id(self) -> str:
+        """The id of the compute class in which the claim is replayed."""
+        return self.signed.message.claim.compute_class
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -120,6 +126,7 @@ class StepCollector:
     """The received parts of one step. Each step claim is built from the verifier's own weights and batch.
 
     Args:
+        spec: The job in the class of the replica's workers. See `JobSpec.by_class`.
         weights: The trained weights of each stage before this step.
         previous: For each stage, the digest that the stage's update must name as its predecessor.
         weights_digests: A cache of each stage's `digest_weights`, which the replicas of a swarm share in a round.
@@ -136,6 +143,7 @@ class StepCollector:
         stages: Sequence[Stage],
         source: StepSource,
         *,
+        spec: JobSpec,
         batch: Batch,
         weights: Sequence[Tensor],
         previous: Sequence[str],
@@ -150,8 +158,8 @@ class StepCollector:
         self._source = source
         self._weights = weights
         self._previous = previous
-        self._config = training_config(session.spec)
-        self._class_id = session.spec.compute_class.id
+        self._config = training_config(spec)
+        self._class_id = spec.compute_class.id
         self._weights_digests = {} if weights_digests is None else weights_digests
         # Both are indexed by stage and then by microbatch. They are filled in as the tensors arrive.
         self._inputs = [list(batch.microbatches) for _ in stages]

@@ -34,5 +34,5 @@ class JobContext:
 
     @property
     def stages(self) -> Sequence[RemoteStage]:
-        """All stages of the model, which compute in the job's process."""
+        """All stages of the model, which compute in the job's process and in its main class."""
         return self.process.stages

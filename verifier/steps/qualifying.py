@@ -7,6 +7,7 @@ include the qualifying step as evidence. `QualifyingSteps` stores that evidence.
 - With a single replica, the qualifying step is the lease's first training step, which `StepChecker` always audits.
 - In a swarm, the qualifying step is the fixed step of `verification.qualifying`, which `Newcomers` compares with a
   replay. A worker gets on the roster only afterwards, so no round waits for a newcomer's downloads or audit.
+  In a mixed job, the step also fixes the class of the lease. See `Newcomers.find_class`.
 """
 
 from __future__ import annotations
@@ -21,7 +22,8 @@ from sentinel_market.node.job_process import JobProcess
 from sentinel_market.node.session import JobSession
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.causes import Cause
-from sentinel_market.protocol.market import LeaseId
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.market import Lease, LeaseId
 from sentinel_market.protocol.messages import (
     ClaimDigests,
     QualifyingStepMessage,
@@ -56,14 +58,19 @@ def pack_step(step: SignedStepClaim) -> tuple[StepEvidence, bytes]:
 class QualifyingSteps:
     """The qualifying steps of one job's leases, kept on the disk so that a restart gives a cheat no second chance.
 
-    Each lease has an index file, with the digest of the step's tensors. In a swarm, a stage's leases share tensors.
+    Each step has an index file, with the digest of its tensors. A swarm's leases of one stage and class share tensors.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, spec: JobSpec) -> None:
         self._folder = folder
+        self._class_ids = [compute_class.id for compute_class in spec.classes]
 
     def __contains__(self, worker: LeaseId) -> bool:
-        return self._index_file(worker).exists()
+        return bool(self.list_classes(worker))
+
+    def list_classes(self, worker: LeaseId) -> list[str]:
+        """Return the ids of the classes in which a worker has qualified. Only a lost feed can lead to two."""
+        return [class_id for class_id in self._class_ids if self._index_file(worker, class_id).exists()]
 
     def add(self, step: SignedStepClaim) -> None:
         """Keep an audited step as the qualifying step, unless the worker has one or the step proves too little."""
@@ -80,13 +87,16 @@ class QualifyingSteps:
     def add_stored(self, signed: Signed[UpdateMessage | TensorMessage | QualifyingStepMessage], tensors: str) -> None:
         """Record a signed message as its worker's qualifying step. `tensors` is the digest that `store` returned."""
         evidence = StepEvidence(message=signed.envelope, tensors=tensors)
-        write_atomically(self._index_file(signed.message.worker), evidence.to_bytes())
+        write_atomically(
+            self._index_file(signed.message.worker, signed.message.claim.compute_class), evidence.to_bytes()
+        )
 
-    def read(self, worker: LeaseId) -> tuple[StepEvidence, bytes] | None:
+    def read(self, worker: LeaseId, class_id: str) -> tuple[StepEvidence, bytes] | None:
         """Return a worker's qualifying step in the form of `pack_step`, or None if a file is absent or damaged."""
-        if worker not in self:
+        index_file = self._index_file(worker, class_id)
+        if not index_file.exists():
             return None
-        evidence = self._read_index(worker)
+        evidence = _read_index(index_file)
         if evidence is not None:
             with suppress(FileNotFoundError):
                 tensors = self._tensors_file(evidence.tensors).read_bytes()
@@ -99,26 +109,28 @@ class QualifyingSteps:
 
     def keep_only(self, workers: Collection[LeaseId], tensors: Iterable[str] = ()) -> None:
         """Delete everything except the steps of these workers and the tensors with these digests."""
-        named = (evidence.tensors for evidence in map(self._read_index, workers) if evidence is not None)
-        kept = {*map(self._index_file, workers), *map(self._tensors_file, (*named, *tensors))}
+        index_files = [self._index_file(worker, class_id) for worker in workers for class_id in self._class_ids]
+        named = (evidence.tensors for evidence in map(_read_index, index_files) if evidence is not None)
+        kept = {*index_files, *map(self._tensors_file, (*named, *tensors))}
         for path in set(self._folder.glob("*")) - kept:
             path.unlink()
 
-    def _read_index(self, worker: LeaseId) -> StepEvidence | None:
-        with suppress(FileNotFoundError, MalformedError):
-            return StepEvidence.from_bytes(self._index_file(worker).read_bytes())
-        return None
-
-    def _index_file(self, worker: LeaseId) -> Path:
-        return self._folder / f"{worker.slot}-{worker.lease}.json"
+    def _index_file(self, worker: LeaseId, class_id: str) -> Path:
+        return self._folder / f"{worker.slot}-{worker.lease}-{class_id}.json"
 
     def _tensors_file(self, digest: str) -> Path:
         return self._folder / f"{digest}.safetensors"
 
 
+def _read_index(path: Path) -> StepEvidence | None:
+    with suppress(FileNotFoundError, MalformedError):
+        return StepEvidence.from_bytes(path.read_bytes())
+    return None
+
+
 @dataclass(frozen=True)
 class _Replay:
-    """This verifier's replay of a stage's qualifying step.
+    """This verifier's replay of a stage's qualifying step in one class.
 
     Attributes:
         tensors: The digest of the stored evidence, or None if the step proves too little. See `can_qualify`.
@@ -144,7 +156,7 @@ class Newcomers:
         self._corpus = corpus
         self._steps = steps
         self._device = device
-        self._replays: dict[int, _Replay] = {}
+        self._replays: dict[tuple[int, str], _Replay] = {}
         self._has_matched: dict[LeaseId, bool] = {}
 
     @property
@@ -169,6 +181,17 @@ class Newcomers:
             return []
         return sorted(snapshot.job.holders.keys() - self.list_eligible(snapshot) - self._has_matched.keys())
 
+    def find_class(self, lease: Lease) -> str:
+        """Return the id of a lease's class, which is the class of its first qualifying step in the feed.
+
+        After a lost feed, the stored step counts until the worker posts a step again. If that step is of the other
+        class and passes, the lease changes its class, because a verifier that has missed the old feed knows no other.
+        The lease's paid updates stay slashable in their own class.
+        """
+        qualified = self._steps.list_classes(lease.id) or [self._session.spec.compute_class.id]
+        stated = self._find_stated_class(lease)
+        return stated if stated in qualified else qualified[0]
+
     def check(self, snapshot: JobSnapshot) -> list[LeaseId]:
         """Compare the qualifying steps that have arrived with the replay, and return their workers.
 
@@ -176,9 +199,10 @@ class Newcomers:
             ProcessFailedError: The job's process has failed. The call can be repeated.
         """
         checked = []
-        for worker in self.list_awaited(snapshot):
-            try:  # The replay comes first, so that no worker is blamed for a step that cannot be computed.
-                replay = self._replay(worker.slot % len(self._process.stages))
+        for worker in self.list_awaited(snapshot) + self._list_changed(snapshot):
+            stage = worker.slot % len(self._process.stages)
+            try:  # The replays come first, so that no worker is blamed for a step that cannot be computed.
+                replays = [self._replay(spec, stage) for spec in self._session.spec.by_class]
             except NonFiniteError:
                 self.failure = Reason(cause=Cause.DIVERGED)
                 break
@@ -188,18 +212,33 @@ class Newcomers:
             signed = self._session.feed.find_worker_message(QualifyingStepMessage, snapshot.leases[worker])
             if signed is None:
                 continue
-            if signed.message.claim != replay.digests:
+            replay = next((replay for replay in replays if replay.digests == signed.message.claim), None)
+            if replay is None:
                 log.warning("Job %d, %s: %s", snapshot.job.number, worker, self._process.describe_mismatch())
             elif replay.tensors is not None:
                 self._steps.add_stored(signed, replay.tensors)
-            self._has_matched[worker] = signed.message.claim == replay.digests
+            self._has_matched[worker] = replay is not None
             checked.append(worker)
         return checked
 
-    def _replay(self, stage: int) -> _Replay:
-        if stage not in self._replays:
-            spec = self._session.spec
-            model = self._process.stages[stage]
+    def _list_changed(self, snapshot: JobSnapshot) -> list[LeaseId]:
+        """Return the qualified workers whose step in a new feed states another class, and is not checked yet."""
+        changed = []
+        for worker, lease in snapshot.leases.items():
+            qualified = self._steps.list_classes(worker)
+            is_unchecked = self.failure is None and self._has_matched.get(worker, True)
+            if qualified and is_unchecked and self._find_stated_class(lease) not in (None, *qualified):
+                changed.append(worker)
+        return changed
+
+    def _find_stated_class(self, lease: Lease) -> str | None:
+        signed = self._session.feed.find_worker_message(QualifyingStepMessage, lease)
+        return None if signed is None else signed.message.claim.compute_class
+
+    def _replay(self, spec: JobSpec, stage: int) -> _Replay:
+        key = stage, spec.compute_class.id
+        if key not in self._replays:
+            model = self._process.stages_by_class[spec.compute_class.id][stage]
             with self._device:
                 claim = compute_qualifying_claim(model, spec, self._corpus)
             config = training_config(spec)
@@ -207,5 +246,5 @@ class Newcomers:
             if broken_rule and can_qualify(claim):  # In GRPO, the made-up scores can give a gradient of zeros.
                 raise BrokenRuleError(broken_rule)
             digests = digest_claim(model, claim, config, class_id=spec.compute_class.id)
-            self._replays[stage] = _Replay(digests, self._steps.store(claim) if can_qualify(claim) else None)
-        return self._replays[stage]
+            self._replays[key] = _Replay(digests, self._steps.store(claim) if can_qualify(claim) else None)
+        return self._replays[key]

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.causes import Cause, Trigger
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import Reason
 from sentinel_market.protocol.rounds import ReplicaPlan, ReplicaResult
@@ -43,6 +44,7 @@ class ReplicaTracker(ABC):
     """The steps of a replica that this verifier has accepted in a round.
 
     Args:
+        spec: The job in the class of the replica's workers. See `JobSpec.by_class`.
         weights: The trained weights of each stage at the start of the round.
         inbox: A swarm's messages, which are on the disk. A single replica's messages come straight from the feed.
         weights_digests: See `StepCollector`.
@@ -67,10 +69,12 @@ class ReplicaTracker(ABC):
         snapshot: JobSnapshot,
         plan: ReplicaPlan,
         *,
+        spec: JobSpec,
         weights: Sequence[Tensor],
         inbox: Inbox | None = None,
         weights_digests: dict[int, str] | None = None,
     ) -> None:
+        self.spec = spec
         self.replica_plan = plan
         self.replica = plan.replica
         self.members = plan.members
@@ -88,7 +92,8 @@ class ReplicaTracker(ABC):
         self._inbox = inbox
         self._context = context
         self.leases = [snapshot.leases[member] for member in plan.members]
-        self._config = training_config(context.session.spec)
+        self._config = training_config(spec)
+        self._stages = context.process.stages_by_class[spec.compute_class.id]
         self._newest_updates = plan.previous
         self._weights = weights
         self._weights_digests = weights_digests
@@ -226,7 +231,7 @@ class ReplicaTracker(ABC):
             return StepStatus.REFUSED
         stage = self._step.awaited_stage
         assert stage is not None
-        model = self._context.stages[stage]
+        model = self._stages[stage]
         # A worker takes a job only if the job allows twice its estimated time. A slow verifier gets the same margin.
         allowed = max(self._context.session.spec.update_seconds, round(2 * self._context.audit_seconds))
         with self._context.checker.device:
@@ -317,8 +322,9 @@ class ReplicaTracker(ABC):
             context.session,
             context.stages,
             self._source,
+            spec=self.spec,
             batch=train_batch(
-                context.session.spec,
+                self.spec,
                 context.corpus,
                 self.replica,
                 self._source.cursor,

@@ -17,6 +17,7 @@ from sentinel_market.protocol.costs.storage import evidence_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import MAX_LAG, REPLAY_SHARE
 from sentinel_market.protocol.listing import Listing, Machine
+from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import Obstacle
 from sentinel_market.utils.text import format_duration
@@ -32,12 +33,12 @@ class CourtState:
     """A network's means to slash in one job.
 
     Attributes:
-        slashes: Whether the network slashes in the job's compute class.
+        slashing: The job's compute classes in which the network slashes.
         judges: The admitted verifiers that are online, and serve the job's model.
         countersignatures, slashable_period: See `Deployment`.
     """
 
-    slashes: bool
+    slashing: tuple[ComputeClass, ...]
     judges: tuple[Listing, ...]
     countersignatures: int
     slashable_period: int
@@ -46,10 +47,13 @@ class CourtState:
 def find_weak_deterrence(
     spec: JobSpec, court: CourtState, *, verifiers: Collection[str], stake: int, highest_price: int
 ) -> Obstacle | None:
-    """Return an obstacle if a swarm's worker could profit from skipping updates. Amounts are in base units."""
+    """Return an obstacle if a swarm's worker could profit from skipping updates. Amounts are in base units.
+
+    `spec` must have a single class. Check each of `JobSpec.by_class`, because a cheat would choose the weakest.
+    """
     if not relies_on_slash(spec):
         return None
-    if not court.slashes:
+    if spec.compute_class not in court.slashing:
         return Obstacle(
             f"a swarm's random audits need a slash, and this network has none in the class {spec.compute_class}",
             "use --audit all, or another --compute-class",

@@ -83,6 +83,7 @@ def worker_seconds(spec: JobSpec, machine: Machine) -> float:
 
     The verifiers are assumed to compute as fast as this worker, unless the job plans longer audits and records.
     """
+    spec = machine.choose_class(spec)
     slowest = workload_on(spec, machine)
     expected = expected_workload(slowest, spec)
     # The job states the time of its slowest audit. Graphs and forced passes save a verifier as much as they do here.
@@ -96,7 +97,19 @@ def worker_seconds(spec: JobSpec, machine: Machine) -> float:
 
 
 def verifier_seconds(spec: JobSpec, machine: Machine) -> float:
-    """Return the time for which a verifier is paid in each step. It does not depend on the machine's link."""
+    """Return the time for which a verifier is paid in each step. It does not depend on the machine's link.
+
+    The price of a mixed job assumes that all workers take its slowest class.
+    """
+    return max(_verifier_seconds_in_class(in_class, machine) for in_class in spec.by_class)
+
+
+def verifier_start_seconds(spec: JobSpec, machine: Machine) -> float:
+    """Return how long a verifier computes before any step is paid. It replays a qualifying step in each class."""
+    return sum(workload_on(in_class, machine).start_seconds(in_class) for in_class in spec.by_class)
+
+
+def _verifier_seconds_in_class(spec: JobSpec, machine: Machine) -> float:
     seconds_between_steps = planned_step_seconds(spec) / spec.parallelism.replicas
     workload = expected_workload(workload_on(spec, machine), spec)
     # The start fee pays for the first evaluation.
@@ -114,6 +127,10 @@ def can_audit_in_time(spec: JobSpec, machine: Machine) -> bool:
 
 def find_verifier_delay(spec: JobSpec, machine: Machine) -> Obstacle | None:
     """Return an obstacle if a verifier's evaluations, audits or uploads would hold up the job's records."""
+    return next(filter(None, (_find_delay_in_class(in_class, machine) for in_class in spec.by_class)), None)
+
+
+def _find_delay_in_class(spec: JobSpec, machine: Machine) -> Obstacle | None:
     workload, training = workload_on(spec, machine), spec.training
     record_seconds = workload.record_seconds(training.batch_size, training.bits)
     link = f"at {machine.uplink / 1e6:.4g} Mbit/s"

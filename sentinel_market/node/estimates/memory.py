@@ -5,10 +5,13 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Final
 
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.config.spec import TrainSpec
 from sentinel_market.train.estimates.memory import (
+    RESIDENT,
     MemoryPlan,
     PipelineState,
+    base_bytes,
     decoded_update_bytes,
     list_pipeline_plans,
     list_stage_plans,
@@ -35,12 +38,26 @@ def list_memory_plans(spec: TrainSpec, *, on_gpu: bool, is_verifier: bool) -> tu
 
     A verifier holds all stages, while a worker or a judge holds only one stage.
     """
+    if is_verifier and isinstance(spec, JobSpec) and spec.portable is not None:
+        native, portable = spec.by_class  # The portable class needs more memory to compute.
+        plans = list_memory_plans(portable, on_gpu=on_gpu, is_verifier=True)
+        return tuple(_with_idle_stage(plan, native) for plan in plans)
     if is_verifier:
         state = _swarm_verifier_state(spec) if spec.is_swarm else pipeline_state(spec)
         return list_pipeline_plans(spec, state, on_gpu=on_gpu)
     if spec.is_swarm:
         return list_stage_plans(spec, on_gpu=on_gpu, num_vectors=_SWARM_WORKER_VECTORS)
     return list_stage_plans(spec, on_gpu=on_gpu)
+
+
+def _with_idle_stage(plan: MemoryPlan, spec: TrainSpec) -> MemoryPlan:
+    """Add the model of a mixed job's other class. It keeps only its weights, and none of them if it streams all."""
+    idle = base_bytes(spec, precision=spec.training.precision, group=plan.group)
+    if plan.group == RESIDENT or spec.model.is_lora:
+        idle += sum(vector_sizes(spec))
+    if plan.device_bytes:
+        return plan._replace(device_bytes=plan.device_bytes + idle)
+    return plan._replace(host_bytes=plan.host_bytes + idle)
 
 
 def _swarm_verifier_state(spec: TrainSpec) -> PipelineState:

@@ -75,7 +75,8 @@ def min_verifier_price(
 def count_paid_records(spec: JobSpec, num_staffed: int) -> int:
     """Return how many records pay for all steps, if `num_staffed` replicas work at the planned pace."""
     if spec.round_kind.merges_updates:
-        return divide_up(spec.training.steps, num_staffed * spec.usual_update_steps)
+        # All workers of a mixed job may take the portable class, in which a round has fewer steps.
+        return divide_up(spec.training.steps, num_staffed * spec.by_class[-1].usual_update_steps)
     return count_records(spec, step_seconds=planned_step_seconds(spec))
 
 

@@ -97,7 +97,7 @@ def verifier_price(plan: JobPlan, listing: Listing, market: MarketState) -> int:
 
 
 def _start_fee(plan: JobPlan, listing: Listing, market: MarketState) -> int:
-    seconds = machines.workload_on(plan.spec, listing.machine).start_seconds(plan.spec)
+    seconds = machines.verifier_start_seconds(plan.spec, listing.machine)
     return fees.min_start_fee(
         plan.spec, len(plan.verifiers), market.gas_price, hourly_price=listing.hourly_price, start_seconds=seconds
     )

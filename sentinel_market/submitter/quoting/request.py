@@ -81,7 +81,9 @@ class MarketState:
         """Return the network's means to slash in a job."""
         listings = [listing for listing in self.list_online("verifier") if listing.account in self.admitted]
         return CourtState(
-            slashes=is_slashable(spec.compute_class, self.slashing_classes, test_token=self.test_token),
+            slashing=tuple(
+                item for item in spec.classes if is_slashable(item, self.slashing_classes, test_token=self.test_token)
+            ),
             judges=tuple(filter(self.serves_model, listings)),
             countersignatures=self.countersignatures,
             slashable_period=self.slashable_period,

@@ -94,8 +94,9 @@ def _describe_audits(spec: JobSpec, market: MarketState) -> list[str]:
             audited = f"Each slot gets about {draws}, within {format_count(lag, 'round')} of the payment"
         sentences = [f"{audited}. That deters skipped work, but a backdoor could slip through without `--audit all`."]
     court = market.describe_court(spec)
-    if not court.slashes:
+    num_judges = min(len(list_able_judges(in_class, court)) for in_class in spec.by_class)
+    if len(court.slashing) < len(spec.classes):
         sentences.append("A cheat is dropped, but not slashed: this network has no slashing in this class.")
-    elif len(list_able_judges(spec, court)) <= market.countersignatures:  # The reporter cannot countersign.
+    elif num_judges <= market.countersignatures:  # The reporter cannot countersign.
         sentences.append("A cheat is dropped, but not slashed: too few verifiers could replay a report in time.")
     return sentences

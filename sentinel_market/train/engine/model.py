@@ -188,12 +188,17 @@ class StageModel(nn.Module, Stage):
 
     @torch.no_grad()
     def load_weights(self, weights: Tensor) -> None:
+        self.unload()
+        self._gradient_device = weights.device  # The gradient goes to the optimizer, which is where the weights are.
+        self._set_weights(weights)
+
+    def unload(self) -> None:
+        """Free all that the last computation has left. Paused local steps move to the host."""
         if self._paused_optimizer is not None:
             self._paused_optimizer.offload()
-        self._gradient_device = weights.device  # The gradient goes to the optimizer, which is where the weights are.
         self._clear_passes()
         self._reference = self._inner_optimizer = None
-        self._set_weights(weights)
+        self._weights = self._trained
 
     def _set_weights(self, weights: Tensor) -> None:
         for spec, parameter in self._trained.items():

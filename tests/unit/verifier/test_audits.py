@@ -65,6 +65,7 @@ def collect_first_step(job: ScriptedJob, **options: Any) -> SignedStep:
         verifier.session,
         verifier.stages,
         StepSource(verifier.session, replica, [snapshot.leases[member] for member in replica.members], 0),
+        spec=job.spec,
         batch=train_batch(job.spec, job.corpus, 0, 0),
         weights=[state.weights for state in job.rebuild()],
         previous=replica.previous,
@@ -77,7 +78,7 @@ def new_checker(job: ScriptedJob) -> StepChecker:
     context = job.verifiers[0].context
     return StepChecker(
         job.spec,
-        context.stages,
+        context.process.stages_by_class,
         context.qualifying_steps,
         folder=job.parties[0].directory / JOB / "audits",
         proofs=context.checker.proofs,

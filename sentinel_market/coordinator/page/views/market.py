@@ -239,7 +239,7 @@ def _build_open_job_view(job: Job, spec: JobSpec, summary: JobSummary) -> OpenJo
     prices = [slot.price for slot in job.slots if slot.vacant]
     return OpenJobView(
         summary=summary,
-        compute_class=str(spec.compute_class),
+        compute_class=spec.describe_classes(),
         slots=len(job.slots),
         vacant_slots=len(prices),
         is_invite_only=bool(job.terms.allowed_workers),
