@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 from sentinel_market.node import rank
-from sentinel_market.node.estimates.deterrence import CourtState, find_weak_deterrence, relies_on_slash
+from sentinel_market.node.estimates.deterrence import CourtState, relies_on_slash, require_deterrence
 from sentinel_market.node.estimates.machines import (
     find_verifier_delay,
     verifier_seconds,
@@ -129,16 +129,6 @@ def _read_court(participant: Participant, job: Job, spec: JobSpec) -> CourtState
         countersignatures=chain.deployment.countersignatures,
         slashable_period=chain.deployment.slashable_period,
     )
-
-
-def require_deterrence(spec: JobSpec, court: CourtState, terms: Terms) -> None:
-    """Raise ConfigError if skipping work would pay. This builds the model's skeleton, so run in a child process."""
-    for in_class in spec.by_class:
-        obstacle = find_weak_deterrence(
-            in_class, court, verifiers=terms.verifiers, stake=terms.stake, highest_price=terms.highest_price
-        )
-        if obstacle:
-            raise ConfigError("; ".join(obstacle))
 
 
 def _download_inputs(coordinator: CoordinatorClient, job: Job, spec: JobSpec) -> bytes:

@@ -17,9 +17,10 @@ from sentinel_market.protocol.costs.storage import evidence_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import MAX_LAG, REPLAY_SHARE
 from sentinel_market.protocol.listing import Listing, Machine
+from sentinel_market.protocol.market import Terms
 from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.utils.amounts import show_amount
-from sentinel_market.utils.errors import Obstacle
+from sentinel_market.utils.errors import ConfigError, Obstacle
 from sentinel_market.utils.text import format_duration
 
 _MARGIN: Final = 2
@@ -44,13 +45,23 @@ class CourtState:
     slashable_period: int
 
 
+def require_deterrence(spec: JobSpec, court: CourtState, terms: Terms) -> None:
+    """Raise ConfigError if skipping work would pay in any class of a job, because a cheat would choose that class.
+
+    This builds the model's skeleton, so a verifier calls it in a child process.
+    """
+    for in_class in spec.by_class:
+        obstacle = find_weak_deterrence(
+            in_class, court, verifiers=terms.verifiers, stake=terms.stake, highest_price=terms.highest_price
+        )
+        if obstacle:
+            raise ConfigError("; ".join(obstacle))
+
+
 def find_weak_deterrence(
     spec: JobSpec, court: CourtState, *, verifiers: Collection[str], stake: int, highest_price: int
 ) -> Obstacle | None:
-    """Return an obstacle if a swarm's worker could profit from skipping updates. Amounts are in base units.
-
-    `spec` must have a single class. Check each of `JobSpec.by_class`, because a cheat would choose the weakest.
-    """
+    """Return an obstacle if a swarm's worker could profit from skipping updates in a job of one class."""
     if not relies_on_slash(spec):
         return None
     if spec.compute_class not in court.slashing:

@@ -8,7 +8,7 @@ Sizes are in bytes. All functions are pure, and need no torch.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from sentinel_market.protocol.job import JobSpec
@@ -87,6 +87,8 @@ class StoragePlan:
 
 def plan_storage(spec: JobSpec) -> StoragePlan:
     """Return the storage that an honest job needs at most."""
+    # All workers of a mixed job may take the portable class, and its longer time for a step.
+    spec = replace(spec, rounds=replace(spec.rounds, step_seconds=spec.by_class[-1].rounds.step_seconds))
     num_replicas = spec.parallelism.replicas
     num_slots = spec.parallelism.stages * num_replicas
     num_updates = spec.training.steps // min_update_steps(spec)
@@ -116,8 +118,8 @@ def plan_storage(spec: JobSpec) -> StoragePlan:
         elif spec.training.local_steps > 1:
             verifier += Usage(num_merged // interval_rounds * checkpoint_bytes(spec))
         num_merged += PLANNED_DROPS + spec.num_saves  # A checkpoint is kept with the update that led to it.
-        # Each replica may be reported. All reports of a stage share one blob for the qualifying step.
-        num_evidence_steps = num_replicas + min(num_replicas, spec.parallelism.stages)
+        # Each replica may be reported. All reports of a stage and a class share one blob for the qualifying step.
+        num_evidence_steps = num_replicas + min(num_replicas, spec.parallelism.stages * len(spec.classes))
         verifier += Usage(num_merged * _merged_bytes(spec) + num_evidence_steps * _step_evidence_bytes(spec))
     return StoragePlan(
         submitter=restored + Usage(sharded_bytes(spec)),
@@ -193,7 +195,8 @@ def verifier_disk_bytes(spec: JobSpec) -> int:
     # keeps the checkpoint and the drawn replicas' blobs. The rate is for updates of the most steps, so it has a margin.
     shape, lag = spec.parallelism, spec.verification.lag
     num_drawn = min(shape.replicas, 1 + math.ceil(audit_rate(spec) * shape.replicas * shape.stages))
-    stage_bytes = (2 * shape.replicas + lag * num_drawn) * round_bytes(spec) + _step_evidence_bytes(spec)
+    stage_bytes = (2 * shape.replicas + lag * num_drawn) * round_bytes(spec)
+    stage_bytes += len(spec.classes) * _step_evidence_bytes(spec)
     # There are five more checkpoints: the recorded, the next, the evaluated, the best, and the one being uploaded.
     return shape.stages * stage_bytes + (5 + lag) * checkpoint_bytes(spec) + 2 * _merged_bytes(spec)
 

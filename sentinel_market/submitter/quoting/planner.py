@@ -9,9 +9,7 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
-from sentinel_market.node.estimates.deterrence import (
-    find_weak_deterrence,
-)
+from sentinel_market.node.estimates.deterrence import require_deterrence
 from sentinel_market.node.estimates.machines import job_workload
 from sentinel_market.node.estimates.swarm import SwarmWorkload
 from sentinel_market.node.estimates.workload import JobWorkload, slowest_machine
@@ -168,17 +166,9 @@ def _require_acceptable(request: JobRequest, plan: JobPlan) -> None:
     """Raise ConfigError if the coordinator would refuse the job's size, or the verifiers its stake."""
     spec, market = plan.spec, request.market
     obstacle = find_storage_excess(spec, len(plan.verifiers), market.caps)
-    if obstacle is None:
-        terms = pricing.plan_terms(plan, request.options, market)
-        obstacle = find_weak_deterrence(
-            spec,
-            market.describe_court(spec),
-            verifiers=terms.verifiers,
-            stake=terms.stake,
-            highest_price=terms.highest_price,
-        )
     if obstacle:
         raise ConfigError("; ".join(obstacle))
+    require_deterrence(spec, market.describe_court(spec), pricing.plan_terms(plan, request.options, market))
 
 
 def _make_workload(request: JobRequest, compute_class: ComputeClass, machine: Machine) -> JobWorkload:

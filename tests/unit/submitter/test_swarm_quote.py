@@ -19,7 +19,7 @@ from lab.bench.swarm_price import (
 )
 from sentinel_market.coordinator.settings import CoordinatorSettings
 from sentinel_market.node.estimates import machines
-from sentinel_market.node.estimates.deterrence import count_deterring_audits
+from sentinel_market.node.estimates.deterrence import count_deterring_audits, require_deterrence
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.costs import fees, storage
 from sentinel_market.protocol.costs.storage import find_storage_excess
@@ -33,7 +33,6 @@ from sentinel_market.train.planning.local import list_local_plans
 from sentinel_market.utils.errors import ConfigError, SpecError
 from tests.unit.submitter.support import continue_from, network, quote, summary_text
 from tests.unit.worker.support import accepted_job
-from verifier.jobs.acceptance import require_deterrence
 from worker.job_selection import require_worthwhile
 
 
