@@ -378,6 +378,8 @@ class ScriptedJob:
             **dict.fromkeys(("auction_period", "start_fee", "storage_fee"), 0),
         )
         self.chain = MemoryChain(terms, self.clock)
+        if portable_steps:
+            self.chain.network = replace(self.chain.network, slashing_classes=(portable_class().id,))
         self.cold_keys = {key.address: key for key in accounts}
         self.parties = [self.add_participant(account.address) for account in accounts]
         self.verifiers: list[Verifier] = []

@@ -117,6 +117,7 @@ def test_each_update_is_audited_in_its_own_class(start_job: StartJob, audit: str
     assert job.findings == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("portable_slots", [[], [0, 1]], ids=["native", "portable"])
 def test_a_job_whose_workers_all_took_one_class_has_the_bits_of_that_class(
     start_job: StartJob, portable_slots: list[int]
@@ -250,6 +251,7 @@ def test_a_cheat_does_not_escape_by_changing_its_class_after_a_lost_feed(start_j
     assert [ruling.outcome for ruling in job.judge_reports()] == ["upheld"]
 
 
+@pytest.mark.slow
 @EACH_CLASS
 def test_a_peer_replays_a_finding_in_the_class_of_its_evidence(
     start_job: StartJob, monkeypatch: pytest.MonkeyPatch, lease: LeaseId
@@ -292,7 +294,7 @@ def test_a_judge_rules_only_in_the_classes_that_it_has(start_job: StartJob) -> N
 @pytest.mark.usefixtures("draw_everything")
 def test_the_class_of_the_false_step_decides_whether_the_network_slashes(start_job: StartJob) -> None:
     job = start_job(**MIXED)
-    job.chain.network = replace(job.chain.network, test_token=False)
+    job.chain.network = replace(job.chain.network, slashing_classes=())
     finish_round(job, lies={NATIVE: NUDGE, PORTABLE: NUDGE})
 
     assert job.reported == [NATIVE]
@@ -302,7 +304,7 @@ def test_the_class_of_the_false_step_decides_whether_the_network_slashes(start_j
 def test_a_judge_does_not_slash_in_a_class_in_which_the_network_does_not(start_job: StartJob) -> None:
     job = start_job(**MIXED)
     finish_round(job, lies={PORTABLE: NUDGE})
-    job.chain.network = replace(job.chain.network, test_token=False)
+    job.chain.network = replace(job.chain.network, slashing_classes=())
     Bench(job).advance()
 
     assert outcomes(job) == ["undecided"]
