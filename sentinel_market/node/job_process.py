@@ -55,18 +55,16 @@ _MIN_PASS_SECONDS: Final = 120
 class RemoteStage(Stage):
     """A proxy of a stage that computes in a `JobProcess`. Its methods raise the errors of `JobProcess.call`.
 
-    Args:
-        key: The number by which the child knows the stage: its index, or `rank.PORTABLE_STAGE`.
-
     Attributes:
+        key: The number by which the child knows the stage: its index, or `rank.PORTABLE_STAGE`.
         compute_seconds: The time of all its passes, local steps, tool calls and rewards so far.
     """
 
-    def __init__(self, process: JobProcess, stage: int, specs: Sequence[ParameterSpec], *, key: int) -> None:
+    def __init__(self, process: JobProcess, stage: int, specs: Sequence[ParameterSpec]) -> None:
         spec = process.spec
         super().__init__(spec.model, stage, spec.parallelism.stages, specs)
         self.process = process
-        self._key = key
+        self.key = stage
         self.compute_seconds = 0.0
         self._choose_group()
 
@@ -76,16 +74,16 @@ class RemoteStage(Stage):
             self.parallel_microbatches = max(len(process.rank_devices), process.memory_plan.group)
 
     def initial_weights(self, seed: int) -> Tensor:
-        weights, *_ = self.process.call(rank.initial_weights, self._key, seed)
+        weights, *_ = self.process.call(rank.initial_weights, self.key, seed)
         assert weights is not None
         return weights
 
     def load_weights(self, weights: Tensor) -> None:
-        self.process.call(rank.load_weights, self._key, weights)
+        self.process.call(rank.load_weights, self.key, weights)
         self._choose_group()  # A process that was started again has planned its memory anew.
 
     def load_reference(self, weights: Tensor) -> None:
-        self.process.call(rank.load_reference, self._key, weights)
+        self.process.call(rank.load_reference, self.key, weights)
 
     def run_microbatches(
         self, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
@@ -93,7 +91,7 @@ class RemoteStage(Stage):
         start = time.monotonic()
         num_passes = math.ceil(len(microbatches) / len(self.process.rank_devices))
         shares = self.process.call(
-            rank.run_microbatches, self._key, microbatches, config, num_targets, num_passes=num_passes
+            rank.run_microbatches, self.key, microbatches, config, num_targets, num_passes=num_passes
         )
         self.compute_seconds += time.monotonic() - start
         return [output for share in shares for output in share]
@@ -101,7 +99,7 @@ class RemoteStage(Stage):
     def step_locally(self, lr: float, config: TrainingConfig) -> float:
         # A streamed stage runs the backward passes of all microbatches in this call.
         start = time.monotonic()
-        [norm] = self.process.call(rank.step_locally, self._key, lr, config, num_passes=self.parallel_microbatches)
+        [norm] = self.process.call(rank.step_locally, self.key, lr, config, num_passes=self.parallel_microbatches)
         self.compute_seconds += time.monotonic() - start
         if norm is None:
             raise NonFiniteError("the norm of the gradient is NaN or Inf")
@@ -109,18 +107,18 @@ class RemoteStage(Stage):
 
     def compute_layer_gradient(self, batch: Batch, layer: int, config: TrainingConfig) -> Tensor:
         [gradient] = self.process.call(
-            rank.compute_layer_gradient, self._key, batch, layer, config, num_passes=len(batch.microbatches)
+            rank.compute_layer_gradient, self.key, batch, layer, config, num_passes=len(batch.microbatches)
         )
         return gradient
 
     def pause_local_steps(self) -> None:
-        self.process.call(rank.pause_local_steps, self._key)
+        self.process.call(rank.pause_local_steps, self.key)
 
     def resume_local_steps(self) -> None:
-        self.process.call(rank.resume_local_steps, self._key)
+        self.process.call(rank.resume_local_steps, self.key)
 
     def read_weights(self) -> Tensor:
-        [weights] = self.process.call(rank.read_weights, self._key)
+        [weights] = self.process.call(rank.read_weights, self.key)
         return weights
 
     def sample(
@@ -131,7 +129,7 @@ class RemoteStage(Stage):
         claimed: Completions | None = None,
         live: LiveEpisodes | None = None,
     ) -> tuple[Tensor, Tensor]:
-        [sampled] = self.process.call(rank.sample, self._key, prompts, config, index, claimed, live)
+        [sampled] = self.process.call(rank.sample, self.key, prompts, config, index, claimed, live)
         return sampled
 
     def compute_completions(
@@ -148,7 +146,7 @@ class RemoteStage(Stage):
         return completions
 
     def accumulated_gradient(self) -> Tensor:
-        gradient, *_ = self.process.call(rank.accumulated_gradient, self._key)
+        gradient, *_ = self.process.call(rank.accumulated_gradient, self.key)
         assert gradient is not None
         return gradient
 
@@ -196,11 +194,11 @@ class JobProcess:
         self._cleanup = ExitStack()
         self._call_lock = threading.Lock()
         parameters = self._start()
-        built = zip(self._indices, parameters, strict=True)
-        self.stages = [stage_class(self, stage, specs, key=stage) for stage, specs in built]
+        self.stages = [stage_class(self, stage, specs) for stage, specs in zip(self._indices, parameters, strict=True)]
         self.stages_by_class = {spec.compute_class.id: self.stages}
         if spec.portable is not None:
-            portable_stage = stage_class(self, 0, parameters[0], key=rank.PORTABLE_STAGE)
+            portable_stage = stage_class(self, 0, parameters[0])
+            portable_stage.key = rank.PORTABLE_STAGE
             self.stages_by_class[spec.portable.compute_class.id] = [portable_stage]
 
     def __enter__(self) -> Self:

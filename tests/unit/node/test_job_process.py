@@ -18,15 +18,15 @@ from lab.harness.pipeline import padding_mask
 from lab.harness.shapes import llama_spec
 from sentinel_market.node import job_process, rank
 from sentinel_market.node.job_process import JobProcess, native_class, require_working_devices
-from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.job import JobSpec, PortableSection
 from sentinel_market.train.compute.classes import portable_class
 from sentinel_market.train.compute.device import Devices
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.stage import Stage
-from sentinel_market.train.engine.step import compute_update
-from sentinel_market.train.estimates.memory import RESIDENT, choose_memory_plan, streamed_bytes_per_step
+from sentinel_market.train.engine.step import StepCallback, compute_update
+from sentinel_market.train.estimates.memory import RESIDENT, MemoryPlan, choose_memory_plan, streamed_bytes_per_step
 from sentinel_market.utils.errors import ConfigError, DeviceError, ProcessFailedError, RecoverableError, StoppedError
 from sentinel_market.utils.isolation import ChildProcess, call_all, run_isolated
 from sentinel_market.verification.claims import digest_update
@@ -37,11 +37,13 @@ from tests.support.streaming import stream_as_verifier
 pytestmark = pytest.mark.slow
 
 
-def digest_step(model: Stage, spec: JobSpec) -> str:
+def digest_step(model: Stage, spec: JobSpec, after_local_step: StepCallback = lambda _: None) -> str:
     """Return the digest of a step's outputs, followed by its secret."""
     weights = model.initial_weights(0) + 0.01 * ~padding_mask(model)
     batch = train_batch(spec, chats(), 0, 0)
-    update = compute_update(model, weights, batch, config=training_config(spec), with_secret=True)
+    update = compute_update(
+        model, weights, batch, config=training_config(spec), after_local_step=after_local_step, with_secret=True
+    )
     return digest_update(update) + update.secret.hex()
 
 
@@ -66,6 +68,40 @@ def test_a_child_that_streams_gives_the_same_bits(lora: ModelSection, monkeypatc
         assert digest_step(process.stages[0], spec) == digest_step(StageModel(lora), spec)
         (streamed,) = process.call(count_streamed_bytes)
     assert streamed == streamed_bytes_per_step(spec)
+
+
+def admit_always_streamed(*_: object) -> MemoryPlan:
+    return MemoryPlan(group=1, host_bytes=0, device_bytes=0)
+
+
+def count_optimizers() -> int:
+    return sum(stage._inner_optimizer is not None for stage in rank._stages.values())
+
+
+@pytest.mark.parametrize("streams", [False, True], ids=["resident", "streamed"])
+def test_one_child_computes_both_classes_of_a_mixed_job_in_turns(
+    full: ModelSection, monkeypatch: pytest.MonkeyPatch, streams: bool
+) -> None:
+    if streams:
+        monkeypatch.setattr(rank, "admit_job", admit_always_streamed)
+    spec = make_job_spec(full, replicas=2, local_steps=3, batch_size=2, precision="bf16")
+    spec = replace(spec, portable=PortableSection(compute_class=portable_class(), local_steps=2))
+    native, portable = spec.by_class
+    digests = []
+
+    with JobProcess(spec, [0], Devices()) as process:
+        [model] = process.stages_by_class[portable_class().id]
+
+        def take_turn(_loss: float) -> None:
+            model.pause_local_steps()
+            digests.append(digest_step(process.stages[0], native))
+            model.resume_local_steps()
+
+        assert digest_step(model, portable, take_turn) == digest_step(StageModel(full, portable=True), portable)
+        assert process.call(count_optimizers) == [1]
+        digests.append(digest_step(process.stages[0], native))
+        assert process.call(count_optimizers) == [1]
+    assert digests == [digest_step(StageModel(full), native)] * 3
 
 
 @pytest.mark.parametrize(

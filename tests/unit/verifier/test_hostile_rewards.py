@@ -114,7 +114,7 @@ def test_the_time_of_a_step_includes_its_rewards(start_job: StartJob, monkeypatc
         call=lambda *_: [(torch.ones(4, 2).int(), torch.ones(4, 2))],
     )
     stage, prompts = (
-        RemoteStage(process, 0, job.build_stages()[0].specs, key=0),
+        RemoteStage(process, 0, job.build_stages()[0].specs),
         train_batch(job.spec, job.corpus, 0, 0).prompts,
     )
     assert prompts is not None
