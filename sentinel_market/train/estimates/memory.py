@@ -189,7 +189,7 @@ def _list_offloaded_plans(spec: TrainSpec, state_bytes: int, *, on_gpu: bool) ->
     in_head = _HEAD_COPIES * table + _logit_bytes(spec)
     # The gradient of a tied table waits on the device while the layers are stepped.
     in_layer = _LAYER_COPIES[spec.training.optimizer] * _FLOAT_BYTES * spec.model.layer_trained
-    in_layer += 2 * _layer_bytes(spec, spec.training.precision) + _stepping_bytes(spec)
+    in_layer += max(2 * _layer_bytes(spec, spec.training.precision), _stepping_bytes(spec))
     in_layer += table  # The gradient of a tied table waits for the backward pass of the embedding.
     device = max(in_head, in_layer) + _group_state_bytes(spec, group, _OFFLOADED_STATE_COPIES)
     device += _workspace_bytes(spec, "cuda" if on_gpu else "cpu")
@@ -281,9 +281,8 @@ def streamed_bytes_per_step(spec: TrainSpec) -> int:
 def offloaded_bytes_per_step(spec: TrainSpec) -> int:
     """Return the bytes that a stage with streamed trained layers copies to and from its device in a step."""
     # The forward pass reads the weights. The backward pass reads them with their moments, and writes all back.
-    return _vector_bytes(spec, 0) + 2 * (
-        _local_state_bytes(spec) + _waiting_bytes(spec, 0, spec.training.num_microbatches)
-    )
+    layer_inputs = _waiting_bytes(spec, 0, spec.training.num_microbatches)
+    return _vector_bytes(spec, 0) + 2 * (_local_state_bytes(spec) + layer_inputs)
 
 
 def stage_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:

@@ -24,11 +24,8 @@ CARD = MACHINES["24gb"]
 @pytest.mark.parametrize("name", CARD_BYTES)
 def test_a_card_that_cannot_hold_a_model_streams_it(name: str, kind: str) -> None:
     spec = make_spec(name, kind)
-    for plans in (
-        *(memory_plans(spec, CARD, role) for role in ("worker", "verifier")),
-        list_local_plans(spec, on_gpu=True),
-    ):
-        resident, streamed = plans
+    as_worker, as_verifier = (memory_plans(spec, CARD, role) for role in ("worker", "verifier"))
+    for resident, streamed in (as_worker, as_verifier, list_local_plans(spec, on_gpu=True)):
         assert streamed.device_bytes <= CARD_BYTES[name] < resident.device_bytes
         assert streamed.group == spec.training.num_microbatches
 
