@@ -137,6 +137,13 @@ def own_store_of_bases(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Non
         yield
 
 
+@pytest.fixture
+def on_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Treat the vectors and blobs of tiny models as large ones, which are read-only maps of files."""
+    monkeypatch.setattr("sentinel_market.utils.mapped.LARGE_BYTES", 4096)
+    monkeypatch.setattr("sentinel_market.utils.mapped._MIN_MAPPED_BYTES", 4096)
+
+
 class _ModelFolders(dict[str, Path]):
     """Writes a family's model when a test first looks it up."""
 

@@ -19,8 +19,10 @@ from sentinel_market.train.engine.inputs import read_corpus
 from sentinel_market.train.planning.lengths import require_true_lengths
 from sentinel_market.utils.errors import (
     CoordinatorUnavailableError,
+    DiskError,
     ProcessFailedError,
 )
+from sentinel_market.utils.files import disk_errors
 from worker.lease import LeaseManager
 from worker.pay_tracker import PayTracker
 from worker.run import LeaseContext, RunEndedError
@@ -58,10 +60,11 @@ def train_lease(session: JobSession, lease_manager: LeaseManager, trainer: Stage
                 train = (
                     SwarmMember(context, policy.machine).train_round if spec.is_swarm else partial(train_run, context)
                 )
-            train(session.snapshot)
+            with disk_errors():
+                train(session.snapshot)
         except RunEndedError:
             continue  # The next run may be due already.
-        except (CoordinatorUnavailableError, ShardError) as error:
+        except (CoordinatorUnavailableError, DiskError, ShardError) as error:
             warnings.warn(error)
             lease_manager.report_obstacle(str(error))
         except ProcessFailedError as error:

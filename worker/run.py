@@ -46,6 +46,7 @@ from sentinel_market.utils.errors import (
     RecoverableError,
     RewardError,
 )
+from sentinel_market.utils.files import disk_errors
 from sentinel_market.verification.proofs import derive_audit_key
 from worker.lease import LeaseManager
 from worker.link import StepLink
@@ -193,8 +194,13 @@ class TrainingRun:
             while True:  # Unlike `wait_for_end`, this keeps the unpaid step's uploads, which the verifiers need.
                 self._wait()
 
+    @disk_errors()
     def publish_update(self, update: Update, claim: ClaimDigests) -> None:
-        """Sign the result of `compute_update`, upload it in the background, and advance the cursor."""
+        """Sign the result of `compute_update`, upload it in the background, and advance the cursor.
+
+        Raises:
+            DiskError: The update does not fit on the disk. The call can be repeated.
+        """
         seconds = self._clock.now() - self._step_began_at
         blob = encode_update(update)
         loss, metrics = encode_metrics(step_metrics(update, self.config))

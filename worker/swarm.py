@@ -10,7 +10,7 @@
 from __future__ import annotations
 
 import logging
-from functools import cached_property
+from functools import cached_property, partial
 
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.node.catch_up import CachedState, CheckpointSource
@@ -87,7 +87,7 @@ class SwarmMember:
             except RunEndedError:
                 self._context.pay_tracker.log_unpaid(self._session.snapshot, "an unsent update")
                 raise
-            run.publish_update(update, claim)
+            run.retry(partial(run.publish_update, update, claim))
             self._measure_delivery(run)
         run.wait_for_end()
 

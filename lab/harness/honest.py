@@ -26,7 +26,7 @@ def train_on_records(
 ) -> list[Checkpoint]:
     """Return the state of each stage that honest workers reach with the rounds of these records."""
     config = training_config(spec)
-    states = [Checkpoint.initial(model, spec.seed) for model in stages]
+    states = [Checkpoint.initial(model, spec.seed, local_steps=spec.training.local_steps) for model in stages]
     for parent, record in pairwise(records):
         plan = plan_round(record.job, spec, parent, record.parent)
         batches = []

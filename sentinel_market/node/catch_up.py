@@ -7,7 +7,6 @@ no signature has to be trusted.
 
 from __future__ import annotations
 
-import io
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -29,6 +28,7 @@ from sentinel_market.train.engine.payloads import decode_gradient, decode_merged
 from sentinel_market.train.engine.stage import StageLayout
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError
+from sentinel_market.utils.mapped import Blob
 
 
 class BlobMissingError(CoordinatorUnavailableError):
@@ -92,8 +92,8 @@ class CheckpointSource:
         """Rebuild the state of a stage.
 
         Args:
-            cached: An earlier state, from which the rebuild starts if possible. The rebuild empties this cache, and
-                overwrites or frees its state, so that only one is in memory. An error in finding a route spares it.
+            cached: An earlier state, from which the rebuild starts if possible. If the rebuild overwrites or frees
+                that state, so that only one is in memory, it empties this cache. An error in finding a route spares it.
             after_step: It is called after each update, and may raise to cancel.
         """
         # Each of the three attempts below reads the records from the newest on.
@@ -117,10 +117,8 @@ class CheckpointSource:
 
     def _load_base(self, model: StageLayout, digest: str | None) -> Checkpoint:
         if digest is None:
-            return Checkpoint.initial(model, self.spec.seed)
-        # BytesIO takes over the bytes without a copy, as long as no variable refers to them.
-        file = io.BytesIO(self._read(digest, checkpoint_file_bytes(model.size)))
-        state = Checkpoint.from_file(file, size=model.size)
+            return Checkpoint.initial(model, self.spec.seed, local_steps=self.spec.training.local_steps)
+        state = Checkpoint.from_bytes(self._read(digest, checkpoint_file_bytes(model.size)), size=model.size)
         # A weight in the padding would show in an honest pseudo-gradient, and momentum there would move that weight.
         for spec in model.specs:
             padding = slice(spec.offset + spec.size, spec.offset + spec.padded_size)
@@ -137,17 +135,22 @@ class CheckpointSource:
         after_step: Callable[[], None],
         state: Checkpoint | None = None,
     ) -> Checkpoint:
-        """Apply a route's updates in place, to `state` or else to the route's base."""
-        cached.state = None
-        state = state or self._load_base(model, route.base)
+        """Apply a route's updates to `state`, or else to the route's base."""
         config = training_config(self.spec)
+        in_place = config.local_steps == 1  # Otherwise the state stays on the disk, and outlives a failed step.
+        if in_place or state is None:
+            cached.state = None
+        if state is None:
+            state = self._load_base(model, route.base)
+            if in_place:
+                state = state.clone()  # The base may be a read-only map.
         decode, coding = decode_gradient, config
         if self.spec.round_kind.merges_updates:
             decode, coding = decode_merged, merged_config(config)
         for digest, steps in route.updates:
             update = decode(self._read(digest, max_update_bytes(model, coding)), model, config)
             try:
-                state = apply_merged(model, state, update, config=config, steps=steps, in_place=True)
+                state = apply_merged(model, state, update, config=config, steps=steps, in_place=in_place)
             except NonFiniteError as error:
                 raise MalformedError(f"the recorded step {steps.stop} cannot be applied: {error}") from None
             after_step()
@@ -234,14 +237,14 @@ class CheckpointSource:
         is_local = self.directory is not None and (self.directory / digest).exists()
         return is_local or self.coordinator.has_blob(self.job_id, digest)
 
-    def _read(self, digest: str, max_bytes: int) -> bytes:
+    def _read(self, digest: str, max_bytes: int) -> Blob:
         data = None if self.directory is None else read_blob(self.directory, digest)
         data = data or self._download(digest, max_bytes)
         if data is None:
             raise self._missing(digest)
         return data
 
-    def _download(self, digest: str, max_bytes: int) -> bytes | None:
+    def _download(self, digest: str, max_bytes: int) -> Blob | None:
         while True:
             try:
                 return self.coordinator.get_blob(self.job_id, digest, max_bytes=max_bytes)

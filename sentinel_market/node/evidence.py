@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -16,7 +17,7 @@ from sentinel_market.protocol.messages import MAX_INDEX_BYTES, EvidenceIndex, Up
 from sentinel_market.train.compute.device import Devices
 from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError
 from sentinel_market.utils.files import write_atomically
-from sentinel_market.utils.memory import free_memory
+from sentinel_market.utils.mapped import Blob
 from sentinel_market.verification.evidence_folder import (
     CASE_FILE,
     FALSE_STEP_FILE,
@@ -67,8 +68,9 @@ def pull_evidence(chain: ChainClient, coordinator: CoordinatorClient, report: Re
     except MalformedError:
         pass  # The judge cannot parse the index either, and refuses the report.
     else:
-        # The download is held in memory, so it may take at most half of what is free.
-        limit = min(max_tensors_bytes(spec), free_memory() // 2)
+        # Both steps and one download are on the disk at once. A stranger's case must leave room for the jobs.
+        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        limit = min(max_tensors_bytes(spec), shutil.disk_usage(folder).free // 4)
         for name, step in ((QUALIFYING_STEP_FILE, steps.qualifying_step), (FALSE_STEP_FILE, steps.false_step)):
             write_atomically(folder / name, _download(coordinator, report.job, step.tensors, max_bytes=limit))
 
@@ -94,7 +96,7 @@ def judge_folder(
     return judge_evidence(folder, open_stage)
 
 
-def _download(coordinator: CoordinatorClient, job_id: str, digest: str, *, max_bytes: int) -> bytes:
+def _download(coordinator: CoordinatorClient, job_id: str, digest: str, *, max_bytes: int) -> Blob:
     try:
         blob = coordinator.get_blob(job_id, digest, max_bytes=max_bytes)
     except MalformedError as error:

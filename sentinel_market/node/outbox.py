@@ -22,6 +22,7 @@ from sentinel_market.network.transport.client import CoordinatorClient, RequestR
 from sentinel_market.protocol.messages import Envelope
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import CoordinatorUnavailableError
+from sentinel_market.utils.mapped import Blob, read_mapped, write_or_link
 
 log = logging.getLogger(__name__)
 
@@ -35,10 +36,10 @@ _PERMANENT_REFUSALS: Final = (400, 410, 422)
 _MAX_YIELD_SECONDS: Final = 4.0
 
 
-def read_blob(directory: Path, digest: str) -> bytes | None:
+def read_blob(directory: Path, digest: str) -> Blob | None:
     """Return a blob from an outbox's directory, or None. A damaged one is deleted, so that it can be replaced."""
     try:
-        data = (directory / digest).read_bytes()
+        data = read_mapped(directory / digest)
     except FileNotFoundError:
         return None
     if digest_blob(data) != digest:
@@ -47,13 +48,13 @@ def read_blob(directory: Path, digest: str) -> bytes | None:
     return data
 
 
-def store_blob(directory: Path, blob: bytes) -> str:
+def store_blob(directory: Path, blob: Blob) -> str:
     """Write a blob without fsync, and return its digest. `read_blob` detects a file that a power cut has damaged."""
     digest = digest_blob(blob)
     if read_blob(directory, digest) is None:
         partial = directory / f"{digest}.{threading.get_ident()}.part"
         try:
-            partial.write_bytes(blob)
+            write_or_link(partial, blob)
             partial.replace(directory / digest)
         finally:
             partial.unlink(missing_ok=True)  # Free the space, because the disk may be full.
@@ -95,7 +96,7 @@ class Outbox:
         self,
         label: object,
         *,
-        blobs: Iterable[bytes] = (),
+        blobs: Iterable[Blob] = (),
         envelope: Envelope | None = None,
         job_file: bytes | None = None,
         sent_to: str | None = None,

@@ -29,6 +29,7 @@ from sentinel_market.utils.errors import (
     RecoverableError,
     TransactionRejectedError,
 )
+from sentinel_market.utils.mapped import Blob
 
 log = logging.getLogger(__name__)
 
@@ -48,7 +49,7 @@ def require_job_file(participant: Participant, job: Job) -> JobSpec:
         SpecError: The file is not valid, or is of another protocol version.
     """
     local_copy = read_blob(participant.directory / job.id, job.terms.job_file)
-    spec = parse_job_file(local_copy, job.terms) if local_copy else participant.coordinator.get_job_file(job)
+    spec = parse_job_file(bytes(local_copy), job.terms) if local_copy else participant.coordinator.get_job_file(job)
     if spec is None:
         raise CoordinatorUnavailableError(f"the coordinator lacks the file of job {job.number}")
     require_current_version(spec.version)
@@ -142,7 +143,7 @@ class JobSession:
         """Interrupt the current or the next `wait`. Any thread may call this."""
         self._has_changed.set()
 
-    def publish(self, message: Message, *, label: object, blobs: Iterable[bytes] = ()) -> Signed[Message]:
+    def publish(self, message: Message, *, label: object, blobs: Iterable[Blob] = ()) -> Signed[Message]:
         """Sign a message, and queue it for upload with its blobs. This does not wait for the upload.
 
         Args:
@@ -160,7 +161,7 @@ class JobSession:
                 log.warning("Job %d: the last uploads did not reach the coordinator.", self.snapshot.job.number)
                 return
 
-    def fetch_blob(self, digest: str, *, max_bytes: int) -> bytes | None:
+    def fetch_blob(self, digest: str, *, max_bytes: int) -> Blob | None:
         """Return a blob from this machine or from the coordinator, or None if neither has it.
 
         Raises:
@@ -170,7 +171,7 @@ class JobSession:
         local_copy = read_blob(self.participant.directory / self.job_id, digest)
         return local_copy or self.participant.coordinator.get_blob(self.job_id, digest, max_bytes=max_bytes)
 
-    def require_blob(self, digest: str, description: str, *, max_bytes: int) -> bytes:
+    def require_blob(self, digest: str, description: str, *, max_bytes: int) -> Blob:
         """Like `fetch_blob`, but an absent blob raises CoordinatorUnavailableError, with `description` in it."""
         data = self.fetch_blob(digest, max_bytes=max_bytes)
         if data is None:

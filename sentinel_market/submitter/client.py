@@ -71,6 +71,7 @@ from sentinel_market.utils.errors import (
     UserError,
 )
 from sentinel_market.utils.files import expand_path
+from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.settings import PasswordSource, Settings, load_settings
 from sentinel_market.utils.text import short_address
 
@@ -118,7 +119,7 @@ class Client:
         self._settings = settings or load_settings()
         self._store = JobStore(self._settings.data_dir)
         self._histories: dict[int, JobHistory] = {}
-        self._start_blobs: dict[str, tuple[bytes, ...]] = {}
+        self._start_blobs: dict[str, tuple[Blob, ...]] = {}
         self._shard_uploads: dict[int, transfers.ShardUpload] = {}
         self._awaiting_refund: set[str] = set()
         self._cleanup = ExitStack()
@@ -256,8 +257,8 @@ class Client:
         start, blobs = transfers.fetch_start(history)
         data = self._store.read(spec.data.digest)
         with show_transfer(self.coordinator, "Downloading the data", spec.data.size):
-            data = data or self.coordinator.get_blob(job.id, spec.data.digest, max_bytes=spec.data.size)
-        if data is None and not source.data:
+            data = data or bytes(self.coordinator.get_blob(job.id, spec.data.digest, max_bytes=spec.data.size) or b"")
+        if not data and not source.data:
             raise ConfigError(
                 f"the coordinator no longer has the data of job {number}; continue from its result folder"
             )

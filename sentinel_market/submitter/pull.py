@@ -43,6 +43,7 @@ from sentinel_market.train.output.record import BEST_FOLDER, CHECKPOINT_PREFIX, 
 from sentinel_market.train.output.rollouts import copy_rollouts
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, SentinelError
+from sentinel_market.utils.mapped import Blob
 
 log = logging.getLogger(__name__)
 
@@ -216,7 +217,7 @@ def _write_subfolder(
     return None
 
 
-def download_checkpoint(history: JobHistory, record: int) -> Iterator[bytes]:
+def download_checkpoint(history: JobHistory, record: int) -> Iterator[Blob]:
     """Yield the blob of each stage of a record's checkpoint, and then its manifest.
 
     A checkpoint that was not uploaded is rebuilt from an earlier one and the updates since.

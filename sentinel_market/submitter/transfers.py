@@ -25,6 +25,7 @@ from sentinel_market.train.output.adapter import Adapter
 from sentinel_market.train.output.blobs import decode_checkpoints
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError
+from sentinel_market.utils.mapped import Blob
 
 log = logging.getLogger(__name__)
 
@@ -34,7 +35,7 @@ _RETRY_SECONDS: Final = 1.5
 _FINAL_REFUSALS: Final = (402, 410, 413, 422)
 
 
-def upload_files(coordinator: CoordinatorClient, job_id: str, blobs: Sequence[bytes], *, job_file: bytes) -> None:
+def upload_files(coordinator: CoordinatorClient, job_id: str, blobs: Sequence[Blob], *, job_file: bytes) -> None:
     """Upload the missing blobs. The job file comes last, because verifiers begin when they see it."""
     missing = [blob for blob in blobs if not coordinator.has_blob(job_id, digest_blob(blob))]
     with show_transfer(coordinator, "Uploading the job", sum(map(len, missing))):
@@ -43,9 +44,7 @@ def upload_files(coordinator: CoordinatorClient, job_id: str, blobs: Sequence[by
     coordinator.put_job_file(job_id, job_file)
 
 
-def upload_with_retries(
-    coordinator: CoordinatorClient, job_id: str, blobs: Sequence[bytes], *, job_file: bytes
-) -> None:
+def upload_with_retries(coordinator: CoordinatorClient, job_id: str, blobs: Sequence[Blob], *, job_file: bytes) -> None:
     """Try `upload_files` for half a minute. The coordinator learns of a job a moment after it was posted."""
     retrying = Retrying(
         retry=retry_if_exception(
@@ -106,7 +105,7 @@ class ShardUpload:
         self.is_complete = not self._pending
 
 
-def fetch_start(history: JobHistory) -> tuple[StartSection, tuple[bytes, ...]]:
+def fetch_start(history: JobHistory) -> tuple[StartSection, tuple[Blob, ...]]:
     """Download a job's newest checkpoint, so that another job can continue from it.
 
     Returns:

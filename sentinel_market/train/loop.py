@@ -51,6 +51,7 @@ from sentinel_market.train.planning.prepare import with_base_digest
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, DivergedError, MalformedError, RewardError, SentinelError
 from sentinel_market.utils.files import lock_file, write_atomically
+from sentinel_market.utils.mapped import Blob
 
 log = logging.getLogger(__name__)
 
@@ -89,7 +90,7 @@ class SavedRun:
 
     folder: Path
 
-    def save(self, state: RunState, blobs: Sequence[bytes]) -> None:
+    def save(self, state: RunState, blobs: Sequence[Blob]) -> None:
         """Replace the saved state. The state is written last, so a crash leaves a complete checkpoint."""
         for blob in blobs:
             write_atomically(self.folder / digest_blob(blob), blob)
@@ -139,7 +140,7 @@ class _Trained:
     steps: int = 0
     merged: Sequence[str] = ()
 
-    def to_blobs(self) -> list[bytes]:
+    def to_blobs(self) -> list[Blob]:
         return with_manifest([checkpoint.to_bytes() for checkpoint in self.checkpoints], self.merged)
 
 
@@ -285,7 +286,7 @@ class LocalRun:
         progress = TrainProgress(steps=before + self.spec.training.steps, step=before + steps, sample=self._sample)
         return self._pace.add_pace(add_metrics(progress, self.spec, metrics, self.validation))
 
-    def _restore(self, start_blobs: Sequence[bytes]) -> _Trained:
+    def _restore(self, start_blobs: Sequence[Blob]) -> _Trained:
         """Restore an interrupted run's metrics and evaluations and return its state, or else the initial state."""
         state = _read_own_state(self._saved, self.spec)
         blobs = self._saved.read_blobs(state.checkpoint) if state else []
@@ -306,10 +307,11 @@ class LocalRun:
         shutil.rmtree(self._rollouts, ignore_errors=True)  # An earlier run of the same command may have left some.
         return self._load_trained(start_blobs, steps=0)
 
-    def _load_trained(self, blobs: Sequence[bytes], steps: int) -> _Trained:
+    def _load_trained(self, blobs: Sequence[Blob], steps: int) -> _Trained:
         """Read the blobs of a checkpoint. Without any, return the initial state."""
         if not blobs:
-            return _Trained([Checkpoint.initial(stage, self.spec.seed) for stage in self._stages])
+            initial = partial(Checkpoint.initial, seed=self.spec.seed, local_steps=self._config.local_steps)
+            return _Trained(list(map(initial, self._stages)))
         checkpoints = [Checkpoint.from_bytes(blobs[stage.stage], size=stage.size) for stage in self._stages]
         return _Trained(checkpoints, steps, CheckpointManifest.from_bytes(blobs[-1]).updates)
 
@@ -396,7 +398,7 @@ class LocalRun:
     def _show_local_step(self, numbers: Iterator[int], loss: float) -> None:
         self._show(self._read_progress(next(numbers), {self.steps: {"loss": loss}}))
 
-    def _evaluate(self, blobs: Sequence[bytes]) -> None:
+    def _evaluate(self, blobs: Sequence[Blob]) -> None:
         """Evaluate the newest checkpoint, which has these blobs, on the validation data."""
         if not self.spec.training.eval_sequences:
             return
@@ -418,7 +420,7 @@ class LocalRun:
         now = time.monotonic()
         self._save_at = now + max(_SAVE_SECONDS, _TRAINING_PER_SAVING * (now - start))
 
-    def _make_state(self, blobs: Sequence[bytes]) -> RunState:
+    def _make_state(self, blobs: Sequence[Blob]) -> RunState:
         checkpoint = digest_blob(blobs[-1])
         return RunState(
             spec=self.spec, steps=self.steps, metrics=self.metrics, validation=self.validation, checkpoint=checkpoint
@@ -487,7 +489,7 @@ def _make_record(state: RunState, steps: int, checkpoint: str, *, source: RunSou
 
 
 def _write_checkpoint(
-    folder: Path, record: RunRecord, state: RunState, *, blobs: Sequence[bytes], base_folder: Path
+    folder: Path, record: RunRecord, state: RunState, *, blobs: Sequence[Blob], base_folder: Path
 ) -> None:
     for blob in blobs:
         write_blob(folder, blob)

@@ -35,9 +35,9 @@ class JsonModel(BaseModel):
         return self.model_dump_json().encode()
 
     @classmethod
-    def from_bytes(cls, data: bytes) -> Self:
+    def from_bytes(cls, data: bytes | memoryview) -> Self:
         """Parse untrusted JSON. Raises MalformedError."""
         try:
-            return cls.model_validate_json(data)
+            return cls.model_validate_json(bytes(data))
         except ValidationError:
             raise MalformedError(f"the bytes are not a valid {cls.__name__}") from None

@@ -13,6 +13,7 @@ import os
 import pickle
 import resource
 import socket
+import struct
 import sys
 import threading
 import time
@@ -29,6 +30,7 @@ import psutil
 from sentinel_market.utils.errors import ProcessFailedError, SentinelError, StoppedError
 from sentinel_market.utils.files import disk_errors
 from sentinel_market.utils.fork_server import ForkedServer, ForkServer
+from sentinel_market.utils.mapped import find_file, map_file
 from sentinel_market.utils.memory import free_memory
 from sentinel_market.utils.settings import environment_without_settings
 from sentinel_market.utils.startup import end_startup, speed_up_imports, with_deterministic_settings
@@ -45,6 +47,8 @@ START_SECONDS: Final = 600.0
 """The time limit for starting a child, and for any call that is short on a healthy machine."""
 _POLL_SECONDS: Final = 0.2
 _EXIT_SECONDS: Final = 5.0
+_PART_HEADER: Final = struct.Struct("qq")
+"""The size of a message's part, and its offset in the file that follows. With -1, its bytes follow instead."""
 
 _launcher_lock = threading.Lock()
 _launcher: ForkServer | None = None
@@ -255,22 +259,40 @@ class _TensorPickler(pickle.Pickler):
 
 
 def _send(connection: socket.socket, value: object) -> None:
-    """Send the number of parts, and then each part after its size. The first part is the pickle."""
+    """Send the number of parts, and then each part after its header. The first part is the pickle.
+
+    A large tensor in the map of a file is not copied. The receiver gets the file's descriptor, and maps the file too.
+    """
     stream = io.BytesIO()
     buffers: list[pickle.PickleBuffer] = []
     _TensorPickler(stream, protocol=5, buffer_callback=buffers.append).dump(value)
     parts = [stream.getbuffer(), *(buffer.raw() for buffer in buffers)]
     connection.sendall(len(parts).to_bytes(8))
     for part in parts:
-        connection.sendall(part.nbytes.to_bytes(8))
-        connection.sendall(part)
+        descriptor, offset = find_file(part) or (None, -1)
+        connection.sendall(_PART_HEADER.pack(len(part), offset))
+        if descriptor is None:
+            connection.sendall(part)
+        else:
+            socket.send_fds(connection, [b"\0"], [descriptor])
 
 
 def _receive(connection: socket.socket) -> Any:
     """Receive a value from `_send`. Pickle is safe here, because both ends are our own code. Raises EOFError."""
     num_parts = int.from_bytes(_read(connection, 8))
-    data, *buffers = (_read(connection, int.from_bytes(_read(connection, 8))) for _ in range(num_parts))
+    data, *buffers = (_read_part(connection) for _ in range(num_parts))
     return pickle.loads(data, buffers=buffers)
+
+
+def _read_part(connection: socket.socket) -> bytearray | memoryview:
+    size, offset = _PART_HEADER.unpack(_read(connection, _PART_HEADER.size))
+    if offset < 0:
+        return _read(connection, size)
+    _, descriptors, *_ = socket.recv_fds(connection, 1, 1)
+    if not descriptors:
+        raise EOFError
+    with os.fdopen(descriptors[0], "rb") as file:
+        return map_file(file.fileno())[offset : offset + size]
 
 
 def _read(connection: socket.socket, size: int) -> bytearray:

@@ -10,14 +10,14 @@ the signed scores, and the signed tokens of the environment.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
-from typing import Final
 
 import torch
 from torch import Tensor
 
 from sentinel_market.protocol.signing import SigningKey
+from sentinel_market.train.engine.arrays import iter_chunks, make_vector
 from sentinel_market.train.engine.batches import Batch
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.episodes import ScriptedResponder
@@ -28,8 +28,6 @@ from sentinel_market.train.engine.step import StepCallback, Update, compute_upda
 from sentinel_market.train.engine.tensors import NonFiniteError, digest_tensors
 from sentinel_market.verification.claims import StepClaim, digest_update
 from sentinel_market.verification.rules import require_valid_claim
-
-_CHUNK: Final = 1 << 20
 
 
 @dataclass(frozen=True)
@@ -104,7 +102,8 @@ def _digest_divergence(weights: Tensor, losses: list[float]) -> str:
 
     The last optimizer step may have overflowed. Machines give NaN different bits, so no NaN is hashed.
     """
-    return digest_tensors({"diverged.weights": weights.nan_to_num(), "diverged.losses": torch.tensor(losses)})
+    finite = make_vector(lambda part: weights[part].nan_to_num(), len(weights))
+    return digest_tensors({"diverged.weights": finite, "diverged.losses": torch.tensor(losses)})
 
 
 def _describe_difference(model: Stage, claim: StepClaim, replayed: Update, config: TrainingConfig) -> str:
@@ -117,30 +116,35 @@ def _describe_difference(model: Stage, claim: StepClaim, replayed: Update, confi
                 return f"the {name} of {num_false} of its {len(true.tokens)} completions differ from the replay"
     signed_tensors = _named_tensors(model, claim.batch, claim.update, config)
     true_tensors = _named_tensors(model, claim.batch, replayed, config)
-    for (name, tensor), (_, true_tensor) in zip(signed_tensors, true_tensors, strict=True):
-        if not torch.equal(tensor, true_tensor):
-            percent = float(f"{100 * _relative_distance(tensor, true_tensor):.2g}")
+    for (name, chunks), (_, true_chunks) in zip(signed_tensors, true_tensors, strict=True):
+        distance = _relative_distance(chunks, true_chunks)
+        if distance:
+            percent = float(f"{100 * distance:.2g}")
             return f"its {name} is {percent:g} % off the replay"
     return "its encoding differs from the replay"
 
 
-def _relative_distance(tensor: Tensor, reference: Tensor) -> float:
-    """Return the relative L2 distance. Chunked, so that a false gradient is never copied to fp64 as a whole."""
-    chunks = zip(torch.split(tensor.flatten(), _CHUNK), torch.split(reference.flatten(), _CHUNK), strict=True)
+def _relative_distance(chunks: Iterable[Tensor], true_chunks: Iterable[Tensor]) -> float:
+    """Return the relative L2 distance of two tensors, which come in chunks."""
     error = norm = 0.0
-    for chunk, true_chunk in chunks:
+    for chunk, true_chunk in zip(chunks, true_chunks, strict=True):
         error += float((chunk.double() - true_chunk).square().sum())
         norm += float(true_chunk.double().square().sum())
     return math.sqrt(error / max(norm, 1e-60))
 
 
-def _named_tensors(model: Stage, batch: Batch, update: Update, config: TrainingConfig) -> Iterator[tuple[str, Tensor]]:
-    """Yield the values of all outputs, decoded one at a time."""
+def _named_tensors(
+    model: Stage, batch: Batch, update: Update, config: TrainingConfig
+) -> Iterator[tuple[str, Iterable[Tensor]]]:
+    """Yield the values of all outputs, in chunks that are decoded one at a time."""
     names = {"losses": "loss", "activation": "activation", "input_gradient": "input gradient"}
     for microbatch, output in zip(batch.microbatches, update.outputs, strict=True):
         for kind, tensor in present_tensors(output).items():
-            yield names[kind], decode_published(kind, tensor, boundary_shape(model, microbatch), config)
+            yield names[kind], [decode_published(kind, tensor, boundary_shape(model, microbatch), config)]
     if update.step_losses is not None:
-        yield "loss", update.step_losses
+        yield "loss", [update.step_losses]
     if update.gradient is not None:
-        yield "gradient" if batch.local_steps is None else "pseudo-gradient", update.gradient.dequantize()
+        yield (
+            "gradient" if batch.local_steps is None else "pseudo-gradient",
+            iter_chunks(update.gradient.dequantize, model.size),
+        )

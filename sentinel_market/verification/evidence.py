@@ -16,6 +16,7 @@ from sentinel_market.train.engine.stage import Stage
 from sentinel_market.train.engine.step import Update
 from sentinel_market.train.engine.tensors import load_tensors, pop_prefixed, require_tensor, save_tensors
 from sentinel_market.utils.errors import MalformedError
+from sentinel_market.utils.mapped import Blob
 from sentinel_market.verification.claims import StepClaim, claim_tensors, merge_groups
 from sentinel_market.verification.evidence_folder import max_payload_bytes
 from sentinel_market.verification.rules import require_valid_claim
@@ -24,12 +25,12 @@ from sentinel_market.verification.rules import require_valid_claim
 _TENSORS_PER_MICROBATCH = 6
 
 
-def encode_evidence(claim: StepClaim) -> bytes:
+def encode_evidence(claim: StepClaim) -> Blob:
     """Return all tensors of a claim as a safetensors file."""
     return save_tensors(merge_groups(claim_tensors(claim)))
 
 
-def decode_evidence(data: bytes, model: Stage, config: TrainingConfig) -> StepClaim:
+def decode_evidence(data: Blob, model: Stage, config: TrainingConfig) -> StepClaim:
     """Parse untrusted evidence. It may not be larger than one step of this job.
 
     Raises:

@@ -22,6 +22,7 @@ from sentinel_market.train.config.boundaries import boundary_bytes
 from sentinel_market.train.config.spec import Digest, ModelSection, TrainingSection, max_text_bytes
 from sentinel_market.utils.blobs import JsonModel, digest_blob
 from sentinel_market.utils.errors import ConfigError, MalformedError
+from sentinel_market.utils.mapped import Blob, read_mapped
 
 CASE_FILE: Final = "case.json"
 JOB_FILE: Final = "job.json"
@@ -42,11 +43,11 @@ class CaseFile(JsonModel):
     job_file: Digest
 
 
-def read_file(path: Path, max_bytes: int, digest: str | None = None) -> bytes:
+def read_file(path: Path, max_bytes: int, digest: str | None = None) -> Blob:
     """Read a file of an evidence folder. Raises ConfigError if it is missing, too large or has another digest."""
     if not path.is_file() or path.stat().st_size > max_bytes:
         raise ConfigError(f"{path} is missing or too large; pull the evidence again")
-    data = path.read_bytes()
+    data = read_mapped(path)
     if digest is not None and digest_blob(data) != digest:
         raise ConfigError(f"{path} is not the file that the case names; pull the evidence again")
     return data
@@ -62,7 +63,7 @@ def read_case_file(folder: Path) -> CaseFile:
 
 def read_job_file(folder: Path, case: CaseFile) -> JobSpec:
     """Return the job that a case belongs to. Raises ConfigError or SpecError."""
-    return JobSpec.from_bytes(read_file(folder / JOB_FILE, MAX_JOB_FILE_BYTES, case.job_file))
+    return JobSpec.from_bytes(bytes(read_file(folder / JOB_FILE, MAX_JOB_FILE_BYTES, case.job_file)))
 
 
 def max_tensors_bytes(spec: JobSpec) -> int:

@@ -16,6 +16,7 @@ from sentinel_market.protocol.market import Lease
 from sentinel_market.protocol.messages import StepEvidence, TensorMessage, UpdateMessage, open_envelope
 from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.utils.errors import MalformedError, StoppedError
+from sentinel_market.utils.mapped import Blob
 from sentinel_market.verification.evidence import decode_evidence
 from sentinel_market.verification.rules import require_signed_claim
 from verifier.checkpoints.manager import CheckpointManager
@@ -128,5 +129,5 @@ class _StoredSource(StepSource):
     def find(self, expected: ExpectedMessage) -> SignedPart:
         return cast("SignedPart", open_envelope(self._envelopes[expected]))
 
-    def fetch(self, digest: str, max_bytes: int) -> bytes | None:
+    def fetch(self, digest: str, max_bytes: int) -> Blob | None:
         return fetch_spooled(self._session, digest, max_bytes=max_bytes)

@@ -12,7 +12,6 @@ Each vote carries the manifest of its checkpoint, which is small, and a swarm's 
 
 from __future__ import annotations
 
-import io
 import logging
 import threading
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -33,6 +32,7 @@ from sentinel_market.train.engine.stage import Stage
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError, RecoverableError, StoppedError
 from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.mapped import Blob
 
 log = logging.getLogger(__name__)
 
@@ -118,14 +118,14 @@ class CheckpointManager:
         self.write_blob(manifest)
         return manifest
 
-    def write_blob(self, *parts: bytes | memoryview) -> str:
+    def write_blob(self, *parts: Blob) -> str:
         """Write a blob from its parts, and return the digest. The write is durable, as this may be the only copy."""
         digest = digest_blob(*parts)
         if not (self._directory / digest).exists():
             write_atomically(self._directory / digest, *parts)
         return digest
 
-    def read_blobs(self, checkpoint: str) -> Iterator[bytes]:
+    def read_blobs(self, checkpoint: str) -> Iterator[Blob]:
         """Yield the blobs of a checkpoint with its manifest last. Blobs that are not on the disk are skipped."""
         return self._read(self._list_files(checkpoint))
 
@@ -136,11 +136,11 @@ class CheckpointManager:
             raise MalformedError("its checkpoint is gone")
         weights = []
         for model in self._stages:
-            file = io.BytesIO(read_blob(self._directory, files[model.stage]) or b"")
-            weights.append(Checkpoint.from_file(file, size=model.size).weights.clone())
+            blob = read_blob(self._directory, files[model.stage]) or b""
+            weights.append(Checkpoint.from_bytes(blob, size=model.size).extract_weights())
         return weights
 
-    def read_updates(self, manifest: bytes) -> Iterator[bytes]:
+    def read_updates(self, manifest: bytes) -> Iterator[Blob]:
         """Yield the merged updates that a manifest names. Updates that are not on the disk are skipped."""
         return self._read(CheckpointManifest.from_bytes(manifest).updates)
 
@@ -257,7 +257,7 @@ class CheckpointManager:
             return []
         return [*CheckpointManifest.from_bytes(manifest).stages, checkpoint]
 
-    def _read(self, digests: Iterable[str]) -> Iterator[bytes]:
+    def _read(self, digests: Iterable[str]) -> Iterator[Blob]:
         return filter(None, (read_blob(self._directory, digest) for digest in digests))
 
     def _require_running(self) -> None:

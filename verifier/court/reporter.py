@@ -21,6 +21,7 @@ from sentinel_market.protocol.messages import (
 )
 from sentinel_market.protocol.rounds import ReplicaPlan, number_step
 from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.text import short_address
 from sentinel_market.verification.cases import derive_replay_key
 from verifier.steps.checker import FailedAudit, StageFault
@@ -99,7 +100,7 @@ class Reporter:
         if blobs and fault.audit is not None:
             self._report(lease, fault.audit, blobs)
 
-    def _report(self, lease: Lease, audit: FailedAudit, blobs: list[bytes]) -> None:
+    def _report(self, lease: Lease, audit: FailedAudit, blobs: list[Blob]) -> None:
         assert audit.result is not None
         session, participant = self._session, self._session.participant
         report = Report(
@@ -118,7 +119,7 @@ class Reporter:
         accused = short_address(lease.worker)
         log.info("Job %d: reported %s in case %s.", session.snapshot.job.number, accused, case_id[:8])
 
-    def _pack_violation(self, worker: LeaseId, audit: FailedAudit | None) -> list[bytes]:
+    def _pack_violation(self, worker: LeaseId, audit: FailedAudit | None) -> list[Blob]:
         """Return the blobs of the evidence with the index last, or no blobs if the step is no violation.
 
         A violation is a step that differs from its replay, in a compute class in which the worker has qualified and

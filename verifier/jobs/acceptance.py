@@ -145,7 +145,7 @@ def _download_inputs(coordinator: CoordinatorClient, job: Job, spec: JobSpec) ->
     data = coordinator.get_blob(job.id, spec.data.digest, max_bytes=spec.data.size)
     if data is None:
         raise CoordinatorUnavailableError("its data is not uploaded yet")
-    return data
+    return bytes(data)
 
 
 def _inspect(

@@ -18,6 +18,7 @@ from sentinel_market.protocol.status import Awaited
 from sentinel_market.train.data.shards import ShardError
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import (
+    DiskError,
     JobUnavailableError,
     ProcessFailedError,
     RecoverableError,
@@ -79,6 +80,7 @@ class JobVerifier:
         Raises:
             MalformedError: A recorded checkpoint or roster does not fit the job.
             ProcessFailedError, RecoverableError: The first round cannot begin.
+            DiskError, OSError: The disk is full or broken. A new loop goes on from the job's files.
             DeviceError: The device no longer works.
             Exception: An unexpected error. A swarm's open draws are finished first.
         """
@@ -121,7 +123,8 @@ class JobVerifier:
         try:
             return self._advance(snapshot)
         except (RecoverableError, TransactionRejectedError, JobUnavailableError) as error:
-            if self._round is None:
+            # After a failed write, the job starts again from its files, so that no finding stays half published.
+            if self._round is None or isinstance(error, DiskError):
                 raise
             if snapshot.job.has_ended and not self._state.reporter.is_uploading and not self._owes_audits:
                 return False

@@ -40,11 +40,11 @@ from verifier.steps.tracker import ReplicaTracker, StepStatus
 
 
 class SwarmRound(Round["SwarmTracker"]):
-    """One round of a swarm. Only the weights are in memory, and the optimizer's state stays on the disk."""
+    """One round of a swarm. The optimizer's state stays on the disk, and with local steps the weights do too."""
 
     def __init__(self, state: VerifierState) -> None:
         self._weights_digests: dict[int, str] = {}
-        super().__init__(state, [stage.weights.clone() for stage in state.checkpoints.load(state.snapshot)])
+        super().__init__(state, [stage.extract_weights() for stage in state.checkpoints.load(state.snapshot)])
         self._has_posted_cut = False
         self._is_cut = False  # The feed has the cut, and all messages before the cut are checked.
         self._has_diverged = False  # The merge, or a trial step from the job's weights, has given NaN or Inf.

@@ -33,6 +33,7 @@ from sentinel_market.train.engine.payloads import decode_update, load_output, ma
 from sentinel_market.train.engine.stage import Stage
 from sentinel_market.train.engine.step import Update
 from sentinel_market.utils.errors import MalformedError
+from sentinel_market.utils.mapped import Blob
 from sentinel_market.verification.claims import StepClaim, digest_weights
 from sentinel_market.verification.rules import require_signed_claim
 
@@ -103,7 +104,7 @@ class StepSource:
         """Return a stage's report that this step gave NaN or Inf, or that a reward failed."""
         return self._find(DivergedMessage, stage)
 
-    def fetch(self, digest: str, max_bytes: int) -> bytes | None:
+    def fetch(self, digest: str, max_bytes: int) -> Blob | None:
         """Return a blob, as `JobSession.fetch_blob` does."""
         return self._session.fetch_blob(digest, max_bytes=max_bytes)
 

@@ -1,7 +1,7 @@
 """Download the blobs of a swarm's replica to the disk. Messages after the cut (`verifier.steps.cuts`) are ignored.
 
-The blobs are decoded only for a check, an audit or the merge. So a verifier holds the tensors of one replica at a time,
-however many replicas there are.
+The blobs are decoded only for a check, an audit or the merge. Large blobs are mapped, so a verifier's memory does not
+grow with the number of replicas.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.train.engine.payloads import decode_gradient, max_output_bytes, max_update_bytes
 from sentinel_market.utils.blobs import JsonModel
 from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError
+from sentinel_market.utils.mapped import Blob
 from verifier.steps.collector import ExpectedMessage, SignedPart, SignedStep, StepSource, list_messages
 from verifier.steps.context import JobContext
 from verifier.steps.cuts import find_cut
@@ -60,7 +61,7 @@ def clear_spool(session: JobSession, kept: Iterable[StoredStep]) -> None:
             path.unlink()
 
 
-def fetch_spooled(session: JobSession, digest: str, *, max_bytes: int) -> bytes | None:
+def fetch_spooled(session: JobSession, digest: str, *, max_bytes: int) -> Blob | None:
     """Like `JobSession.fetch_blob`, but keep the blob on the disk for the rest of the round."""
     spool = _find_spool(session)
     blob = read_blob(spool, digest)
@@ -126,7 +127,7 @@ class Inbox(StepSource):
         signed = super().find_failure(stage)
         return signed if signed is not None and self._rank(signed) < self._find_cut_rank() else None
 
-    def fetch(self, digest: str, max_bytes: int) -> bytes | None:
+    def fetch(self, digest: str, max_bytes: int) -> Blob | None:
         return fetch_spooled(self._session, digest, max_bytes=max_bytes)
 
     def read_update(self, stage: int) -> QuantizedGradient:

@@ -39,6 +39,7 @@ from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.mapped import Blob, read_mapped
 from sentinel_market.verification.claims import StepClaim, digest_claim
 from sentinel_market.verification.evidence import encode_evidence
 from sentinel_market.verification.qualifying import can_qualify, compute_qualifying_claim
@@ -49,7 +50,7 @@ from verifier.steps.device import DeviceLock
 log = logging.getLogger(__name__)
 
 
-def pack_step(step: SignedStepClaim) -> tuple[StepEvidence, bytes]:
+def pack_step(step: SignedStepClaim) -> tuple[StepEvidence, Blob]:
     """Return the evidence of a step, and the blob with its tensors."""
     tensors = encode_evidence(step.claim)
     return StepEvidence(message=step.signed.envelope, tensors=digest_blob(tensors)), tensors
@@ -91,7 +92,7 @@ class QualifyingSteps:
             self._index_file(signed.message.worker, signed.message.claim.compute_class), evidence.to_bytes()
         )
 
-    def read(self, worker: LeaseId, class_id: str) -> tuple[StepEvidence, bytes] | None:
+    def read(self, worker: LeaseId, class_id: str) -> tuple[StepEvidence, Blob] | None:
         """Return a worker's qualifying step in the form of `pack_step`, or None if a file is absent or damaged."""
         index_file = self._index_file(worker, class_id)
         if not index_file.exists():
@@ -99,7 +100,7 @@ class QualifyingSteps:
         evidence = _read_index(index_file)
         if evidence is not None:
             with suppress(FileNotFoundError):
-                tensors = self._tensors_file(evidence.tensors).read_bytes()
+                tensors = read_mapped(self._tensors_file(evidence.tensors))
                 if digest_blob(tensors) == evidence.tensors:
                     return evidence, tensors
         log.warning(

@@ -25,7 +25,7 @@ from sentinel_market.network.chain.rpc import POOL_LAG, FallbackProvider
 from sentinel_market.network.testnet.process import HOST, ServerProcess, wait_until_ready
 from sentinel_market.network.testnet.proxy import RpcProxy
 from sentinel_market.network.transport.http import NETWORK_ERRORS, HttpClient
-from sentinel_market.utils.errors import ChainUnavailableError, ConfigError
+from sentinel_market.utils.errors import ChainUnavailableError, ConfigError, DiskError
 from sentinel_market.utils.files import write_atomically
 from sentinel_market.utils.ports import port_error
 
@@ -206,10 +206,11 @@ class Anvil:
                 write_atomically(self._state_file, self._dump_state())
             except BaseException as error:
                 self._end_process()
-                if not isinstance(error, OSError):
+                if not isinstance(error, OSError | DiskError):  # A large state passes through the cache folder.
                     raise
+                reason = getattr(error, "strerror", error)
                 self._save_failure = (
-                    f"the test chain has stopped, because it cannot save {self._state_file} ({error.strerror}); "
+                    f"the test chain has stopped, because it cannot save {self._state_file} ({reason}); "
                     "it goes on when that file can be written"
                 )
                 raise ChainUnavailableError(self._save_failure) from None

@@ -49,6 +49,7 @@ from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.protocol.status import JobStatuses, SeenStatus, Status
 from sentinel_market.utils.blobs import JsonModel, digest_blob
 from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError, SpecError
+from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.text import format_duration
 from sentinel_market.utils.throttle import Throttle
 
@@ -57,6 +58,8 @@ log = logging.getLogger(__name__)
 _TOKEN_RENEWAL_SECONDS: Final = 60
 _FAUCET_SECONDS: Final = 120
 """The extra timeout of a faucet request, which waits for earlier requests and for its transactions to be mined."""
+_COMMIT_BYTES_PER_SECOND: Final = 20e6
+"""Before it answers an upload, the coordinator flushes the blob to its disk or sends it to S3, at least this fast."""
 _MAX_STEP_ENVELOPE_BYTES: Final = 8192
 _MAX_ACCOUNT_VIEW_BYTES: Final = 1 << 19
 _MAX_JOB_VIEW_BYTES: Final = 1 << 22
@@ -122,11 +125,11 @@ def _warn_of_store(url: str) -> None:
     )
 
 
-def _download(store: HttpClient, url: str, digest: str, *, max_bytes: int, pause: Callable[[int], None]) -> bytes:
+def _download(store: HttpClient, url: str, digest: str, *, max_bytes: int, pause: Callable[[int], None]) -> Blob:
     """Download a blob from a presigned URL, without sending the access token. Raises NETWORK_ERRORS."""
     if not url.startswith(f"{store.url}/"):
         raise ConnectionError("the redirect leads to another server")
-    body = store.send("GET", url.removeprefix(store.url), headers={}, max_bytes=max_bytes, pause=pause).body
+    body = store.send("GET", url.removeprefix(store.url), headers={}, max_bytes=max_bytes, pause=pause).blob
     if body is None or digest_blob(body) != digest:
         raise ConnectionError("the store has not sent the blob")
     return body
@@ -212,7 +215,7 @@ class CoordinatorClient:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def put_blob(self, job_id: str, data: bytes, *, pause: Callable[[], None] | None = None) -> str:
+    def put_blob(self, job_id: str, data: Blob, *, pause: Callable[[], None] | None = None) -> str:
         """Upload a blob, and return its digest. `pause` is called between chunks, and may block to yield the link."""
         has_begun = False
 
@@ -224,20 +227,23 @@ class CoordinatorClient:
             self._count_chunk(self._uplink, num_bytes)
 
         digest = digest_blob(data)
-        self._request("PUT", f"/jobs/{job_id}/blobs/{digest}", body=data, pause=wait)
+        self._request(
+            "PUT", f"/jobs/{job_id}/blobs/{digest}", body=data, wait=len(data) / _COMMIT_BYTES_PER_SECOND, pause=wait
+        )
         return digest
 
     def has_blob(self, job_id: str, digest: str) -> bool:
         """Return whether the coordinator says that it has a blob."""
         return self._request("HEAD", f"/jobs/{job_id}/blobs/{digest}", allowed=(404,)).status != 404
 
-    def get_blob(self, job_id: str, digest: str, *, max_bytes: int) -> bytes | None:
+    def get_blob(self, job_id: str, digest: str, *, max_bytes: int) -> Blob | None:
         """Download a blob and check its digest. Return None if it is absent.
 
         It follows one redirect to the network's store. If that fails in any way, the coordinator must send the blob.
 
         Raises:
             MalformedError: The coordinator sends more than `max_bytes`.
+            DiskError: A large blob, which goes to the disk, does not fit there.
         """
         path = f"/jobs/{job_id}/blobs/{digest}"
         pause = partial(self._count_chunk, self._downlink)
@@ -251,13 +257,13 @@ class CoordinatorClient:
             response = get(path)
         if response.status == 404:
             return None
-        if response.body is None:
+        if response.blob is None:
             raise MalformedError(f"the blob {digest[:16]} is larger than {max_bytes:,} bytes")
-        if digest_blob(response.body) != digest:
+        if digest_blob(response.blob) != digest:
             raise CoordinatorUnavailableError(
                 f"the coordinator at {self.url} sent wrong bytes for the blob {digest[:16]}"
             )
-        return response.body
+        return response.blob
 
     def put_job_file(self, job_id: str, data: bytes) -> None:
         """Upload the job file that the job's terms name."""
@@ -416,7 +422,7 @@ class CoordinatorClient:
         method: str,
         path: str,
         *,
-        body: bytes | None = None,
+        body: Blob | None = None,
         max_bytes: int = 0,
         wait: float = 0,
         pause: Callable[[int], None] | None = None,

@@ -8,7 +8,6 @@ time could block it indefinitely. See decision 0053.
 from __future__ import annotations
 
 import contextlib
-import io
 import socket
 import ssl
 import threading
@@ -25,6 +24,7 @@ from sentinel_market.network.transport.proxy import describe_route, find_proxy, 
 from sentinel_market.network.transport.release import require_same_version
 from sentinel_market.network.transport.tls import client_context
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError
+from sentinel_market.utils.mapped import Blob, join_blob
 from sentinel_market.utils.text import escape_controls
 
 _MAX_ERROR_BYTES: Final = 4096
@@ -40,12 +40,17 @@ NETWORK_ERRORS: Final = (
 
 @dataclass(frozen=True)
 class Response:
-    """The status, the body and two headers of a response. The body is None if it exceeds the size limit."""
+    """The status, the body and two headers of a response. `blob` is the body, or None if it is too large."""
 
     status: int
-    body: bytes | None
+    blob: Blob | None
     date: bytes = b""
     location: str = field(default="", repr=False)  # A presigned URL is a secret.
+
+    @property
+    def body(self) -> bytes | None:
+        """The body in memory. A large `blob` is on the disk."""
+        return None if self.blob is None else bytes(self.blob)
 
     @property
     def reason(self) -> str:
@@ -175,7 +180,7 @@ class HttpClient:
         path: str,
         *,
         headers: Mapping[str, str],
-        body: bytes | None = None,
+        body: Blob | None = None,
         max_bytes: int = 0,
         wait: float = 0,
         pause: Callable[[int], None] | None = None,
@@ -196,7 +201,7 @@ class HttpClient:
         path: str,
         *,
         headers: Mapping[str, str],
-        body: bytes | None = None,
+        body: Blob | None = None,
         max_bytes: int = 0,
         wait: float = 0,
         pause: Callable[[int], None] | None = None,
@@ -208,6 +213,7 @@ class HttpClient:
 
         Raises:
             NETWORK_ERRORS: The connection fails, or the deadline passes.
+            DiskError: A large response does not fit on the disk.
             ProtocolMismatchError: The server speaks another version of the protocol.
         """
         self._deadline.start(self._timeout + wait)
@@ -225,24 +231,30 @@ class HttpClient:
             location = _find_header(answer.headers, "Location").decode("ascii", errors="ignore")
             return Response(answer.status, self._read_body(answer.iter_stream(), limit, pause), date, location)
 
-    def _split_body(self, body: bytes, pause: Callable[[int], None] | None) -> Iterator[bytes]:
+    def _split_body(self, body: Blob, pause: Callable[[int], None] | None) -> Iterator[bytes]:
         for start in range(0, len(body), _CHUNK_BYTES):
-            chunk = body[start : start + _CHUNK_BYTES]
+            chunk = bytes(body[start : start + _CHUNK_BYTES])
             if pause is not None:
                 pause(len(chunk))
             self._deadline.extend(len(chunk))
             yield chunk
 
-    def _read_body(self, chunks: Iterable[bytes], max_bytes: int, pause: Callable[[int], None] | None) -> bytes | None:
-        body = io.BytesIO()
-        for chunk in chunks:
-            if body.tell() + len(chunk) > max_bytes:
-                return None
-            body.write(chunk)
-            if pause is not None:
-                pause(len(chunk))
-            self._deadline.extend(len(chunk))
-        return body.getvalue()
+    def _read_body(self, chunks: Iterable[bytes], max_bytes: int, pause: Callable[[int], None] | None) -> Blob | None:
+        size = 0
+
+        def read() -> Iterator[bytes]:
+            nonlocal size
+            for chunk in chunks:
+                size += len(chunk)
+                if size > max_bytes:
+                    return
+                yield chunk
+                if pause is not None:
+                    pause(len(chunk))
+                self._deadline.extend(len(chunk))
+
+        body = join_blob(read())
+        return None if size > max_bytes else body
 
 
 def _find_header(headers: list[tuple[bytes, bytes]], name: str) -> bytes:

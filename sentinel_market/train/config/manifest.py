@@ -11,9 +11,10 @@ from pydantic import Field
 from sentinel_market.train.config.spec import Digest
 from sentinel_market.utils.blobs import JsonModel, digest_blob
 from sentinel_market.utils.errors import MalformedError
+from sentinel_market.utils.mapped import Blob
 
 
-def with_manifest(stage_blobs: list[bytes], updates: Sequence[str] = ()) -> list[bytes]:
+def with_manifest(stage_blobs: Sequence[Blob], updates: Sequence[str] = ()) -> list[Blob]:
     """Return all blobs of a checkpoint: one for each stage, and then the manifest."""
     manifest = CheckpointManifest(stages=tuple(map(digest_blob, stage_blobs)), updates=tuple(updates))
     return [*stage_blobs, manifest.to_bytes()]
@@ -32,7 +33,7 @@ class CheckpointManifest(JsonModel):
     updates: Annotated[tuple[Digest, ...], Field(max_length=128, exclude_if=operator.not_)] = ()
 
     @classmethod
-    def for_stages(cls, data: bytes, num_stages: int) -> Self:
+    def for_stages(cls, data: Blob, num_stages: int) -> Self:
         """Parse an untrusted manifest for a run with `num_stages` stages. Raises MalformedError."""
         manifest = cls.from_bytes(data)
         if len(manifest.stages) != num_stages:

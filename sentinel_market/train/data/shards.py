@@ -21,8 +21,9 @@ from sentinel_market.train.data.corpus import Corpus, Sequences
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, MalformedError
 from sentinel_market.utils.files import cache_folder, disk_errors
+from sentinel_market.utils.mapped import Blob
 
-Fetch = Callable[[str], bytes | None]
+Fetch = Callable[[str], Blob | None]
 """Returns the blob with a digest, or None if it is absent. It may raise MalformedError if the blob is too large."""
 
 PARALLEL_DOWNLOADS: Final = 16

@@ -8,7 +8,7 @@ round a Python number to fp32 first. So the same code serves both, if it uses th
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeAlias, TypeVar
 
@@ -17,12 +17,16 @@ from torch import Tensor
 
 from sentinel_market.train.compute import kernels
 from sentinel_market.train.compute.chunks import DEVICE_VECTOR_CHUNK, HOST_VECTOR_CHUNK
+from sentinel_market.train.compute.mapped import join_tensors
 from sentinel_market.train.compute.products import split
 
 Array: TypeAlias = Any
 """A numpy array on the host, or a tensor on a GPU."""
 
 T = TypeVar("T")
+
+# `iter_chunks` computes this many chunks at a time.
+_WINDOW_CHUNKS = 32
 
 
 def as_array(tensor: Tensor) -> Array:
@@ -53,3 +57,16 @@ def map_chunks(function: Callable[[slice], T], size: int, *, on_host: bool = Tru
     # Each call has its own pool, because threads do not survive a fork.
     with ThreadPoolExecutor(os.cpu_count(), "chunks") as pool:
         return list(pool.map(function, chunks))
+
+
+def iter_chunks(function: Callable[[slice], T], size: int) -> Iterator[T]:
+    """Like `map_chunks` on the host, but yield the results, so that only a few of them are in memory."""
+    chunks = list(split(size, HOST_VECTOR_CHUNK))
+    with ThreadPoolExecutor(os.cpu_count(), "chunks") as pool:
+        for window in split(len(chunks), _WINDOW_CHUNKS):
+            yield from pool.map(np.errstate(all="ignore")(function), chunks[window])
+
+
+def make_vector(function: Callable[[slice], Tensor], size: int) -> Tensor:
+    """Return the fp32 vector whose chunks a function computes. A large one is a read-only map. Raises DiskError."""
+    return join_tensors(iter_chunks(function, size))

@@ -3,32 +3,34 @@
 The step gives the same bits on every machine, so the weights of any step follow from a checkpoint and the gradients
 since. N is the length of a stage's flat vector of trainable weights (see `models.layout`).
 
-A checkpoint's file has the bytes that the safetensors library would write. It is read and written here, because the
-library copies all tensors in both directions, and a checkpoint is the largest thing in a machine's memory.
+With local steps, a large state stays on the disk: its vectors are read-only maps of files (see `utils.mapped`).
 """
 
 from __future__ import annotations
 
-import io
-import json
 from dataclasses import dataclass, replace
 
-import numpy as np
 import torch
 from torch import Tensor
 
-from sentinel_market.train.engine.arrays import map_chunks
+from sentinel_market.train.compute.mapped import to_buffer
+from sentinel_market.train.engine.arrays import make_vector, map_chunks
 from sentinel_market.train.engine.codecs.gradients import QuantizedGradient
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.optimizer import adamw_step_
 from sentinel_market.train.engine.stage import StageLayout
-from sentinel_market.train.engine.tensors import NonFiniteError, is_finite
+from sentinel_market.train.engine.tensors import (
+    NonFiniteError,
+    is_finite,
+    list_file_parts,
+    load_tensors,
+    make_header,
+)
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError
+from sentinel_market.utils.mapped import Blob, find_file, join_blob
 
-# The file has its header, the int64 step, and then the fp32 vectors in this order.
 _VECTORS = ("first_moment", "second_moment", "weights")
-_STEP_BYTES = 8
 _MAX_STEP = 2**40
 
 
@@ -37,7 +39,7 @@ class Checkpoint:
     """The trained weights of a stage and AdamW's two moments: fp32, shape [N] each.
 
     `step` counts the gradients that the moments have seen, and decides their bias correction. In a swarm it counts
-    the rounds. With local steps, `first_moment` is the momentum of the outer optimizer, and `second_moment` is unused.
+    the rounds. With local steps, `first_moment` is the momentum of the outer optimizer, and `second_moment` is empty.
     """
 
     weights: Tensor
@@ -46,16 +48,23 @@ class Checkpoint:
     step: int
 
     @classmethod
-    def initial(cls, model: StageLayout, seed: int) -> Checkpoint:
+    def initial(cls, model: StageLayout, seed: int, *, local_steps: int = 1) -> Checkpoint:
         """Return the state before the first step."""
-        return cls.from_weights(model.initial_weights(seed))
+        return cls.from_weights(model.initial_weights(seed), local_steps=local_steps)
 
     @classmethod
-    def from_weights(cls, weights: Tensor) -> Checkpoint:
+    def from_weights(cls, weights: Tensor, *, local_steps: int = 1) -> Checkpoint:
         """Return the state of an optimizer that has seen no gradient yet."""
+        if local_steps > 1:
+            momentum = make_vector(lambda part: torch.zeros_like(weights[part]), len(weights))
+            return cls(weights=weights, first_moment=momentum, second_moment=torch.zeros(0), step=0)
         return cls(
             weights=weights, first_moment=torch.zeros_like(weights), second_moment=torch.zeros_like(weights), step=0
         )
+
+    def extract_weights(self) -> Tensor:
+        """Return the weights in a form that does not keep the moments in memory."""
+        return self.weights if find_file(to_buffer(self.weights)) else self.weights.clone()
 
     def clone(self) -> Checkpoint:
         """Return a copy that shares no memory with this state."""
@@ -69,54 +78,41 @@ class Checkpoint:
         """Return the digest of `to_bytes`, without building the file."""
         return digest_blob(*self.to_parts())
 
-    def to_bytes(self) -> bytes:
-        """Return the state as a safetensors file."""
-        return b"".join(self.to_parts())
+    def to_bytes(self) -> Blob:
+        """Return the state as a safetensors file. Only a state of local steps gets a file on the disk."""
+        parts = self.to_parts()
+        return b"".join(parts) if len(self.second_moment) else join_blob(parts)
 
-    def to_parts(self) -> list[bytes | memoryview]:
+    def to_parts(self) -> list[Blob]:
         """Return the consecutive parts of that file. They share their memory with a state on the host."""
-        vectors = [getattr(self, name).cpu().numpy().data.cast("B") for name in _VECTORS]
-        return [_make_header(len(self.weights)), np.int64(self.step).tobytes(), *vectors]
+        return list_file_parts(vars(self) | {"step": torch.tensor(self.step)})
 
     @classmethod
-    def from_bytes(cls, data: bytes, *, size: int) -> Checkpoint:
-        """Like `from_file`, but the state is a copy of `data`."""
-        return cls.from_file(io.BytesIO(data), size=size)
-
-    @classmethod
-    def from_file(cls, file: io.BytesIO, *, size: int) -> Checkpoint:
-        """Read an untrusted file for a stage whose flat vectors have `size` elements.
-
-        The vectors are views of the file's buffer, so clone one that outlives the others.
+    def from_bytes(cls, data: Blob, *, size: int) -> Checkpoint:
+        """Read an untrusted file for a stage whose flat vectors have `size` elements. See `load_tensors` for maps.
 
         Raises:
             MalformedError: The file does not hold a state from which training can continue.
         """
-        header, buffer = _make_header(size), file.getbuffer()
-        if len(buffer) != checkpoint_file_bytes(size) or file.read(len(header)) != header:
+        tensors = load_tensors(data, max_tensors=4, max_payload_bytes=checkpoint_file_bytes(size))
+        if make_header(tensors)[0] not in (_make_header(size, size), _make_header(size, 0)):
             raise MalformedError("the tensors are not those of a checkpoint")
-        step = int.from_bytes(file.read(_STEP_BYTES), "little")
-        vectors = torch.frombuffer(buffer, dtype=torch.float32, offset=file.tell())
-        first_moment, second_moment, weights = vectors.view(3, size)
-        if step > _MAX_STEP or not is_finite(vectors) or second_moment.min() < 0:
+        state = cls(step=int(tensors.pop("step")), **tensors)
+        are_finite = all(is_finite(vector) for vector in tensors.values() if len(vector))
+        if not are_finite or not 0 <= state.step <= _MAX_STEP or state.second_moment.numpy().min(initial=0) < 0:
             raise MalformedError("the checkpoint contains NaN or Inf, or its step or second moment is out of range")
-        return cls(weights=weights, first_moment=first_moment, second_moment=second_moment, step=step)
+        return state
 
 
 def checkpoint_file_bytes(size: int) -> int:
-    """Return the size of the file of a stage whose flat vectors have `size` elements."""
-    return len(_make_header(size)) + _STEP_BYTES + 3 * 4 * size
+    """Return the size of the largest file of a stage whose flat vectors have `size` elements."""
+    return len(_make_header(size, size)) + 8 + 3 * 4 * size
 
 
-def _make_header(size: int) -> bytes:
-    """Return the safetensors header: its length, and JSON that spaces pad to a multiple of 8 bytes."""
-    tensors = {"step": {"dtype": "I64", "shape": [], "data_offsets": [0, _STEP_BYTES]}}
-    for index, name in enumerate(_VECTORS):
-        start = _STEP_BYTES + 4 * size * index
-        tensors[name] = {"dtype": "F32", "shape": [size], "data_offsets": [start, start + 4 * size]}
-    text = json.dumps(tensors, separators=(",", ":")).encode()
-    text += b" " * (-len(text) % 8)
-    return len(text).to_bytes(8, "little") + text
+def _make_header(size: int, second_moment_size: int) -> bytes:
+    sizes = dict(zip(_VECTORS, (size, second_moment_size, size), strict=True))
+    vectors = {name: torch.empty(length, device="meta") for name, length in sizes.items()}
+    return make_header(vectors | {"step": torch.tensor(0)})[0]
 
 
 def apply_gradient(
@@ -139,6 +135,8 @@ def apply_gradient(
     """
     lr = config.learning_rate_at(position)
     state = checkpoint if in_place else checkpoint.clone()
+    if not len(state.second_moment):  # The run continues a checkpoint of local steps.
+        state = replace(state, second_moment=torch.zeros_like(state.weights))
     decay_mask = model.decay_mask  # Otherwise each thread would build it in the first step.
 
     def step_chunk(chunk: slice) -> None:

@@ -21,6 +21,7 @@ from sentinel_market.train.engine.objectives import TRAINING_OBJECTIVES
 from sentinel_market.train.models.layout import flat_size
 from sentinel_market.train.rewards.inputs import TrainerState
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.mapped import Blob
 
 
 def training_config(spec: TrainSpec) -> TrainingConfig:
@@ -35,7 +36,7 @@ def training_config(spec: TrainSpec) -> TrainingConfig:
     )
 
 
-def read_corpus(spec: TrainSpec, data: bytes, fetch: Fetch | None = None) -> Corpus:
+def read_corpus(spec: TrainSpec, data: Blob, fetch: Fetch | None = None) -> Corpus:
     """Parse the run's corpus, and validate it against the spec. A shard is checked only when it is read.
 
     Args:
@@ -47,7 +48,7 @@ def read_corpus(spec: TrainSpec, data: bytes, fetch: Fetch | None = None) -> Cor
     if blake3(data).hexdigest() != spec.data.digest:
         raise ConfigError(f"this is not the data {spec.data.digest[:16]} that the spec names")
     seq_len, vocab_size = spec.model.seq_len, spec.model.vocab_size
-    corpus = Corpus.from_bytes(data, seq_len=seq_len, vocab_size=vocab_size, num_shards=spec.data.shards)
+    corpus = Corpus.from_bytes(bytes(data), seq_len=seq_len, vocab_size=vocab_size, num_shards=spec.data.shards)
     problem = TRAINING_OBJECTIVES[spec.training.objective].find_data_problem(corpus, spec)
     if problem:
         raise ConfigError(f"the run's data {problem}; prepare it again")

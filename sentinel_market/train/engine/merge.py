@@ -10,22 +10,21 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
-from functools import partial
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+from functools import cache, partial
 from itertools import accumulate
 from typing import Final
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from sentinel_market.train.compute.chunks import HOST_VECTOR_CHUNK
-from sentinel_market.train.compute.products import split
 from sentinel_market.train.data.corpus import Sequences
-from sentinel_market.train.engine.arrays import map_chunks
+from sentinel_market.train.engine.arrays import make_vector
 from sentinel_market.train.engine.batches import Batch
 from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
-from sentinel_market.train.engine.codecs.gradients import QuantizedGradient, quantize_gradient
+from sentinel_market.train.engine.codecs.gradients import QuantizedGradient, quantize_chunks
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.loss_check import LOSS_FENCE, ReadRow, make_loss_check, random_integer
 from sentinel_market.train.engine.stage import Stage, StageLayout
@@ -43,7 +42,7 @@ class Contribution:
     """One replica's part in the merge of a stage.
 
     Attributes:
-        load: Returns the replica's update. The merge holds one update at a time.
+        load: Returns the replica's update. The merge holds all updates at once, so a large one should be a map.
         weight: Its weight in the mean: the targets of a gradient, or the local steps of a pseudo-gradient.
         norm: The L2 norm of a pseudo-gradient. Gradients are clipped already, so they all count as 0.
         limit: The bound on each element of a pseudo-gradient.
@@ -69,19 +68,6 @@ class Contribution:
         # An AdamW step moves a weight by about the learning rate at most. A Muon step rarely moves one further.
         limit = math.fsum(steps.learning_rates(config))
         return cls(lambda: update, steps.num_steps, update.norm, limit=limit, read_row=steps.read_row)
-
-    def add_to(self, total: Tensor, factor: float) -> None:
-        """Clamp the update to its limit, multiply it by `factor`, and add it to `total`: fp32, shape [N]."""
-        update = self.load()
-
-        def add_chunk(part: slice) -> None:
-            values = update.dequantize(part).numpy()
-            if math.isfinite(self.limit):
-                values.clip(-self.limit, self.limit, out=values)
-            values *= factor
-            total.numpy()[part] += values
-
-        map_chunks(add_chunk, len(total))
 
 
 @dataclass(frozen=True)
@@ -109,9 +95,8 @@ def merge_round(
 ) -> Merge:
     """Merge a stage's updates, in the order of their replicas, and take the optimizer step.
 
-    With local steps, this evaluates the model twice for the loss check. If the loss has risen, the updates are added
-    one at a time, and harmful ones are left out, as in a greedy model soup (Wortsman et al.,
-    https://arxiv.org/abs/2203.05482). That takes R + 1 more evaluations for R updates.
+    With local steps, this evaluates the model twice for the loss check. If the loss has risen, `_find_harmful` leaves
+    out updates. Among R updates, one harmful one takes about 2 log2(R) more evaluations, and any number at most 2 R.
 
     Args:
         steps: As in `apply_merged`.
@@ -119,6 +104,7 @@ def merge_round(
 
     Raises:
         NonFiniteError: The mean or the state overflows.
+        DiskError: The disk is full or broken.
     """
     apply = partial(apply_merged, model, checkpoint, config=config, steps=steps)
     update = merge_updates(contributions, config, model.size)
@@ -132,35 +118,41 @@ def merge_round(
     measure = make_loss_check(model, checkpoint.weights, own_rows, common_rows=common_rows, seed=seed, config=config)
     if measure(state.weights) < LOSS_FENCE:
         return Merge(update, state)
-    del state
+    del state, update
 
-    def measure_mean(mean: Tensor) -> float:
-        return measure(apply(quantize_gradient(mean, config.merged_bits)).weights)
-
-    mean = torch.zeros(model.size)
-    left_out = _add_greedily(mean, contributions, measure_mean, seed=seed)
-    update = quantize_gradient(mean, config.merged_bits)
+    merge_some = partial(merge_updates, contributions, config, model.size)
+    order = sorted(range(len(contributions)), key=partial(random_integer, f"{seed}/order"))
+    left_out = _find_harmful(order, cache(lambda kept: measure(apply(merge_some(kept=kept)).weights)))
+    update = merge_some(kept=set(order).difference(left_out))
     return Merge(update, apply(update), left_out)
 
 
-def _add_greedily(
-    mean: Tensor, contributions: Sequence[Contribution], measure: Callable[[Tensor], float], *, seed: str
-) -> list[int]:
-    """Add to `mean` each update with which the loss's rise stays below the fence, or falls. Return `Merge.left_out`."""
-    # The factors are those of the full merge. Otherwise a lie would gain weight when others are left out.
-    factors = compute_factors(contributions)
-    rise = measure(mean)  # The momentum moves the weights even without any update.
+def _find_harmful(order: Sequence[int], measure: Callable[[frozenset[int]], float]) -> list[int]:
+    """Find the harmful updates by halving, and return `Merge.left_out`.
+
+    As in a greedy model soup (Wortsman et al., https://arxiv.org/abs/2203.05482), updates are kept if the loss's rise
+    stays below the fence with them, or falls. They are tried in groups, and a group that fails is split in two.
+
+    Args:
+        measure: Returns the rise of the loss if only these updates are merged. It should cache its results.
+    """
+    kept: frozenset[int] = frozenset()  # The momentum moves the weights even without any update.
     harms = {}
-    for index in sorted(range(len(contributions)), key=partial(random_integer, f"{seed}/order")):
-        candidate = mean.clone()
-        contributions[index].add_to(candidate, factors[index])
-        new_rise = measure(candidate)
+    groups = _halve(order)
+    while groups:
+        group = groups.pop()
+        rise, new_rise = measure(kept), measure(kept.union(group))
         if new_rise < max(LOSS_FENCE, rise):
-            mean.copy_(candidate)
-            rise = new_rise
+            kept = kept.union(group)
+        elif len(group) == 1:
+            harms[group[0]] = new_rise - rise
         else:
-            harms[index] = new_rise - rise
+            groups += _halve(group)
     return sorted(harms, key=lambda index: -harms[index])
+
+
+def _halve(group: Sequence[int]) -> list[Sequence[int]]:
+    return [half for half in (group[::2], group[1::2]) if half]
 
 
 def compute_factors(contributions: Sequence[Contribution]) -> list[float]:
@@ -176,16 +168,34 @@ def compute_factors(contributions: Sequence[Contribution]) -> list[float]:
     return factors
 
 
-def merge_updates(contributions: Sequence[Contribution], config: TrainingConfig, size: int) -> QuantizedGradient:
+def merge_updates(
+    contributions: Sequence[Contribution], config: TrainingConfig, size: int, *, kept: Collection[int] | None = None
+) -> QuantizedGradient:
     """Return the mean of updates of `size` elements, in `config.merged_bits`. Pass them in the order of the replicas.
+
+    Each chunk of the mean is quantized as soon as it is summed, so the whole mean never exists.
+
+    Args:
+        kept: If given, the updates with other indices count as zero. The factors stay those of the full merge, because
+            a lie would otherwise gain weight when others are left out.
 
     Raises:
         NonFiniteError: The sum overflows.
     """
-    mean = torch.zeros(size)
-    for contribution, factor in zip(contributions, compute_factors(contributions), strict=True):
-        contribution.add_to(mean, factor)
-    return quantize_gradient(mean, config.merged_bits)
+    factors = compute_factors(contributions)
+    updates = {index: own.load() for index, own in enumerate(contributions) if kept is None or index in kept}
+
+    def sum_chunk(part: slice) -> Tensor:
+        total = np.zeros(part.stop - part.start, np.float32)
+        for index, update in updates.items():
+            values, limit = update.dequantize(part).numpy(), contributions[index].limit
+            if math.isfinite(limit):
+                values.clip(-limit, limit, out=values)
+            values *= factors[index]
+            total += values
+        return torch.from_numpy(total)
+
+    return quantize_chunks(sum_chunk, size, config.merged_bits)
 
 
 def apply_merged(
@@ -202,24 +212,30 @@ def apply_merged(
     Args:
         steps: The steps that the round covers, counted over all replicas.
         in_place: Whether the result overwrites the tensors of `checkpoint`, which must not be used again.
+            With local steps it never does, because a large state is a read-only map.
 
     Raises:
         NonFiniteError: The state overflows.
     """
     if config.local_steps == 1:
         return apply_gradient(model, checkpoint, merged, config=config, position=steps.start, in_place=in_place)
+
     # This is the step of the outer optimizer.
-    weights, momentum = checkpoint.weights, checkpoint.first_moment
-    if not in_place:
-        weights, momentum = weights.clone(), momentum.clone()
-    for chunk in split(len(weights), HOST_VECTOR_CHUNK):
-        pseudo_gradient = merged.dequantize(chunk)
-        momentum[chunk].mul_(OUTER_MOMENTUM).add_(pseudo_gradient)
-        weights[chunk] -= pseudo_gradient
+    def step_momentum(part: slice) -> Tensor:
+        return torch.from_numpy(
+            checkpoint.first_moment[part].numpy() * OUTER_MOMENTUM + merged.dequantize(part).numpy()
+        )
+
+    def step_weights(part: slice) -> Tensor:
+        values = checkpoint.weights[part].numpy() - merged.dequantize(part).numpy()
         # Nesterov's look-ahead only helps the next round, so the last round leaves it out.
         # A run of one round then gives the plain mean of the replicas.
         if steps.stop < config.steps:
-            weights[chunk] -= momentum[chunk] * OUTER_MOMENTUM
+            values -= momentum[part].numpy() * OUTER_MOMENTUM
+        return torch.from_numpy(values)
+
+    momentum = make_vector(step_momentum, merged.size)
+    weights = make_vector(step_weights, merged.size)
     if not (is_finite(weights) and is_finite(momentum)):
         raise NonFiniteError("the outer optimizer step gives NaN or Inf")
-    return replace(checkpoint, weights=weights, first_moment=momentum, step=checkpoint.step + 1)
+    return Checkpoint(weights=weights, first_moment=momentum, second_moment=torch.zeros(0), step=checkpoint.step + 1)

@@ -22,13 +22,14 @@ from sentinel_market.train.engine.stage import StageLayout
 from sentinel_market.train.engine.step import Update
 from sentinel_market.train.engine.tensors import file_limit, load_tensors, pop_prefixed, save_tensors, with_prefix
 from sentinel_market.utils.errors import MalformedError
+from sentinel_market.utils.mapped import Blob
 
 # The most tensors in a tensor message: an activation or an input gradient, and the losses.
 _MAX_OUTPUT_TENSORS = 2
 _STEP_LOSSES = "losses.steps"
 
 
-def encode_update(update: Update) -> bytes:
+def encode_update(update: Update) -> Blob:
     """Return the blob of an update: its gradient, with the losses of a last stage or with its completions."""
     assert update.gradient is not None
     tensors = update.gradient.to_tensors()
@@ -47,7 +48,7 @@ def max_update_bytes(model: StageLayout, config: TrainingConfig) -> int:
     return file_limit(_max_update_tensors(config), _update_payload_bytes(model, config))
 
 
-def decode_update(data: bytes, model: StageLayout, batch: Batch, *, config: TrainingConfig) -> Update:
+def decode_update(data: Blob, model: StageLayout, batch: Batch, *, config: TrainingConfig) -> Update:
     """Read an untrusted update. Its outputs hold only the losses, because activations travel in blobs of their own.
 
     Raises:
@@ -62,14 +63,14 @@ def decode_update(data: bytes, model: StageLayout, batch: Batch, *, config: Trai
     return Update(outputs, gradient, completions, step_losses=step_losses)
 
 
-def decode_gradient(data: bytes, model: StageLayout, config: TrainingConfig) -> QuantizedGradient:
+def decode_gradient(data: Blob, model: StageLayout, config: TrainingConfig) -> QuantizedGradient:
     """Read only the gradient of an untrusted update. Raises MalformedError."""
     tensors = _load_update(data, model, config)
     gradient = {name: tensor for name, tensor in tensors.items() if not name.startswith(("losses.", "completions."))}
     return QuantizedGradient.from_tensors(gradient, size=model.size, bits=config.bits)
 
 
-def encode_merged(merged: QuantizedGradient) -> bytes:
+def encode_merged(merged: QuantizedGradient) -> Blob:
     """Return the blob of a swarm's merged update.
 
     The tensor names have a prefix, so that the blob differs from a worker's update even if only one worker delivered.
@@ -77,7 +78,7 @@ def encode_merged(merged: QuantizedGradient) -> bytes:
     return save_tensors(with_prefix("merged", merged.to_tensors()))
 
 
-def decode_merged(data: bytes, model: StageLayout, config: TrainingConfig) -> QuantizedGradient:
+def decode_merged(data: Blob, model: StageLayout, config: TrainingConfig) -> QuantizedGradient:
     """Read an untrusted merged update. Raises MalformedError."""
     tensors = pop_prefixed("merged", _load_update(data, model, merged_config(config)))
     return QuantizedGradient.from_tensors(tensors, size=model.size, bits=config.merged_bits)
@@ -88,7 +89,7 @@ def merged_config(config: TrainingConfig) -> TrainingConfig:
     return replace(config, bits=config.merged_bits)
 
 
-def decode_completions(data: bytes, model: StageLayout, config: TrainingConfig) -> Completions | None:
+def decode_completions(data: Blob, model: StageLayout, config: TrainingConfig) -> Completions | None:
     """Read only the completions of an untrusted update, if the run samples. Raises MalformedError."""
     return _pop_completions(_load_update(data, model, config), model, config)
 
@@ -100,7 +101,7 @@ def _pop_completions(tensors: dict[str, Tensor], model: StageLayout, config: Tra
     return Completions.from_tensors(pop_prefixed("completions", tensors), model.section, config)
 
 
-def save_output(output: MicrobatchOutput) -> bytes:
+def save_output(output: MicrobatchOutput) -> Blob:
     """Return the blob of a tensor message, from an encoded output."""
     return save_tensors(present_tensors(output))
 
@@ -110,21 +111,22 @@ def max_output_bytes(model: StageLayout, config: TrainingConfig) -> int:
     return file_limit(_MAX_OUTPUT_TENSORS, _output_payload_bytes(model, config))
 
 
-def load_output(data: bytes, model: StageLayout, config: TrainingConfig) -> MicrobatchOutput:
+def load_output(data: Blob, model: StageLayout, config: TrainingConfig) -> MicrobatchOutput:
     """Read the blob of an untrusted tensor message. The caller must check its codes.
 
     Raises:
         MalformedError: The data does not hold the outputs of a microbatch.
     """
+    # A step has thousands of these blobs, so they are copied. Otherwise each large one would keep a file open.
     tensors = load_tensors(
-        data, max_tensors=_MAX_OUTPUT_TENSORS, max_payload_bytes=_output_payload_bytes(model, config)
+        bytes(data), max_tensors=_MAX_OUTPUT_TENSORS, max_payload_bytes=_output_payload_bytes(model, config)
     )
     if not tensors.keys() <= {field.name for field in fields(MicrobatchOutput)}:
         raise MalformedError("the tensors are not the outputs of a microbatch")
     return MicrobatchOutput(**tensors)
 
 
-def _load_update(data: bytes, model: StageLayout, config: TrainingConfig) -> dict[str, Tensor]:
+def _load_update(data: Blob, model: StageLayout, config: TrainingConfig) -> dict[str, Tensor]:
     return load_tensors(
         data, max_tensors=_max_update_tensors(config), max_payload_bytes=_update_payload_bytes(model, config)
     )

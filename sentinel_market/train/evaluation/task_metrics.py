@@ -39,6 +39,7 @@ from sentinel_market.train.rewards.environments import LoadedEnvironment
 from sentinel_market.train.rewards.grading import Grader, load_graders
 from sentinel_market.train.rewards.inputs import Completion, Message, TrainerState
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.text import format_count
 
 log = logging.getLogger(__name__)
@@ -72,7 +73,7 @@ def evaluate_result(
     samples: Sequence[Sample],
     options: TrainOptions,
     *,
-    start_blobs: Sequence[bytes] = (),
+    start_blobs: Sequence[Blob] = (),
     graders: Sequence[Grader] = (),
     environment: LoadedEnvironment | None = None,
     announce: Callable[[str], None] = log.info,
@@ -156,7 +157,7 @@ def choose_shown(comparisons: Sequence[AnswerComparison]) -> list[AnswerComparis
     return [comparisons[index] for index in choose_varied([item.expected for item in comparisons], SAMPLES_SHOWN)]
 
 
-def _starting_model(trained: TextGenerator, record: RunRecord, start_blobs: Sequence[bytes]) -> TextGenerator:
+def _starting_model(trained: TextGenerator, record: RunRecord, start_blobs: Sequence[Blob]) -> TextGenerator:
     """Return the base model, or the checkpoint from which the run started."""
     model = record.spec.model
     tokenizer = load_tokenizer(resolve_model(record.model)[1], record.source.chat_template)

@@ -21,7 +21,12 @@ from torch import Tensor, nn
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.models.adapters import TOKEN_ROWS
 from sentinel_market.train.models.architecture import get_meta_model
-from sentinel_market.train.models.layout import ParameterSpec, embedding_and_head_names, flat_size, get_parameter_specs
+from sentinel_market.train.models.layout import (
+    ParameterSpec,
+    embedding_and_head_names,
+    get_parameter_specs,
+    join_parameters,
+)
 from sentinel_market.train.models.store import load_base_weight
 
 _NUM_UNIFORMS = 12
@@ -107,10 +112,12 @@ def _neutral_scale(model: ModelSection, module: nn.Module) -> float:
 def make_initial_weights(model: ModelSection, stage: int, num_stages: int, seed: int) -> Tensor:
     """Return the initial trained weights of a pipeline stage as one flat vector (see `layout`): fp32, shape [N].
 
+    A large vector is the read-only map of a file.
+
     Raises:
         ConfigError: The base model is missing.
+        DiskError: The disk is full or broken.
     """
-    flat = np.zeros(flat_size(model, stage, num_stages), dtype=np.float32)
-    for spec in get_parameter_specs(model, stage, num_stages):
-        flat[spec.offset : spec.offset + spec.size] = _initial_values(model, spec, seed)
-    return torch.from_numpy(flat)
+    specs = get_parameter_specs(model, stage, num_stages)
+    arrays = (np.full(spec.size, _initial_values(model, spec, seed), np.float32) for spec in specs)
+    return join_parameters(map(torch.from_numpy, arrays))

@@ -8,11 +8,14 @@ vocabulary size and D the hidden size.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+import torch
 from torch import Tensor, nn
 
+from sentinel_market.train.compute.mapped import join_tensors
 from sentinel_market.train.config.spec import ModelSection, TrainSpec, layers_per_stage
 from sentinel_market.train.models.architecture import get_layers, get_meta_model
 
@@ -57,6 +60,11 @@ class ParameterSpec(NamedTuple):
     def view(self, flat: Tensor) -> Tensor:
         """Return the view of a flat vector [N] that holds this parameter, in the parameter's shape."""
         return flat[self.offset : self.offset + self.size].view(self.shape)
+
+
+def join_parameters(parameters: Iterable[Tensor]) -> Tensor:
+    """Return the flat vector [N] of a stage's fp32 parameters. A large one is a read-only map. Raises DiskError."""
+    return join_tensors(part for values in parameters for part in (values, torch.zeros(-values.numel() % ALIGNMENT)))
 
 
 def stage_layers(model: ModelSection, stage: int, num_stages: int) -> range:

@@ -16,12 +16,13 @@ from sentinel_market.train.models.architecture import require_valid_architecture
 from sentinel_market.train.models.layout import flat_size
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.mapped import Blob, read_mapped
 
 BLOBS_FOLDER: Final = "blobs"
 _MAX_MANIFEST_BYTES: Final = 1 << 16
 
 
-def read_checkpoint_blobs(folder: Path, spec: TrainSpec, manifest: str) -> list[bytes]:
+def read_checkpoint_blobs(folder: Path, spec: TrainSpec, manifest: str) -> list[Blob]:
     """Return the blob of each stage, and last the manifest with this digest. Raises ConfigError, MalformedError."""
     require_valid_architecture(spec.model)
     manifest_blob = read_blob(folder, manifest, max_bytes=_MAX_MANIFEST_BYTES)
@@ -36,25 +37,25 @@ def read_checkpoints(folder: Path, spec: TrainSpec, manifest: str) -> list[Check
     return decode_checkpoints(spec.model, read_checkpoint_blobs(folder, spec, manifest)[:-1])
 
 
-def decode_checkpoints(model: ModelSection, blobs: Sequence[bytes]) -> list[Checkpoint]:
+def decode_checkpoints(model: ModelSection, blobs: Sequence[Blob]) -> list[Checkpoint]:
     """Return the state in the blob of each stage. Raises MalformedError."""
     sizes = (flat_size(model, stage, len(blobs)) for stage in range(len(blobs)))
     return [Checkpoint.from_bytes(blob, size=size) for blob, size in zip(blobs, sizes, strict=True)]
 
 
-def read_blob(folder: Path, digest: str, *, max_bytes: int) -> bytes:
+def read_blob(folder: Path, digest: str, *, max_bytes: int) -> Blob:
     """Return a blob of a result. Raises ConfigError if it is missing or has another digest."""
     path = folder / BLOBS_FOLDER / digest
     if not path.is_file():
         raise ConfigError(f"{path} is missing; get the folder again")
     if path.stat().st_size <= max_bytes:
-        data = path.read_bytes()
+        data = read_mapped(path)
         if digest_blob(data) == digest:
             return data
     raise ConfigError(f"{path} is damaged; get the folder again")
 
 
-def write_blob(folder: Path, data: bytes) -> None:
+def write_blob(folder: Path, data: Blob) -> None:
     """Add a blob to a result that is being written."""
     (folder / BLOBS_FOLDER).mkdir(parents=True, exist_ok=True)
     (folder / BLOBS_FOLDER / digest_blob(data)).write_bytes(data)

@@ -14,6 +14,7 @@ from sentinel_market.train.output.adapter import Adapter
 from sentinel_market.train.output.store import RunStore
 from sentinel_market.train.output.weights import flatten_tensors
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.text import escape_controls
 
 
@@ -83,8 +84,9 @@ def with_reference(corpus: Corpus, model: ModelSection, adapter: Adapter, option
     return replace(corpus, reference_adapter=flatten_tensors(model, adapter.tensors))
 
 
-def make_start_blobs(spec: TrainSpec, adapter: Adapter) -> tuple[bytes, ...]:
+def make_start_blobs(spec: TrainSpec, adapter: Adapter) -> tuple[Blob, ...]:
     """Return the first checkpoint, with a fresh optimizer: the blob of each stage, and then the manifest."""
     stages = spec.parallelism.stages
     weights = (flatten_tensors(spec.model, adapter.tensors, stage, stages) for stage in range(stages))
-    return tuple(with_manifest([Checkpoint.from_weights(flat).to_bytes() for flat in weights]))
+    states = (Checkpoint.from_weights(flat, local_steps=spec.training.local_steps) for flat in weights)
+    return tuple(with_manifest([state.to_bytes() for state in states]))

@@ -34,6 +34,7 @@ from sentinel_market.train.planning.sampling import load_rewards
 from sentinel_market.train.rewards.environments import LoadedEnvironment, load_environment
 from sentinel_market.train.rewards.grading import load_graders
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.text import escape_controls
 
 _SCHEDULE_OPTIONS: Final = (*LENGTH_OPTIONS, "schedule", "decay_steps", "learning_rate", "min_learning_rate")
@@ -59,7 +60,7 @@ class EarlierRun:
     source: RunSources
     data: bytes | None = field(repr=False)
     start: StartSection
-    blobs: tuple[bytes, ...] = field(repr=False)
+    blobs: tuple[Blob, ...] = field(repr=False)
 
 
 def read_earlier_run(folder: Path, store: RunStore, *, best: bool = False) -> EarlierRun:

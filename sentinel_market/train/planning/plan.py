@@ -27,6 +27,7 @@ from sentinel_market.train.output.record import RunSources
 from sentinel_market.train.planning.lengths import measure_lengths
 from sentinel_market.train.rewards.environments import LoadedEnvironment
 from sentinel_market.train.rewards.grading import Grader
+from sentinel_market.utils.mapped import Blob
 
 PENDING_DIGEST: Final = "0" * 64
 """The placeholder for the digest of a model in a local folder, until its weights have been read."""
@@ -113,7 +114,7 @@ class PreparedRun:
     request: TrainRequest
     source: RunSources
     data: bytes = field(repr=False)
-    start_blobs: tuple[bytes, ...] = field(default=(), repr=False)
+    start_blobs: tuple[Blob, ...] = field(default=(), repr=False)
     adapter: Adapter | None = field(default=None, repr=False)
     report: DataReport | None = field(default=None, repr=False)
     samples: tuple[Sample, ...] = field(default=(), repr=False)

@@ -9,7 +9,7 @@ and give the same bits on every machine.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cache, cached_property
 from typing import Any
@@ -21,7 +21,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from sentinel_market.train.compute.chunks import HOST_VECTOR_CHUNK
-from sentinel_market.train.engine.arrays import Array, as_array, divide, map_chunks, sqrt
+from sentinel_market.train.compute.mapped import join_tensors
+from sentinel_market.train.engine.arrays import Array, as_array, divide, iter_chunks, map_chunks, sqrt
 from sentinel_market.train.engine.tensors import NonFiniteError, is_finite, require_tensor
 from sentinel_market.utils.errors import MalformedError
 
@@ -210,3 +211,24 @@ def quantize_gradient(gradient: Tensor, bits: int) -> QuantizedGradient:
 
     map_chunks(quantize_chunk, len(gradient), on_host=gradient.is_cpu)
     return QuantizedGradient(bits, codes, scales)
+
+
+def quantize_chunks(read: Callable[[slice], Tensor], size: int, bits: int) -> QuantizedGradient:
+    """Like `quantize_gradient` on the host, for a vector of which `read` returns one chunk at a time.
+
+    Large codes are the read-only map of a file. Raises NonFiniteError or DiskError.
+    """
+    scales = torch.empty(size // BLOCK_SIZE, 1)
+
+    def quantize_chunk(part: slice) -> Tensor:
+        chunk = quantize_gradient(read(part), bits)
+        if chunk.scales is not None:
+            scales[_to_blocks(part)] = chunk.scales
+        return chunk.codes
+
+    codes = join_tensors(iter_chunks(quantize_chunk, size), torch.uint8).view(len(scales), -1)
+    return (
+        QuantizedGradient(bits, codes.view(torch.float32), None)
+        if bits == 32
+        else QuantizedGradient(bits, codes, scales)
+    )

@@ -12,6 +12,7 @@ from lab.harness.pipeline import train_step
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.train.engine.codecs.gradients import QuantizedGradient, quantize_gradient
+from sentinel_market.train.engine.merge import apply_merged
 from sentinel_market.train.engine.tensors import NonFiniteError, save_tensors
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError
@@ -80,7 +81,7 @@ def test_a_hostile_checkpoint_has_another_digest_and_is_refused(change: dict[str
 @pytest.mark.parametrize("size", [256, 1024, 2560, 10_240, 256_000])
 def test_the_file_has_the_bytes_that_safetensors_writes(size: int) -> None:
     vectors = {name: torch.rand(size) for name in ("weights", "first_moment", "second_moment")}
-    expected = save_tensors(vectors | {"step": torch.tensor(7)})
+    expected = safetensors.torch.save(vectors | {"step": torch.tensor(7)})
     state = Checkpoint(**vectors, step=7)
     assert state.to_bytes() == expected
     assert state.digest() == digest_blob(expected)
@@ -96,3 +97,23 @@ def test_changing_a_state_leaves_the_callers_bytes_alone() -> None:
     data = constant_state(1.0, 1).to_bytes()
     Checkpoint.from_bytes(data, size=256).weights.zero_()
     assert data == constant_state(1.0, 1).to_bytes()
+
+
+def test_a_state_of_local_steps_has_two_vectors() -> None:
+    data = Checkpoint.from_weights(torch.ones(256_000), local_steps=2).to_bytes()
+
+    assert 0 < len(data) - 8 * 256_000 < 512
+    assert Checkpoint.from_bytes(data, size=256_000).digest() == digest_blob(data)
+    assert safetensors.torch.load(data)["weights"].all()
+
+
+def test_a_run_with_or_without_local_steps_continues_the_state_of_the_other(lora: ModelSection) -> None:
+    job = HonestReplica(lora, steps=0)
+    (model,), (plain,) = job.stages, job.checkpoints
+    local = Checkpoint.from_weights(plain.weights, local_steps=2)
+    update = quantize_gradient(torch.ones(model.size), 8)
+
+    for config in (job.config, replace(job.config, local_steps=2)):
+        states = [apply_merged(model, state, update, config=config, steps=range(2)) for state in (plain, local)]
+        assert states[0].digest() == states[1].digest()
+        assert len(states[0].second_moment) == (model.size if config.local_steps == 1 else 0)

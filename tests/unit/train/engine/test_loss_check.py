@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -17,7 +19,7 @@ from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.codecs.gradients import quantize_gradient
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput
-from sentinel_market.train.engine.merge import Contribution, Merge, merge_round
+from sentinel_market.train.engine.merge import Contribution, Merge, merge_round, merge_updates
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.step import compute_gradient, evaluate
 from tests.support.models import chats
@@ -69,6 +71,19 @@ def test_harmful_updates_count_as_zero_and_the_worst_comes_first(model: FirstWei
     assert result.left_out == [2, 3, 0]
     assert result.state.weights[0] == -0.25
     assert result.state.first_moment[0] == 0.25
+
+
+@pytest.mark.parametrize(("harmful", "most_trials"), [([0], 11), ([21], 11), ([3, 30], 19), (range(32), 63)])
+def test_harmful_updates_are_found_by_halving(
+    model: FirstWeightIsLoss, monkeypatch: pytest.MonkeyPatch, harmful: Sequence[int], most_trials: int
+) -> None:
+    merges = Mock(wraps=merge_updates)
+    monkeypatch.setattr("sentinel_market.train.engine.merge.merge_updates", merges)
+    result = merge(model, [0.25 + replica / 1024 if replica in harmful else -1 / 1024 for replica in range(32)])
+
+    assert result.left_out == sorted(harmful, reverse=True)
+    assert result.state.weights[0] == -(32 - len(harmful)) / 1024
+    assert merges.call_count - 2 <= most_trials  # The first and the last merge are no trials.
 
 
 def test_small_lies_share_one_fence(model: FirstWeightIsLoss) -> None:

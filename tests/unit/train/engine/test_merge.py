@@ -19,6 +19,7 @@ from sentinel_market.train.engine.merge import OUTER_MOMENTUM, Contribution, app
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.step import compute_update, train_pipeline_step
 from sentinel_market.train.engine.swarm import train_round
+from sentinel_market.train.engine.tensors import digest_tensors
 from sentinel_market.utils.errors import MalformedError, SpecError
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import StepClaim
@@ -75,11 +76,15 @@ def test_chunks_on_any_number_of_cores_give_the_bits_of_the_plain_formula(
     bits: int, cores: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("os.cpu_count", lambda: cores)
+    monkeypatch.setattr("sentinel_market.train.engine.arrays._WINDOW_CHUNKS", 2)
     update = quantize_gradient(torch.randn(2500 * 256), bits)
-    values, total = update.dequantize().clone(), torch.ones(update.size)
-    Contribution(lambda: update, limit=1.1).add_to(total, 0.3)
+    values = update.dequantize()
+    contributions = [Contribution(lambda: update, 3, limit=1.1), Contribution(lambda: update, 7)]
+    config = replace(LOCAL, bits=bits)
+    merged = merge_updates(contributions, config, update.size)
 
-    assert torch.equal(total, 1 + values.clamp(-1.1, 1.1) * 0.3)
+    expected = quantize_gradient(values.clamp(-1.1, 1.1) * 0.3 + values * 0.7, config.merged_bits)
+    assert digest_tensors(merged.to_tensors()) == digest_tensors(expected.to_tensors())
     assert update.norm == pytest.approx(float(values.double().norm()))
 
 
