@@ -29,6 +29,7 @@ from sentinel_market.train.engine.pipeline import PipelineLink, boundary_shape, 
 from sentinel_market.train.engine.step import Update
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError
+from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.text import short_address
 from sentinel_market.verification.claims import StepClaim, digest_claim, digest_weights
 from worker.pay_tracker import StepId
@@ -182,7 +183,7 @@ class StepLink(PipelineLink):
             )
         return None
 
-    def _decode(self, blob: bytes, direction: Direction, microbatch: Microbatch) -> _Received:
+    def _decode(self, blob: Blob, direction: Direction, microbatch: Microbatch) -> _Received:
         output = load_output(blob, self._model, self._config)
         shape = boundary_shape(self._model, microbatch)
         codes = output.activation if direction == "forward" else output.input_gradient

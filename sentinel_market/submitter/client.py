@@ -267,7 +267,7 @@ class Client:
         return EarlierJob(
             spec=spec,
             source=source,
-            data=data,
+            data=data or None,
             start=start,
             blobs=blobs,
             job=job,
@@ -612,7 +612,7 @@ class Client:
         terms = terms_to_post(quote.terms, job_file=spec.digest(), now=self.chain.head_time())
         return self.chain.market.get_job(self._sender.market.post_job(terms, secrets.token_bytes(32)))
 
-    def _upload(self, job: Job, blobs: list[bytes], spec: JobSpec) -> None:
+    def _upload(self, job: Job, blobs: list[Blob], spec: JobSpec) -> None:
         """Upload a paid job's files. If the coordinator refuses them permanently, close the job for a refund."""
         try:
             transfers.upload_with_retries(self.coordinator, job.id, blobs, job_file=spec.to_bytes())

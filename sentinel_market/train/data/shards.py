@@ -143,6 +143,6 @@ def _read_rows(file: BinaryIO, rows: Iterable[int], row_bytes: int) -> bytes:
     return b"".join(os.pread(file.fileno(), row_bytes, int(row) * row_bytes) for row in rows)
 
 
-def _decode(data: bytes, seq_len: int) -> Sequences:
+def _decode(data: Blob, seq_len: int) -> Sequences:
     rows = torch.from_numpy(np.frombuffer(data, "<i4").astype(np.int32)).view(-1, 2, seq_len)
     return Sequences(rows[:, 0], rows[:, 1])

@@ -110,7 +110,7 @@ def load_tensors(data: Blob, *, max_tensors: int, max_payload_bytes: int) -> dic
         header, names = make_header(forms)
         if data[: len(header)] == header:
             # The split fails unless the tensors fill the rest of the file.
-            parts = from_buffer(data)[len(header) :].split([forms[name].nbytes for name in names])
+            parts = torch.split(from_buffer(data)[len(header) :], [forms[name].nbytes for name in names])
             return {
                 name: part.view(forms[name].dtype).view_as(forms[name]) for name, part in zip(names, parts, strict=True)
             }

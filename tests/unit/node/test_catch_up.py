@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import tracemalloc
+from functools import partial
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 import torch
 
 from sentinel_market.node.catch_up import BlobMissingError, CachedState, CheckpointSource
 from sentinel_market.node.outbox import store_blob
+from sentinel_market.train.compute.mapped import to_buffer
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.utils.errors import StoppedError
+from sentinel_market.utils.errors import DiskError, StoppedError
+from sentinel_market.utils.mapped import find_file
 from tests.support.in_memory import JOB, MemoryCoordinator
 from tests.support.scripted_job import ScriptedJob, StartJob
 
@@ -33,9 +36,8 @@ def rebuild(job: ScriptedJob, **arguments: Any) -> Checkpoint:
     return source.rebuild(job.build_stages()[0], reversed(job.records), **arguments)
 
 
-@pytest.mark.parametrize("local_steps", [1, 2])
-def test_a_cached_state_is_advanced_in_its_own_memory(start_job: StartJob, local_steps: int) -> None:
-    job = start_job(replicas=2, local_steps=local_steps)
+def test_a_cached_state_is_advanced_in_its_own_memory(start_job: StartJob) -> None:
+    job = start_job(replicas=2)
     cached = fall_one_round_behind(job)
     weights = cached.state.weights
     state = rebuild(job, cached=cached)
@@ -49,6 +51,20 @@ def test_a_cancelled_rebuild_leaves_no_overwritten_state_in_the_cache(start_job:
     with pytest.raises(StoppedError):
         rebuild(job, cached=cached, after_step=Mock(side_effect=StoppedError("it stops")))
     assert cached.state is None
+
+
+@pytest.mark.usefixtures("on_disk")
+def test_a_state_of_local_steps_stays_on_the_disk_and_outlives_a_full_one(start_job: StartJob) -> None:
+    job = start_job(replicas=2, local_steps=2)
+    cached = fall_one_round_behind(job)
+    full_disk = patch("sentinel_market.utils.mapped._open_unnamed_file", partial(Path("/dev/full").open, "wb"))
+    with full_disk, pytest.raises(DiskError):
+        rebuild(job, cached=cached)
+    assert cached.state is not None
+    state = rebuild(job, cached=cached)
+
+    assert state.digest() == job.rebuild()[0].digest()
+    assert all(find_file(to_buffer(vector)) for vector in (state.weights, state.first_moment))
 
 
 def test_the_cache_survives_while_the_coordinator_lacks_the_manifest(start_job: StartJob) -> None:

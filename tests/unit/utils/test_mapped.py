@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import socket
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -72,7 +73,7 @@ def test_a_download_onto_a_full_disk_is_no_fault_of_the_server(monkeypatch: pyte
     assert find_file(blob)
     assert client.request("GET", "/", headers={}, max_bytes=len(DATA) - 1).blob is None
 
-    monkeypatch.setattr("sentinel_market.utils.mapped._open_unnamed_file", lambda: Path("/dev/full").open("wb"))
+    monkeypatch.setattr("sentinel_market.utils.mapped._open_unnamed_file", partial(Path("/dev/full").open, "wb"))
     with pytest.raises(DiskError):
         client.request("GET", "/", headers={}, max_bytes=len(DATA))
 
