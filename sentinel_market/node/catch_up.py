@@ -116,15 +116,16 @@ class CheckpointSource:
         return follow(route)
 
     def _load_base(self, model: StageLayout, digest: str | None) -> Checkpoint:
+        local_steps = self.spec.training.local_steps
         if digest is None:
-            return Checkpoint.initial(model, self.spec.seed, local_steps=self.spec.training.local_steps)
+            return Checkpoint.initial(model, self.spec.seed, local_steps=local_steps)
         state = Checkpoint.from_bytes(self._read(digest, checkpoint_file_bytes(model.size)), size=model.size)
         # A weight in the padding would show in an honest pseudo-gradient, and momentum there would move that weight.
         for spec in model.specs:
             padding = slice(spec.offset + spec.size, spec.offset + spec.padded_size)
             if state.weights[padding].any() or state.first_moment[padding].any():
                 raise MalformedError(f"the checkpoint has a number in the padding after {spec.name}")
-        return state
+        return state if local_steps > 1 else state.clone()  # AdamW steps in place, and a map is read-only.
 
     def _follow_route(
         self,
@@ -140,10 +141,7 @@ class CheckpointSource:
         in_place = config.local_steps == 1  # Otherwise the state stays on the disk, and outlives a failed step.
         if in_place or state is None:
             cached.state = None
-        if state is None:
-            state = self._load_base(model, route.base)
-            if in_place:
-                state = state.clone()  # The base may be a read-only map.
+        state = state or self._load_base(model, route.base)
         decode, coding = decode_gradient, config
         if self.spec.round_kind.merges_updates:
             decode, coding = decode_merged, merged_config(config)

@@ -49,8 +49,9 @@ class Checkpoint:
 
     @classmethod
     def initial(cls, model: StageLayout, seed: int, *, local_steps: int = 1) -> Checkpoint:
-        """Return the state before the first step."""
-        return cls.from_weights(model.initial_weights(seed), local_steps=local_steps)
+        """Return the state before the first step. Without local steps, it is in memory and can be overwritten."""
+        weights = model.initial_weights(seed)
+        return cls.from_weights(weights if local_steps > 1 else weights.clone(), local_steps=local_steps)
 
     @classmethod
     def from_weights(cls, weights: Tensor, *, local_steps: int = 1) -> Checkpoint:

@@ -36,7 +36,7 @@ from sentinel_market.train.engine.tokens import use_token_rows
 from sentinel_market.train.models.adapters import TOKEN_ROWS
 from sentinel_market.train.models.architecture import get_layers, get_meta_model
 from sentinel_market.train.models.families import get_family
-from sentinel_market.train.models.layout import get_parameter_specs, get_stage_parameters, stage_layers
+from sentinel_market.train.models.layout import get_parameter_specs, get_stage_parameters, join_parameters, stage_layers
 
 
 class StageModel(nn.Module, Stage):
@@ -281,12 +281,8 @@ class StageModel(nn.Module, Stage):
         self._inner_optimizer.restore()
         self._weights = self._inner_optimizer.weights
 
-    @torch.no_grad()
     def read_weights(self) -> Tensor:
-        weights = torch.zeros(self.size)
-        for spec, weight in self._weights.items():
-            spec.view(weights).copy_(weight)
-        return weights
+        return join_parameters(self._weights[spec] for spec in self.specs)
 
     def sample(
         self,

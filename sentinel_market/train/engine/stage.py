@@ -3,6 +3,7 @@
 `model.StageModel` implements it in this process, and a proxy may forward it to a child process.
 All tensors that cross it are on the CPU. The exception is a `StageModel` that gets its weights on a GPU: it returns
 the gradient there too, so that the optimizer can run on the GPU.
+Large initial weights, weights after local steps and pseudo-gradients are read-only maps of files (`utils.mapped`).
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import torch
 from torch import Tensor
 
 from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.engine.arrays import make_vector
 from sentinel_market.train.engine.batches import Batch, Microbatch
 from sentinel_market.train.engine.codecs.gradients import MAX_ELEMENT
 from sentinel_market.train.engine.completions import (
@@ -154,7 +156,10 @@ class Stage(StageLayout, ABC):
 
         An element that is too large to quantize is clamped. The merge clamps every element far more tightly.
         """
-        return (weights - self.read_weights()).clamp_(-MAX_ELEMENT, MAX_ELEMENT)
+        before, after = weights.numpy(), self.read_weights().numpy()
+        return make_vector(
+            lambda part: torch.from_numpy((before[part] - after[part]).clip(-MAX_ELEMENT, MAX_ELEMENT)), self.size
+        )
 
     @abstractmethod
     def load_weights(self, weights: Tensor) -> None:

@@ -18,7 +18,12 @@ from torch import Tensor
 
 from sentinel_market.train.engine.batches import Batch, LocalSteps
 from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
-from sentinel_market.train.engine.codecs.gradients import QuantizedGradient, digest_block_sums, quantize_gradient
+from sentinel_market.train.engine.codecs.gradients import (
+    QuantizedGradient,
+    digest_block_sums,
+    quantize_chunks,
+    quantize_gradient,
+)
 from sentinel_market.train.engine.completions import Completions
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.episodes import EnvironmentResponder, MakeResponder
@@ -106,14 +111,15 @@ def compute_update(
     if batch.local_steps is not None:
         update = _run_local_steps(model, batch.local_steps, config, after_local_step)
         gradient = model.compute_pseudo_gradient(weights)
+        quantized = quantize_chunks(gradient.__getitem__, model.size, config.bits)
     else:
         batch, completions = TRAINING_OBJECTIVES[config.objective].roll_out(model, batch, config, make_responder)
         outputs = _run_loaded(model, batch, config, link)
         gradient = model.compute_gradient(config)
         # The losses of sampled tokens follow from the rewards, so they are not published.
         update = Update(outputs if completions is None else (), None, completions, model.grad_norm)
+        quantized = quantize_gradient(gradient, config.bits)
 
-    quantized = quantize_gradient(gradient, config.bits)
     # A gradient of 32 bits has no scales, and one of zeros has only zero scales. Anybody could compute their digests.
     has_secret = with_secret and quantized.scales is not None and quantized.scales.any()
     return replace(update, gradient=quantized, secret=digest_block_sums(gradient) if has_secret else None)

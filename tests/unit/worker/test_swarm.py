@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,6 +13,7 @@ import pytest
 from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import UpdateMessage
 from sentinel_market.utils.errors import JobUnavailableError
+from sentinel_market.utils.mapped import write_or_link
 from tests.support.in_memory import JOB
 from tests.support.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob
 from tests.unit.worker.holder import Holder
@@ -203,3 +205,28 @@ def test_an_update_that_is_not_sent_because_its_round_is_over_is_logged(
     holder.train(pytest.fail, make_member(holder))
 
     assert "an unsent update went unpaid, because its replica missed" in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("on_disk")
+def test_an_update_waits_for_room_on_the_disk_and_is_paid(
+    start_job: StartJob, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    holder = Holder(job := start_job(replicas=2, local_steps=2))
+    waits = []
+
+    def wait() -> None:
+        waits.append(holder.stage.num_runs)
+        if len(waits) == 3:
+            monkeypatch.setattr("sentinel_market.node.outbox.write_or_link", write_or_link)
+        elif len(waits) > 3:
+            finish_round(job)
+
+    monkeypatch.setattr(
+        "sentinel_market.node.outbox.write_or_link", lambda _, blob: Path("/dev/full").write_bytes(blob)
+    )
+    holder.train(wait, make_member(holder))
+
+    assert job.paid_steps() == 2
+    assert set(waits) == {1}  # The local steps are not computed again.
+    assert caplog.text.count("cannot use its disk") == 1
