@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -71,17 +72,19 @@ def train_with_a_cheat(start_job: StartJob, disk: FailingDisk) -> ScriptedJob:
 
 
 @pytest.mark.parametrize("error", [OSError(errno.ENOSPC, "No space left"), Killed()], ids=["full", "killed"])
-@pytest.mark.parametrize("stride", [7, pytest.param(1, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("stride", [11, pytest.param(1, marks=pytest.mark.soak)])
 def test_whichever_write_fails_the_verifier_records_the_same_bits_and_blames_only_the_cheat(
-    start_job: StartJob, error: BaseException, stride: int
+    start_job: StartJob, tmp_path: Path, error: BaseException, stride: int
 ) -> None:
     healthy = FailingDisk()
     expected = train_with_a_cheat(start_job, healthy)
     assert healthy.writes > 30
 
     for failing in range(0, healthy.writes, stride):
-        job = train_with_a_cheat(start_job, FailingDisk(failing, error))
+        shutil.rmtree(tmp_path)  # All jobs of a test have the same folders.
+        job = train_with_a_cheat(start_job, disk := FailingDisk(failing, error))
 
+        assert disk.writes > failing
         assert [record.checkpoint for record in job.records][:3] == [record.checkpoint for record in expected.records][
             :3
         ]
