@@ -143,8 +143,9 @@ def run_job(spec: JobSpec, *, pace: float) -> Iterator[RunningJob]:
         yield running
 
 
-def post_job(network: LabNetwork, spec: JobSpec, data: bytes) -> str:
-    """Post a job that names all verifiers of a network without fees, at one base unit a step. Return its id."""
+def post_job(network: LabNetwork, spec: JobSpec, data: bytes, verifiers: tuple[str, ...] = ()) -> str:
+    """Post a job on a network without fees, by default with all verifiers, at one base unit a step. Return its id."""
+    verifiers = verifiers or network.verifier_accounts
     key = Keystore(network.submitter_settings.keys_dir).open_cold(SUBMITTER, PASSWORD)
     with closing(ChainClient.connect(network.network, key=key)) as chain:
         terms = Terms(
@@ -152,7 +153,7 @@ def post_job(network: LabNetwork, spec: JobSpec, data: bytes) -> str:
             stages=spec.parallelism.stages,
             replicas=spec.parallelism.replicas,
             steps=spec.training.steps,
-            threshold=len(network.verifier_names) // 2 + 1,
+            threshold=len(verifiers) // 2 + 1,
             deadline=chain.head_time() + 86_400,
             auction_period=0,
             verifier_price=1,
@@ -162,7 +163,7 @@ def post_job(network: LabNetwork, spec: JobSpec, data: bytes) -> str:
             storage_fee=0,
             stake=chain.deployment.min_stake,
             deposit=chain.deployment.min_deposit,
-            verifiers=network.verifier_accounts,
+            verifiers=verifiers,
         )
         job_id = chain.market.post_job(terms, secrets.token_bytes(32))
         with CoordinatorClient(network.url, chain.domain, key) as coordinator:

@@ -15,21 +15,28 @@ from sentinel_market.train.estimates.memory import (
     decoded_update_bytes,
     list_pipeline_plans,
     list_stage_plans,
+    local_state_bytes,
     pipeline_state,
     step_boundary_bytes,
     vector_sizes,
 )
+from sentinel_market.train.models.layout import get_parameter_specs
 
 # These constants count fp32 vectors with one element for each trained parameter.
 # A swarm's worker advances its one checkpoint in place. Its GPU's result is in both processes for a moment, and the
-# masks and a quantized update fit into one more vector. `lab.bench.memory` measures that.
+# masks and a quantized update fit into one more vector.
 _SWARM_WORKER_VECTORS: Final = 6
 # A swarm's verifier keeps the module with its masks, and the weights of the round, of an evaluation and of a draw.
 _SWARM_VERIFIER_VECTORS: Final = 4
 # The merge has one stage's old and new checkpoint, and the mean. A third checkpoint may be uploaded meanwhile.
 _MERGE_VECTORS: Final = 10
-# With local steps, a paused replay keeps its weights and two moments, and the loss check tries a second mean.
-_LOCAL_STEPS_VECTORS: Final = 4
+
+# With local steps, the vectors are maps of files. `lab.bench.memory` measures what remains.
+# That is a few chunks, the blobs that are too small for a file, and the scales of a few quantized updates.
+_CHUNK_BYTES: Final = 256 << 20
+_SCALES_PER_VECTOR: Final = 32
+# The initial values of one parameter at a time take this many bytes for each element.
+_INITIAL_BYTES: Final = 12
 
 
 @lru_cache(maxsize=256)  # Each estimate of a job's time needs the plans, to tell whether a machine streams.
@@ -42,12 +49,25 @@ def list_memory_plans(spec: TrainSpec, *, on_gpu: bool, is_verifier: bool) -> tu
         native, portable = spec.by_class  # The portable class needs more memory to compute.
         plans = list_memory_plans(portable, on_gpu=on_gpu, is_verifier=True)
         return tuple(_with_idle_stage(plan, native) for plan in plans)
+    if spec.training.local_steps > 1:
+        plans = list_stage_plans(spec, on_gpu=on_gpu, num_vectors=0)
+        return tuple(_with_local_buffers(plan, spec, is_verifier=is_verifier) for plan in plans)
     if is_verifier:
         state = _swarm_verifier_state(spec) if spec.is_swarm else pipeline_state(spec)
         return list_pipeline_plans(spec, state, on_gpu=on_gpu)
     if spec.is_swarm:
         return list_stage_plans(spec, on_gpu=on_gpu, num_vectors=_SWARM_WORKER_VECTORS)
     return list_stage_plans(spec, on_gpu=on_gpu)
+
+
+def _with_local_buffers(plan: MemoryPlan, spec: TrainSpec, *, is_verifier: bool) -> MemoryPlan:
+    """Add what a program with local steps holds beside its stage."""
+    largest = max(parameter.size for parameter in get_parameter_specs(spec.model, 0, 1))
+    host_bytes = plan.host_bytes + _CHUNK_BYTES + vector_sizes(spec)[0] // _SCALES_PER_VECTOR + _INITIAL_BYTES * largest
+    # A paused replay moves its weights and moments to the host, unless the stage streams them from there anyway.
+    if is_verifier and (plan.group == RESIDENT or spec.model.is_lora):
+        host_bytes += local_state_bytes(spec)
+    return plan._replace(host_bytes=host_bytes)
 
 
 def _with_idle_stage(plan: MemoryPlan, spec: TrainSpec) -> MemoryPlan:
@@ -64,8 +84,6 @@ def _swarm_verifier_state(spec: TrainSpec) -> PipelineState:
     """Return the state for checking one replica. The checkpoints and the other replicas' tensors are on the disk."""
     sizes = vector_sizes(spec)
     vectors = _SWARM_VERIFIER_VECTORS * sum(sizes) + decoded_update_bytes(spec) + _MERGE_VECTORS * max(sizes)
-    if spec.training.local_steps > 1:
-        vectors += _LOCAL_STEPS_VECTORS * sizes[0]
     # The verifier keeps the boundary tensors of one step, while an audit computes one stage's tensors again.
     boundaries = (len(sizes) + 1) * step_boundary_bytes(spec)
     # The GPU has the weights of all stages, and two gradients of the audited stage.

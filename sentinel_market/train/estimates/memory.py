@@ -183,7 +183,7 @@ def _list_offloaded_plans(spec: TrainSpec, state_bytes: int, *, on_gpu: bool) ->
     if spec.model.is_lora or spec.training.local_steps == 1:
         return []
     group = spec.training.num_microbatches
-    host = _common_bytes(spec) + state_bytes + _local_state_bytes(spec) + _waiting_bytes(spec, 0, group)
+    host = _common_bytes(spec) + state_bytes + local_state_bytes(spec) + _waiting_bytes(spec, 0, group)
 
     table = _FLOAT_BYTES * spec.model.vocab_size * spec.model.dim
     in_head = _HEAD_COPIES * table + _logit_bytes(spec)
@@ -282,7 +282,7 @@ def offloaded_bytes_per_step(spec: TrainSpec) -> int:
     """Return the bytes that a stage with streamed trained layers copies to and from its device in a step."""
     # The forward pass reads the weights. The backward pass reads them with their moments, and writes all back.
     layer_inputs = _waiting_bytes(spec, 0, spec.training.num_microbatches)
-    return _vector_bytes(spec, 0) + 2 * (_local_state_bytes(spec) + layer_inputs)
+    return _vector_bytes(spec, 0) + 2 * (local_state_bytes(spec) + layer_inputs)
 
 
 def stage_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
@@ -372,7 +372,7 @@ def _pass_bytes(spec: TrainSpec, stage: int, device_type: str, *, group: int = R
         activations = 2 * _layer_bytes(spec, precision) + _FLOAT_BYTES * layers * tokens * model.dim
     workspace = _workspace_bytes(spec, device_type)
     if spec.training.local_steps > 1:
-        moments = _local_state_bytes(spec) - _vector_bytes(spec, 0)
+        moments = local_state_bytes(spec) - _vector_bytes(spec, 0)
         # A tied embedding keeps its outputs and their gradients until the step.
         workspace += moments + _stepping_bytes(spec) + _group_state_bytes(spec, spec.training.num_microbatches, 2)
     if spec.training.uses_reference_model:
@@ -409,7 +409,7 @@ def _logit_bytes(spec: TrainSpec) -> int:
     return _FLOAT_BYTES * _LOGIT_COPIES * min(_microbatch_tokens(spec) * spec.model.vocab_size, MAX_LOGITS)
 
 
-def _local_state_bytes(spec: TrainSpec) -> int:
+def local_state_bytes(spec: TrainSpec) -> int:
     """Return the size of the trained weights with the moments of local steps. AdamW keeps two, and Muon only one."""
     parameters = get_parameter_specs(spec.model, 0, 1)
     uses_muon = spec.training.optimizer == "muon"
