@@ -134,6 +134,22 @@ def make_crowd_request(replicas: int, **options: Any) -> JobRequest:
     return replace(request, market=replace(request.market, online=online, slashing_classes=(portable.id,)))
 
 
+def make_mixed_request(replicas: int = 16, num_native: int = 5, **options: Any) -> JobRequest:
+    """Return a request of 10B tokens for unequal cards. The fastest are the verifier's model, and share its class.
+
+    The others have the remaining speeds of `spread_paces`, and each has a native class of its own.
+    """
+    paces = [1.0] * num_native + spread_paces(replicas)[num_native:]
+    request = make_scaling_request(replicas, paces, tokens=1e10, **{"compute_class": None} | options)
+    market = request.market
+    native, portable = market.online[0].machine.classes
+    online = list(market.online)
+    for index in range(len(online) - replicas + num_native, len(online)):
+        machine = online[index].machine.model_copy(update={"classes": (replace(native, id=f"{index:064x}"), portable)})
+        online[index] = online[index].model_copy(update={"machine": machine})
+    return replace(request, market=replace(market, online=tuple(online), slashing_classes=(native.id, portable.id)))
+
+
 def make_grpo_request(replicas: int = 16, **options: Any) -> JobRequest:
     """Return the request for 500 rounds of GRPO with LoRA on 1.1B. A step takes 47 s, or 60 s without graphs."""
     settings: dict[str, Any] = {"steps": 500 * replicas, "batch_size": 256, **options}

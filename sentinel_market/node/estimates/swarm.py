@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import math
+import operator
 from dataclasses import replace
 from statistics import fmean
 from typing import Final
@@ -188,12 +189,18 @@ class SwarmWorkload(JobWorkload):
 
     def _list_steps(self, spec: JobSpec) -> list[int]:
         """Return the steps that each expected worker does in a round."""
-        return [min(self.local_steps, max(1, int(pace * spec.usual_update_steps))) for pace in self.paces]
+        pairs = zip(self._list_max_steps(), self.paces, strict=True)
+        return [min(most, max(1, int(pace * spec.usual_update_steps))) for most, pace in pairs]
+
+    def _list_max_steps(self) -> tuple[int, ...]:
+        return self.max_steps or (self.local_steps,) * len(self.paces)
 
     def _draw_seconds(self, spec: JobSpec) -> float:
         """Return the mean time of a drawn update's replay. An update is drawn in proportion to its steps."""
         steps = self._list_steps(spec)
-        return fmean(steps, weights=steps) * self.audit_seconds(spec.training.batch_size)
+        # In both classes of a mixed job, an update with all its steps takes about equally long.
+        shares = map(operator.truediv, steps, self._list_max_steps())
+        return fmean(shares, weights=steps) * self.update_audit_seconds(spec.training)
 
     def _replay_seconds(self, batch_size: int) -> float:
         optimizing = self.inner_seconds(self.verifier) + self.optimizer_seconds() / self.local_steps

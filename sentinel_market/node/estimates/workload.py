@@ -49,6 +49,7 @@ class JobWorkload(Workload):
     Attributes:
         hardware: The worker that sets the pace: the slowest, or in a swarm the median.
         paces: The speeds of a swarm's expected workers, relative to that worker.
+        max_steps: The most steps in an update of each of those workers, in its class. By default, `local_steps`.
         verifier: The slowest verifier.
         verifier_streaming: None if the verifier holds all layers.
         min_audit_seconds: A lower bound on a step's audit, for an estimate that does not know the verifier's machine.
@@ -64,6 +65,7 @@ class JobWorkload(Workload):
     has_shards: bool = False
     chain_seconds: float = 0.0
     paces: tuple[float, ...] = (1.0,)
+    max_steps: tuple[int, ...] = ()
 
     @property
     def worker(self) -> Machine:

@@ -78,14 +78,17 @@ def rank_verifiers(request: JobRequest, verifiers: Ranking, workload: JobWorkloa
     return replace(verifiers, listings=ranked)
 
 
-def rank_workers(workers: Ranking, workload: JobWorkload) -> tuple[Ranking, list[Listing]]:
+def rank_workers(workers: Ranking, workload: JobWorkload, compute_class: ComputeClass) -> tuple[Ranking, list[Listing]]:
     """Put the idle workers first, and then the cheap ones. Overpriced workers come last.
 
     Returns:
         The ranking, and the workers with a plausible price, cheapest first. Only those count for the median, so that
         false listings can neither raise nor lower it at will.
     """
-    costs = {item: _standard_cost(workload, item.machine, item.hourly_price) for item in workers.listings}
+    costs = {
+        item: _standard_cost(on_worker(workload, item, compute_class), item.machine, item.hourly_price)
+        for item in workers.listings
+    }
     usual_price = usual_hourly_price(flops=workload.verifier.half_flops)
     limit = _PLAUSIBLE_FACTOR * _standard_cost(workload, workload.verifier, usual_price)
     by_cost = sorted(workers.listings, key=lambda item: costs[item])
@@ -95,6 +98,12 @@ def rank_workers(workers: Ranking, workload: JobWorkload) -> tuple[Ranking, list
     return replace(workers, listings=ranked), plausible
 
 
+def on_worker(workload: JobWorkload, worker: Listing, compute_class: ComputeClass) -> JobWorkload:
+    """Return the workload on a worker's machine. A worker that lacks the job's main class takes the portable class."""
+    is_portable = workload.portable or compute_class not in worker.machine.classes
+    return replace(workload, hardware=worker.machine, portable=is_portable)
+
+
 def _standard_cost(workload: JobWorkload, machine: Machine, hourly_price: int) -> float:
     """Return a machine's hourly price times its seconds for a standard step. It only serves to compare machines."""
     seconds = replace(workload, hardware=machine).step_seconds(_STANDARD_BATCH_SIZE, bits=2)
@@ -102,8 +111,8 @@ def _standard_cost(workload: JobWorkload, machine: Machine, hourly_price: int) -
     return (hourly_price + usual_hourly_price(flops=0)) * max(machines.MIN_STEP_SECONDS, seconds)
 
 
-def find_exclusion(request: JobRequest, listing: Listing, compute_class: ComputeClass) -> Obstacle | None:
-    """Return an obstacle if a machine cannot take the job with any settings."""
+def find_exclusion(request: JobRequest, listing: Listing, classes: Sequence[ComputeClass]) -> Obstacle | None:
+    """Return an obstacle if a machine cannot take the job with any settings. A worker needs only one of the classes."""
     allowed = [account.lower() for account in request.options.allowed_workers]
     if listing.role == "worker" and allowed and listing.account.lower() not in allowed:
         return Obstacle("not among --allow-workers", "allow a worker that is online")
@@ -114,14 +123,16 @@ def find_exclusion(request: JobRequest, listing: Listing, compute_class: Compute
             f"choose a public model, or ask the owners to add --private-for {submitter}",
         )
     # All fields of the class are compared, because a listing could pair a real id with a false name.
-    if compute_class not in listing.machine.classes:
-        way_out = "try again later" if compute_class.is_portable else "use --compute-class portable"
-        return Obstacle(f"not of the compute class {compute_class}", way_out)
+    missing = [item for item in classes if item not in listing.machine.classes]
+    if missing and (listing.role == "verifier" or len(missing) == len(classes)):
+        way_out = "try again later" if missing[0].is_portable else "use --compute-class portable"
+        return Obstacle(f"not of the compute class {missing[0]}", way_out)
     return None
 
 
 def find_worker_misfit(spec: JobSpec, listing: Listing, market: MarketState) -> Obstacle | None:
     """Return an obstacle if a worker lacks the resources or the speed for a job."""
+    spec = listing.machine.choose_class(spec)
     disk_bytes = worker_disk_bytes(spec) if spec.is_swarm else 0  # A listing's disk limits only a swarm's files.
     shortage = _find_shortage(spec, listing, stages=spec.parallelism.stages, disk_bytes=disk_bytes)
     if shortage:

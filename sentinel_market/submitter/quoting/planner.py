@@ -1,4 +1,4 @@
-"""Chooses the compute class and the machines for a job, and fits the job file to them. All functions are pure."""
+"""Chooses the compute classes and the machines for a job, and fits the job file to them. All functions are pure."""
 
 from __future__ import annotations
 
@@ -6,14 +6,15 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from itertools import chain
+from itertools import chain, product
 from typing import Final
 
 from sentinel_market.node.estimates.deterrence import require_deterrence
-from sentinel_market.node.estimates.machines import job_workload
+from sentinel_market.node.estimates.machines import job_workload, workload_on
 from sentinel_market.node.estimates.swarm import SwarmWorkload
 from sentinel_market.node.estimates.workload import JobWorkload, slowest_machine
 from sentinel_market.protocol.costs.storage import find_storage_excess
+from sentinel_market.protocol.job import JobSpec, PortableSection, min_portable_steps
 from sentinel_market.protocol.listing import ListedRole, Listing, Machine
 from sentinel_market.submitter.quoting import listings, pricing, solo, swarm
 from sentinel_market.submitter.quoting.listings import Ranking
@@ -23,16 +24,21 @@ from sentinel_market.train.config.options import given_or
 from sentinel_market.train.config.spec import ComputeClass, TrainSpec
 from sentinel_market.train.engine.checks import require_portable
 from sentinel_market.train.planning.fitting import draft_specs, draft_workload, expected_workload
-from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.errors import ConfigError, SpecError
 
 _ACCEPTABLE_SECONDS: Final = 3600
 """Any class that finishes a job within this time is fast enough."""
 _ACCEPTABLE_SLOWDOWN: Final = 3
 """A longer job may be this many times slower in the chosen class than in the fastest."""
+_MIXED_SLOWDOWN: Final = 1.1
+"""A mixed job is preferred at any price, unless it takes this many times as long as a plan with no fewer workers."""
 
 
 def plan_job(request: JobRequest) -> JobPlan:
     """Make one plan for each compute class, and return the cheapest that is fast enough.
+
+    A swarm with local steps also gets a mixed plan for each native class. Such a plan comes first, because it shuts
+    out no card, and lets each card train in its fastest class.
 
     Raises:
         UserError: The job cannot run. The message gives the reason and a way out.
@@ -40,27 +46,36 @@ def plan_job(request: JobRequest) -> JobPlan:
     # Report a mistyped address now. Later it would only seem that no worker can take the job.
     pricing.parse_accounts("allowed_workers", request.options.allowed_workers)
     verifiers = list_eligible_verifiers(request)
+    classes = _list_classes(request, verifiers)
     plans = []
     refusals = []
-    for compute_class in _list_classes(request, verifiers):
+    for compute_class in classes:
         try:
-            plan = _plan_in_class(request, compute_class, verifiers)
-            plans.append((_list_drawbacks(request, plan), plan))
+            plans.append(_plan_in_classes(request, [compute_class], verifiers))
         except ConfigError as refusal:
             refusals.append(refusal)
     if not plans:
         raise refusals[0]
-    max_seconds = max(_ACCEPTABLE_SECONDS, _ACCEPTABLE_SLOWDOWN * min(plan.seconds for _, plan in plans))
-    plans.sort(key=lambda entry: entry[0])
-    return next(plan for _, plan in plans if plan.seconds <= max_seconds)
+    if any(plan.spec.training.local_steps > 1 for plan in plans):
+        for main, second in product([plan.spec.compute_class for plan in plans], classes):
+            if second.is_portable and not main.is_portable:
+                # The draft may have no local steps, or too few judges may have one of its classes.
+                with suppress(SpecError, ConfigError):
+                    plans.append(_plan_in_classes(request, [main, second], verifiers))
+
+    max_seconds = max(_ACCEPTABLE_SECONDS, _ACCEPTABLE_SLOWDOWN * min(plan.seconds for plan in plans))
+    acceptable = [plan for plan in plans if plan.seconds <= max_seconds]
+    return min(acceptable, key=partial(_list_drawbacks, request, plans))
 
 
-def _list_drawbacks(request: JobRequest, plan: JobPlan) -> tuple[bool, bool, int, int]:
-    """Return a plan's sort key, in which good verifiers and a full swarm outweigh the cost. Raises ConfigError."""
+def _list_drawbacks(request: JobRequest, plans: Sequence[JobPlan], plan: JobPlan) -> tuple[int, ...]:
+    """Return a plan's sort key, in which good verifiers, two classes and a full swarm outweigh the cost."""
     terms = pricing.plan_terms(plan, request.options, request.market)
+    fastest_seconds = min(other.seconds for other in plans if len(other.workers) >= len(plan.workers))
     return (
         any(is_avoided(request, account) for account in terms.verifiers),
         any(verifier.is_busy for verifier in plan.verifiers),
+        plan.spec.portable is None or plan.seconds > _MIXED_SLOWDOWN * fastest_seconds,
         -len(plan.workers),
         pricing.total_cost(terms, pricing.worker_price(plan.spec, plan.workers), request.market.fee_bps),
     )
@@ -104,12 +119,17 @@ def _require_capable_class(request: JobRequest, compute_class: ComputeClass) -> 
             raise ConfigError(f"the compute class {compute_class} takes no local steps; use --local-steps 1")
 
 
-def _plan_in_class(request: JobRequest, compute_class: ComputeClass, eligible: Sequence[Listing]) -> JobPlan:
-    """Rank the machines of a class, and plan the job for the best of them. Raises ConfigError."""
-    _require_capable_class(request, compute_class)
+def _plan_in_classes(request: JobRequest, classes: Sequence[ComputeClass], eligible: Sequence[Listing]) -> JobPlan:
+    """Rank the machines that have the classes, and plan the job for the best of them. Raises ConfigError.
+
+    Args:
+        classes: One class, or the native and the portable class of a mixed job.
+    """
+    for compute_class in classes:
+        _require_capable_class(request, compute_class)
 
     def collect(role: ListedRole, members: Sequence[Listing], needed: int) -> Ranking:
-        exclusions = {member: listings.find_exclusion(request, member, compute_class) for member in members}
+        exclusions = {member: listings.find_exclusion(request, member, classes) for member in members}
         return Ranking(role=role, needed=needed, listings=members).without(exclusions)
 
     options = request.options
@@ -117,10 +137,10 @@ def _plan_in_class(request: JobRequest, compute_class: ComputeClass, eligible: S
     workers = collect("worker", request.market.list_online("worker"), given_or(options.stages, 1))
     workers = replace(workers, num_replicas=options.replicas)
     # Compare costs with a verifier's machine. Verifiers are admitted, whereas anybody can list a false worker.
-    workload = _make_workload(request, compute_class, verifiers.take()[0].machine)
+    workload = _make_workload(request, classes[0], verifiers.take()[0].machine)
     verifiers = listings.rank_verifiers(request, verifiers, workload)
-    workers, plausible = listings.rank_workers(workers, workload)
-    staff = partial(_staff, request, compute_class, verifiers=verifiers, plausible=plausible)
+    workers, plausible = listings.rank_workers(workers, workload, classes[0])
+    staff = partial(_staff, request, classes, verifiers=verifiers, plausible=plausible)
     try:
         return staff(workers)
     except ConfigError:
@@ -134,7 +154,7 @@ def _plan_in_class(request: JobRequest, compute_class: ComputeClass, eligible: S
 
 def _staff(
     request: JobRequest,
-    compute_class: ComputeClass,
+    classes: Sequence[ComputeClass],
     workers: Ranking,
     *,
     verifiers: Ranking,
@@ -142,9 +162,7 @@ def _staff(
 ) -> JobPlan:
     """Plan for the best machines. If a machine cannot take the job, the next takes its place. Raises ConfigError."""
     while True:
-        plans = _draft_plans(
-            request, compute_class, verifiers=verifiers.take(), workers=workers.take(), plausible=plausible
-        )
+        plans = _draft_plans(request, classes, verifiers=verifiers.take(), workers=workers.take(), plausible=plausible)
         for plan in plans:
             unfit_verifiers = {item: listings.find_verifier_obstacle(request, plan, item) for item in plan.verifiers}
             stake = pricing.choose_stake(plan, request.options, request.market)
@@ -181,13 +199,17 @@ def _make_workload(request: JobRequest, compute_class: ComputeClass, machine: Ma
 
 def _draft_plans(
     request: JobRequest,
-    compute_class: ComputeClass,
+    classes: Sequence[ComputeClass],
     *,
     verifiers: tuple[Listing, ...],
     workers: tuple[Listing, ...],
     plausible: Sequence[Listing],
 ) -> Iterator[JobPlan]:
-    """Yield plans for these machines, with ever smaller microbatches."""
+    """Yield plans for these machines, with ever smaller microbatches.
+
+    A mixed job gets the settings that it would have if all its workers had the native class.
+    """
+    compute_class = classes[0]
     # A single replica waits for its slowest worker, whereas a swarm is planned for its median worker.
     num_skipped = (len(workers) - 1) // 2 if request.options.replicas > 1 else 0
     worker = slowest_machine(workers, compute_class, num_skipped)
@@ -195,20 +217,43 @@ def _draft_plans(
     first = replace(_make_workload(request, compute_class, worker), verifier=verifier)
     if first.is_swarm:  # `first` decides the size of a microbatch, which must keep the fastest card busy too.
         first = replace(first, hardware=slowest_machine(workers, compute_class, num_skipped=len(workers) - 1))
+        first = replace(first, portable=classes[-1].is_portable)  # That class launches more kernels for a microbatch.
     write_spec = partial(swarm.write_spec if first.is_swarm else solo.write_spec, request, compute_class)
 
     def fit(spec: TrainSpec) -> JobWorkload:
         workload = job_workload(spec, worker, verifier)
-        seconds = partial(workload.compute_seconds, spec.training.batch_size)
-        paces = tuple(seconds(worker) / seconds(item.machine) for item in workers)
+        size = spec.training.batch_size
+        seconds = [listings.on_worker(workload, item, compute_class).compute_seconds(size) for item in workers]
+        paces = tuple(workload.compute_seconds(size) / own for own in seconds)
         return replace(workload, chain_seconds=first.chain_seconds, paces=paces)
 
     machines = [item.machine for item in workers + verifiers]
     for draft in draft_specs(first, request.options, machines, write=write_spec, fit=fit):
         add_rounds = swarm.add_rounds if first.is_swarm else solo.add_rounds
-        spec = add_rounds(fit(draft), draft, request.options).checked()
+        spec = add_rounds(fit(draft), draft, request.options)
+        if len(classes) > 1:
+            spec = _add_portable_class(spec, classes[1], verifier)
+        spec = spec.checked()
         able = tuple(item for item in plausible if not listings.find_worker_misfit(spec, item, request.market))
         medians = able[(len(able) - 1) // 2 : len(able) // 2 + 1]  # An even number of workers has two medians.
-        workload = expected_workload(fit(spec), spec)
+        max_steps = tuple(item.machine.choose_class(spec).training.local_steps for item in workers)
+        workload = replace(expected_workload(fit(spec), spec), max_steps=max_steps)
         plan = JobPlan(workload=workload, spec=spec, workers=workers, verifiers=verifiers, median_workers=medians)
         yield swarm.fit_audits(request, swarm.without_outliers(request, plan)) if first.is_swarm else plan
+
+
+def _add_portable_class(spec: JobSpec, portable: ComputeClass, verifier: Machine) -> JobSpec:
+    """Return a mixed job, in which a verifier replays a portable update about as quickly as a native one."""
+    local_steps = spec.training.local_steps
+
+    def with_steps(steps: int) -> JobSpec:
+        return replace(spec, portable=PortableSection(compute_class=portable, local_steps=steps))
+
+    def list_audit_seconds(job: JobSpec) -> list[float]:
+        return [workload_on(item, verifier).update_audit_seconds(item.training) for item in job.by_class]
+
+    native_seconds, portable_seconds = list_audit_seconds(with_steps(local_steps))
+    # A judge also replays the qualifying step.
+    steps = int((local_steps + 1) * native_seconds / portable_seconds) - 1
+    job = with_steps(max(min_portable_steps(local_steps), min(steps, local_steps)))
+    return replace(job, rounds=replace(job.rounds, audit_seconds=int(max(list_audit_seconds(job)))))

@@ -42,6 +42,12 @@ def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: i
             "You pay that now, and the rest is refunded.",
         ],
     }
+    if spec.portable is not None:
+        num_native = sum(spec.compute_class in worker.machine.classes for worker in plan.workers)
+        topics["Workers"] = [
+            f"{num_native} in the class {spec.compute_class}, and {len(plan.workers) - num_native} in the class "
+            f"{spec.portable.compute_class}. With workers in both, no local run has the bits of the result."
+        ]
     if spec.model.is_pretrained and not spec.model.is_on_hub:
         topics["Model"].append("Each worker and verifier needs a copy of it (`sentinel model add`).")
     if spec.has_code:

@@ -19,6 +19,7 @@ from sentinel_market.node.estimates.swarm import SwarmWorkload
 from sentinel_market.node.estimates.workload import JobWorkload
 from sentinel_market.protocol.job import JobSpec, VerificationSection
 from sentinel_market.protocol.limits import MAX_LOCAL_ROUND_SECONDS, MAX_ROUND_SECONDS, REPLAY_SHARE, max_round_seconds
+from sentinel_market.protocol.listing import Machine
 from sentinel_market.protocol.rounds import audit_rate
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.defaults import NEGLIGIBLE_SECONDS, make_job, plan_job_training, plan_rounds
@@ -79,12 +80,12 @@ def without_outliers(request: JobRequest, plan: JobPlan) -> JobPlan:
     spec = plan.spec
     prices = {worker: worker_price(spec, [worker]) for worker in plan.workers}
     limit = _MAX_PRICE_FACTOR * median_high(prices.values())
-    workers = tuple(
-        worker
-        for worker in plan.workers
-        if prices[worker] <= limit
-        and not find_missed_round(workload_on(spec, worker.machine), spec, grace_period=request.market.grace_period)
-    )
+
+    def misses_rounds(machine: Machine) -> bool:
+        own = machine.choose_class(spec)
+        return bool(find_missed_round(workload_on(own, machine), own, grace_period=request.market.grace_period))
+
+    workers = tuple(worker for worker in plan.workers if prices[worker] <= limit and not misses_rounds(worker.machine))
     if len(workers) < spec.parallelism.stages:
         return plan  # The planner's own checks will name the obstacle.
     return replace(plan, workers=workers)

@@ -141,7 +141,9 @@ def test_prices_count_in_a_currency_with_few_decimals(monkeypatch: pytest.Monkey
     honest = listing(1).model_copy(update={"hourly_price": 10**5})
     overpriced = listing(2).model_copy(update={"hourly_price": 10**9})
 
-    _, plausible = rank_workers(Ranking(role="worker", needed=1, listings=[overpriced, honest]), workload)
+    _, plausible = rank_workers(
+        Ranking(role="worker", needed=1, listings=[overpriced, honest]), workload, honest.machine.classes[0]
+    )
 
     assert plausible == [honest]
 
