@@ -135,12 +135,12 @@ def make_crowd_request(replicas: int, **options: Any) -> JobRequest:
 
 
 def make_mixed_request(replicas: int = 16, num_native: int = 5, **options: Any) -> JobRequest:
-    """Return a request of 10B tokens for unequal cards. The fastest are the verifier's model, and share its class.
+    """Return `make_scaling_request` for unequal cards. The fastest are the verifier's model, and share its class.
 
     The others have the remaining speeds of `spread_paces`, and each has a native class of its own.
     """
     paces = [1.0] * num_native + spread_paces(replicas)[num_native:]
-    request = make_scaling_request(replicas, paces, tokens=1e10, **{"compute_class": None} | options)
+    request = make_scaling_request(replicas, paces, **{"compute_class": None} | options)
     market = request.market
     native, portable = market.online[0].machine.classes
     online = list(market.online)
