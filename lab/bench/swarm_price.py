@@ -30,6 +30,7 @@ from sentinel_market.protocol.costs.rates import usual_hourly_price
 from sentinel_market.protocol.costs.storage import verifier_disk_bytes
 from sentinel_market.protocol.listing import Listing
 from sentinel_market.submitter.options import Options
+from sentinel_market.submitter.quoting.listings import on_worker
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.train.config.rewards import Reward
@@ -174,8 +175,8 @@ def make_lora_request(replicas: int, tokens: float) -> JobRequest:
 def ideal_seconds(plan: JobPlan) -> float:
     """Return the job's duration if its workers did nothing but steps. Over a real duration, it is the kept share."""
     workload, training = plan.workload, plan.spec.training
-    machines = [worker.machine for worker in plan.workers]
-    seconds = [workload.compute_seconds(training.batch_size, item) + workload.inner_seconds(item) for item in machines]
+    cards = [on_worker(workload, worker, plan.spec.compute_class) for worker in plan.workers]
+    seconds = [card.compute_seconds(training.batch_size) + card.inner_seconds(card.worker) for card in cards]
     return training.steps * plan.spec.parallelism.stages / sum(1 / step for step in seconds)
 
 
@@ -189,10 +190,13 @@ def simulate_seconds(plan: JobPlan, seed: int, *, lag: int | None = None) -> flo
     training, shape = spec.training, spec.parallelism
     size, bits = training.batch_size, training.bits
     lag = spec.verification.lag if lag is None else lag
-    cards = [replace(workload, hardware=worker.machine) for worker in plan.workers[:: shape.stages]]
+    cards = []
+    for worker in plan.workers[:: shape.stages]:
+        local_steps = worker.machine.choose_class(spec).training.local_steps
+        cards.append(replace(on_worker(workload, worker, spec.compute_class), local_steps=local_steps))
     cards.sort(key=lambda card: card.step_seconds(size, bits))
     fitting = [card.count_update_steps(training, spec.rounds.seconds) for card in cards]
-    merging, replaying = workload.merge_seconds(shape.replicas), workload.audit_seconds(size)
+    merging, replaying = workload.merge_seconds(shape.replicas), [card.audit_seconds(size) for card in cards]
     draws_per_step = spec.verification.num_audits * shape.replicas / training.steps
     shares = [len(spec.remaining_batches(replica, 0)) for replica in range(shape.replicas)]
 
@@ -209,8 +213,9 @@ def simulate_seconds(plan: JobPlan, seed: int, *, lag: int | None = None) -> flo
         clock += spec.rounds.record_seconds - merging
         if lag and len(open_rounds) == lag:
             clock = max(clock, open_rounds.popleft())
-        drawn = sum(done for done in steps * shape.stages if generator.random() < done * draws_per_step)
-        audited_at = max(clock, audited_at) + drawn * replaying
+        updates = list(zip(steps, replaying, strict=False)) * shape.stages
+        drawn = (done * seconds for done, seconds in updates if generator.random() < done * draws_per_step)
+        audited_at = max(clock, audited_at) + sum(drawn)
         open_rounds.append(audited_at)
         if not lag:
             clock = audited_at
@@ -229,7 +234,7 @@ def _describe_plan(plan: JobPlan) -> list[str]:
         means = (fmean(simulate_seconds(plan, seed, lag=lag) for seed in range(_NUM_SEEDS)) for lag in (None, 0))
         simulated = [f"{ideal / seconds:.2f}" for seconds in means]
     return [
-        spec.compute_class.kind,
+        " and ".join(compute_class.kind for compute_class in spec.classes),
         f"{len(plan.workers)} in {spec.parallelism.stages}",
         f"{training.batch_size} x {training.local_steps}",
         "all" if spec.audits_every_step else f"{audits.lag}, {audits.num_audits}",
@@ -246,6 +251,10 @@ def _list_jobs() -> Iterator[tuple[str, JobRequest]]:
         request = make_scaling_request(replicas, [1.0] * replicas, tokens=1e10, compute_class=None)
         yield f"1.1B, 10B tokens, {replicas} RTX 4090s", request
     yield "1.1B, 100B tokens, 64 mixed cards", make_crowd_request(64, tokens=1e11)
+    for billions in (10, 20, 100):
+        crowd = f"16 mixed cards with 5 RTX 4090s, 1.1B, {billions}B tokens"
+        yield crowd, make_mixed_request(tokens=billions * 1e9)
+        yield f"{crowd}, all portable", make_mixed_request(tokens=billions * 1e9, compute_class="portable")
     yield "1.5B, 10B tokens, 16 mixed cards", make_crowd_request(16, name="1.5B")
     yield "1.5B, 10B tokens, 16 RTX 4090s", make_scaling_request(16, [1.0] * 16, name="1.5B", compute_class=None)
     yield "LoRA of 8B, 80M tokens, 16 mixed cards", make_lora_request(16, 8e7)

@@ -37,8 +37,8 @@ _MIXED_SLOWDOWN: Final = 1.1
 def plan_job(request: JobRequest) -> JobPlan:
     """Make one plan for each compute class, and return the cheapest that is fast enough.
 
-    A swarm with local steps also gets a mixed plan for each native class. Such a plan comes first, because it shuts
-    out no card, and lets each card train in its fastest class.
+    A swarm with local steps also gets a mixed plan for each native class that a worker has. Such a plan comes first,
+    because it shuts out no card, and lets each card train in its fastest class.
 
     Raises:
         UserError: The job cannot run. The message gives the reason and a way out.
@@ -57,8 +57,9 @@ def plan_job(request: JobRequest) -> JobPlan:
     if not plans:
         raise refusals[0]
     if any(plan.spec.training.local_steps > 1 for plan in plans):
-        for main, second in product([plan.spec.compute_class for plan in plans], classes):
-            if second.is_portable and not main.is_portable:
+        staffed = _collect_classes(request.market.list_online("worker"))
+        for main, second in product(classes, classes):
+            if second.is_portable and not main.is_portable and main in staffed:
                 # The draft may have no local steps, or too few judges may have one of its classes.
                 with suppress(SpecError, ConfigError):
                     plans.append(_plan_in_classes(request, [main, second], verifiers))

@@ -1,0 +1,121 @@
+"""The quote of a swarm that names a native and the portable class."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from statistics import fmean
+from typing import Any
+
+import pytest
+
+from lab.bench.swarm_price import make_mixed_request, simulate_seconds
+from sentinel_market.node.estimates import machines
+from sentinel_market.node.estimates.deterrence import require_deterrence
+from sentinel_market.submitter.quoting.planner import plan_job
+from sentinel_market.submitter.quoting.pricing import plan_terms
+from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
+from sentinel_market.submitter.quoting.summary import describe_job
+from sentinel_market.train.estimates.memory import RESIDENT, vector_sizes
+from sentinel_market.utils.errors import ConfigError
+
+pytestmark = pytest.mark.slow
+
+TOKENS = 1e11
+
+
+@pytest.fixture(scope="module")
+def crowd() -> JobRequest:
+    return make_mixed_request(tokens=TOKENS)
+
+
+@pytest.fixture(scope="module")
+def mixed(crowd: JobRequest) -> JobPlan:
+    return plan_job(crowd)
+
+
+def list_kinds(plan: JobPlan) -> list[str]:
+    return [compute_class.kind for compute_class in plan.spec.classes]
+
+
+def without_judge(request: JobRequest, kind: str) -> JobRequest:
+    """Return the request if the second verifier, which is the only judge, lacks a kind of class."""
+    verifier, judge, *workers = request.market.online
+    classes = tuple(item for item in judge.machine.classes if item.kind != kind)
+    judge = judge.model_copy(update={"machine": judge.machine.model_copy(update={"classes": classes})})
+    return replace(request, market=replace(request.market, online=(verifier, judge, *workers)))
+
+
+def test_five_cards_of_the_verifiers_model_make_sixteen_half_again_as_fast(mixed: JobPlan) -> None:
+    portable = plan_job(make_mixed_request(tokens=TOKENS, compute_class="portable"))
+
+    assert (list_kinds(mixed), list_kinds(portable)) == (["cuda", "portable"], ["portable"])
+    assert len(mixed.workers) == len(portable.workers) == 16
+    assert portable.seconds > 1.5 * mixed.seconds
+    assert fmean(simulate_seconds(mixed, seed) for seed in range(3)) == pytest.approx(mixed.seconds, rel=0.1)
+
+
+def test_the_summary_names_both_classes(crowd: JobRequest, mixed: JobPlan) -> None:
+    terms = plan_terms(mixed, crowd.options, crowd.market)
+    (sentence,) = describe_job(crowd, mixed, terms, seconds=1)["Workers"]
+    native, portable = mixed.spec.classes
+    assert f"5 in the class {native}, and 11 in the class {portable}" in sentence
+
+
+def test_no_update_outlasts_the_planned_audit_and_the_price_assumes_the_slower_class(mixed: JobPlan) -> None:
+    verifier, (native, portable) = mixed.workload.verifier, mixed.spec.by_class
+    for spec in (native, portable):
+        seconds = machines.workload_on(spec, verifier).update_audit_seconds(spec.training)
+        assert 0.9 * spec.rounds.audit_seconds < seconds < spec.rounds.audit_seconds + 1
+    assert 2 * portable.training.local_steps < native.training.local_steps
+
+    prices = [machines.verifier_seconds(spec, verifier) for spec in (native, portable, mixed.spec)]
+    assert prices[0] < prices[1] == prices[2]
+
+
+def test_a_verifier_refuses_a_portable_class_whose_replays_would_outlast_the_plan(mixed: JobPlan) -> None:
+    spec, verifier = mixed.spec, mixed.workload.verifier
+    slow = verifier.model_copy(update={"portable_flops": verifier.portable_flops // 20})
+    assert machines.find_verifier_delay(spec.by_class[0], slow) is None
+    assert machines.find_verifier_delay(spec, slow) is not None
+
+
+def test_a_verifier_plans_the_weights_of_the_other_class_only_if_they_are_resident(mixed: JobPlan) -> None:
+    spec, verifier = mixed.spec, mixed.workload.verifier
+    both, one = (machines.memory_plans(item, verifier, "verifier") for item in (spec, spec.by_class[1]))
+    assert both[0].group == RESIDENT
+    assert both[0].device_bytes == one[0].device_bytes + sum(vector_sizes(spec))
+    assert both[1:] == one[1:] != ()
+
+
+def test_cards_of_one_model_leave_the_swarm_open_at_their_own_speed() -> None:
+    default = plan_job(make_mixed_request(num_native=16))
+    native = plan_job(make_mixed_request(num_native=16, compute_class="native"))
+
+    assert (list_kinds(default), list_kinds(native)) == (["cuda", "portable"], ["cuda"])
+    assert default.seconds == pytest.approx(native.seconds, rel=0.05)
+
+
+@pytest.mark.parametrize(
+    ("options", "kinds"),
+    [({"num_native": 0}, ["portable"]), ({"local_steps": 1, "name": "0.1B"}, None), ({"precision": "bf16"}, ["cuda"])],
+)
+def test_a_job_that_cannot_use_both_classes_names_one(options: Any, kinds: list[str] | None) -> None:
+    plan = plan_job(make_mixed_request(tokens=TOKENS if kinds else 1e8, **options))
+    assert plan.spec.portable is None
+    assert kinds in (None, list_kinds(plan))
+
+
+@pytest.mark.parametrize(("weak", "strong"), [("cuda", "portable"), ("portable", "cuda")])
+@pytest.mark.parametrize("lacks", ["a judge", "slashing"])
+def test_a_class_that_deters_no_cheat_is_left_out_and_refused(
+    crowd: JobRequest, mixed: JobPlan, weak: str, strong: str, lacks: str
+) -> None:
+    slashing = tuple(item.id for item in mixed.spec.classes if item.kind == strong)
+    request = replace(crowd, market=replace(crowd.market, slashing_classes=slashing, test_token=False))
+    if lacks == "a judge":
+        request = without_judge(crowd, weak)
+    terms = plan_terms(mixed, crowd.options, crowd.market)
+
+    assert list_kinds(plan_job(request)) == [strong]
+    with pytest.raises(ConfigError, match="need a slash"):
+        require_deterrence(mixed.spec, request.market.describe_court(mixed.spec), terms)
