@@ -213,6 +213,8 @@ def run_microbatches(
 
 def step_locally(stage: int, lr: float, config: TrainingConfig) -> float | None:
     """Return None in place of raising NonFiniteError, which is no failure of this process."""
+    for model in _stages.values():  # The host has room for the state of only one streamed update.
+        model.offload_paused_steps()
     with suppress(NonFiniteError):
         return _stages[stage].step_locally(lr, config)
     return None

@@ -15,7 +15,6 @@ from sentinel_market.train.estimates.memory import (
     decoded_update_bytes,
     list_pipeline_plans,
     list_stage_plans,
-    local_state_bytes,
     pipeline_state,
     step_boundary_bytes,
     vector_sizes,
@@ -51,7 +50,7 @@ def list_memory_plans(spec: TrainSpec, *, on_gpu: bool, is_verifier: bool) -> tu
         return tuple(_with_idle_stage(plan, native) for plan in plans)
     if spec.training.local_steps > 1:
         plans = list_stage_plans(spec, on_gpu=on_gpu, num_vectors=0)
-        return tuple(_with_local_buffers(plan, spec, is_verifier=is_verifier) for plan in plans)
+        return tuple(_with_local_buffers(plan, spec) for plan in plans)
     if is_verifier:
         state = _swarm_verifier_state(spec) if spec.is_swarm else pipeline_state(spec)
         return list_pipeline_plans(spec, state, on_gpu=on_gpu)
@@ -60,13 +59,10 @@ def list_memory_plans(spec: TrainSpec, *, on_gpu: bool, is_verifier: bool) -> tu
     return list_stage_plans(spec, on_gpu=on_gpu)
 
 
-def _with_local_buffers(plan: MemoryPlan, spec: TrainSpec, *, is_verifier: bool) -> MemoryPlan:
-    """Add what a program with local steps holds beside its stage."""
+def _with_local_buffers(plan: MemoryPlan, spec: TrainSpec) -> MemoryPlan:
+    """Add what a program with local steps holds beside its stage. A paused replay waits on the disk."""
     largest = max(parameter.size for parameter in get_parameter_specs(spec.model, 0, 1))
     host_bytes = plan.host_bytes + _CHUNK_BYTES + vector_sizes(spec)[0] // _SCALES_PER_VECTOR + _INITIAL_BYTES * largest
-    # A paused replay moves its weights and moments to the host, unless the stage streams them from there anyway.
-    if is_verifier and (plan.group == RESIDENT or spec.model.is_lora):
-        host_bytes += local_state_bytes(spec)
     return plan._replace(host_bytes=host_bytes)
 
 

@@ -197,6 +197,8 @@ def verifier_disk_bytes(spec: JobSpec) -> int:
     num_drawn = min(shape.replicas, 1 + math.ceil(audit_rate(spec) * shape.replicas * shape.stages))
     stage_bytes = (2 * shape.replicas + lag * num_drawn) * round_bytes(spec)
     stage_bytes += len(spec.classes) * _step_evidence_bytes(spec)
+    if spec.training.local_steps > 1:  # A paused replay saves its weights and up to two moments.
+        stage_bytes += _tensor_bytes(spec, stages=1, bits=3 * 32)
     # There are five more checkpoints: the recorded, the next, the evaluated, the best, and the one being uploaded.
     return shape.stages * stage_bytes + (5 + lag) * checkpoint_bytes(spec) + 2 * _merged_bytes(spec)
 

@@ -15,12 +15,14 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from itertools import chain
 from typing import Final, NamedTuple
 
 import torch
 from torch import Tensor
 
 from sentinel_market.train.compute.chunks import TABLE_CHUNK
+from sentinel_market.train.compute.mapped import join_tensors
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import clipping_factor
 from sentinel_market.train.engine.optimizer import integer_power
@@ -65,7 +67,7 @@ class InnerOptimizer:
         self._config = config
         self._num_steps = 0
         self._lr = 0.0
-        self._offloaded_weights: dict[ParameterSpec, Tensor] = {}
+        self._saved: list[tuple[Tensor, Tensor]] = []  # Each tensor that `offload` has saved, and its saved values.
         self._moments: dict[ParameterSpec, list[Tensor]] = {}
         self._groups: dict[int, list[ParameterSpec]] = defaultdict(list)
         for spec, weight in self.weights.items():
@@ -123,20 +125,21 @@ class InnerOptimizer:
         return norm
 
     def offload(self) -> None:
-        """Copy the weights to the host and move the moments there, unless they are there already."""
-        if self._offloaded_weights or self.weights is not self._parameters:
+        """Move the weights and the moments into a file, unless they are there already. Raises DiskError."""
+        if self._saved:
             return
-        for spec, parameter in self._parameters.items():
-            self._offloaded_weights[spec] = parameter.detach().to("cpu", copy=True)
-            self._moments[spec] = [moment.cpu() for moment in self._moments[spec]]
+        state = [*self.weights.values(), *chain.from_iterable(self._moments.values())]
+        parts = torch.split(join_tensors(state), [tensor.numel() for tensor in state])
+        for tensor, part in zip(state, parts, strict=True):
+            self._saved.append((tensor, part.view(tensor.shape)))
+            if not tensor.requires_grad:  # The model goes on using its parameters.
+                tensor.data = tensor.new_empty(0)
 
     def restore(self) -> None:
         """Put back what `offload` has saved, if anything."""
-        for spec, weight in self._offloaded_weights.items():
-            parameter = self._parameters[spec]
-            parameter.detach().copy_(weight)
-            self._moments[spec] = [moment.to(parameter.device) for moment in self._moments[spec]]
-        self._offloaded_weights.clear()
+        for tensor, values in self._saved:
+            tensor.data = values.to(tensor.device, copy=True)
+        self._saved.clear()
 
     def _uses_muon(self, spec: ParameterSpec) -> bool:
         return self._config.optimizer == "muon" and spec.is_hidden_matrix

@@ -62,6 +62,9 @@ class StageModel(nn.Module, Stage):
         ConfigError: The base model is missing.
     """
 
+    _steps_on_host = False
+    """Whether local steps keep their state on the host, so that other passes need not displace paused steps."""
+
     def __init__(
         self,
         section: ModelSection,
@@ -193,12 +196,17 @@ class StageModel(nn.Module, Stage):
         self._set_weights(weights)
 
     def unload(self) -> None:
-        """Free all that the last computation has left. Paused local steps move to the host."""
-        if self._paused_optimizer is not None:
-            self._paused_optimizer.offload()
+        """Free all that the last computation has left."""
+        if not self._steps_on_host:
+            self.offload_paused_steps()
         self._clear_passes()
         self._reference = self._inner_optimizer = None
         self._weights = self._trained
+
+    def offload_paused_steps(self) -> None:
+        """Move the state of paused local steps, if there are any, to the disk. Raises DiskError."""
+        if self._paused_optimizer is not None:
+            self._paused_optimizer.offload()
 
     def _set_weights(self, weights: Tensor) -> None:
         for spec, parameter in self._trained.items():
@@ -277,9 +285,9 @@ class StageModel(nn.Module, Stage):
             raise RuntimeError("no local steps are paused")
         self._inner_optimizer = self._paused_optimizer
         self._paused_optimizer = None
+        self._weights = self._inner_optimizer.weights
         self._clear_passes()
         self._inner_optimizer.restore()
-        self._weights = self._inner_optimizer.weights
 
     def read_weights(self) -> Tensor:
         return join_parameters(self._weights[spec] for spec in self.specs)

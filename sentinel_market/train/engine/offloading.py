@@ -36,6 +36,8 @@ class OffloadedStage(StreamedStage):
     The vector of `load_weights` is never written to, and is copied only by the first step.
     """
 
+    _steps_on_host = True
+
     def _make_trained(self, shape: torch.Size) -> Tensor:
         return torch.zeros((), device=self.device).expand(shape)  # These zeros take no memory.
 

@@ -200,7 +200,7 @@ class Stage(StageLayout, ABC):
     def pause_local_steps(self) -> None:
         """Free the stage for other computations, right after a local step. This replaces any earlier pause.
 
-        Nothing is copied until the next `load_weights`, which saves the weights and the optimizer state on the host.
+        Nothing is copied until another computation needs the memory. The state of the steps then goes to the disk.
         """
 
     @abstractmethod

@@ -4,7 +4,7 @@ Start at `list_stage_plans`, for a process that trains one pipeline stage, and a
 that holds all stages. Both count the base model, the activations of a pass, and *vectors*: fp32 tensors with the size
 of a stage's trained weights. *Device* is the GPU, and *host* the main memory. `group` is the number of microbatches
 that pass through a streamed layer together (see `engine.streaming`), or RESIDENT. Local steps that train all weights
-stream with the whole step as one group (see `engine.offloading`). `_list_offloaded_plans` has their memory.
+stream with the whole step as one group (see `engine.offloading`). `_plan_offloading` has their memory.
 """
 
 from __future__ import annotations
@@ -156,7 +156,9 @@ def list_stage_plans(spec: TrainSpec, *, on_gpu: bool, num_vectors: int = _STAGE
             plans.append(MemoryPlan(group, state + _pinned_bytes(spec, group), stage_device_bytes(spec, group)))
         else:
             plans.append(MemoryPlan(group, stage_bytes(spec, group), 0))
-    return (*plans, *_list_offloaded_plans(spec, num_vectors * _vector_bytes(spec, 0), on_gpu=on_gpu))
+    if spec.training.local_steps > 1 and not spec.model.is_lora:
+        plans.append(_plan_offloading(spec, on_gpu=on_gpu, num_vectors=num_vectors))
+    return tuple(plans)
 
 
 def list_pipeline_plans(spec: TrainSpec, state: PipelineState, *, on_gpu: bool) -> tuple[MemoryPlan, ...]:
@@ -175,15 +177,13 @@ def list_pipeline_plans(spec: TrainSpec, state: PipelineState, *, on_gpu: bool) 
             # The vectors that are allocated after the passes reuse the memory of the freed activations.
             activations = max(0, largest_pass - _PASS_VECTORS * max(vector_sizes(spec)))
             plans.append(MemoryPlan(group, host + base_bytes(spec, group=group) + activations, 0))
-    return (*plans, *_list_offloaded_plans(spec, state.host_bytes, on_gpu=on_gpu))
+    return tuple(plans)
 
 
-def _list_offloaded_plans(spec: TrainSpec, state_bytes: int, *, on_gpu: bool) -> list[MemoryPlan]:
-    """Return the plan that streams the trained layers, if the run has one. The host holds `state_bytes` beside it."""
-    if spec.model.is_lora or spec.training.local_steps == 1:
-        return []
+def _plan_offloading(spec: TrainSpec, *, on_gpu: bool, num_vectors: int) -> MemoryPlan:
+    """Return the plan of local steps that stream their trained layers."""
     group = spec.training.num_microbatches
-    host = _common_bytes(spec) + state_bytes + local_state_bytes(spec) + _waiting_bytes(spec, 0, group)
+    host = _stage_state_bytes(spec, 0, group, num_vectors=num_vectors) + _local_state_bytes(spec)
 
     table = _FLOAT_BYTES * spec.model.vocab_size * spec.model.dim
     in_head = _HEAD_COPIES * table + _logit_bytes(spec)
@@ -194,8 +194,8 @@ def _list_offloaded_plans(spec: TrainSpec, state_bytes: int, *, on_gpu: bool) ->
     device = max(in_head, in_layer) + _group_state_bytes(spec, group, _OFFLOADED_STATE_COPIES)
     device += _workspace_bytes(spec, "cuda" if on_gpu else "cpu")
     if on_gpu:
-        return [MemoryPlan(group, host + 2 * PINNED_BUFFER_BYTES, GPU_RUNTIME_BYTES + device)]
-    return [MemoryPlan(group, host + device, 0)]
+        return MemoryPlan(group, host + 2 * PINNED_BUFFER_BYTES, GPU_RUNTIME_BYTES + device)
+    return MemoryPlan(group, host + device, 0)
 
 
 def with_device_optimizer(spec: TrainSpec, plans: Sequence[MemoryPlan], device: str) -> Sequence[MemoryPlan]:
@@ -282,7 +282,7 @@ def offloaded_bytes_per_step(spec: TrainSpec) -> int:
     """Return the bytes that a stage with streamed trained layers copies to and from its device in a step."""
     # The forward pass reads the weights. The backward pass reads them with their moments, and writes all back.
     layer_inputs = _waiting_bytes(spec, 0, spec.training.num_microbatches)
-    return _vector_bytes(spec, 0) + 2 * (local_state_bytes(spec) + layer_inputs)
+    return _vector_bytes(spec, 0) + 2 * (_local_state_bytes(spec) + layer_inputs)
 
 
 def stage_bytes(spec: TrainSpec, group: int = RESIDENT) -> int:
@@ -372,7 +372,7 @@ def _pass_bytes(spec: TrainSpec, stage: int, device_type: str, *, group: int = R
         activations = 2 * _layer_bytes(spec, precision) + _FLOAT_BYTES * layers * tokens * model.dim
     workspace = _workspace_bytes(spec, device_type)
     if spec.training.local_steps > 1:
-        moments = local_state_bytes(spec) - _vector_bytes(spec, 0)
+        moments = _local_state_bytes(spec) - _vector_bytes(spec, 0)
         # A tied embedding keeps its outputs and their gradients until the step.
         workspace += moments + _stepping_bytes(spec) + _group_state_bytes(spec, spec.training.num_microbatches, 2)
     if spec.training.uses_reference_model:
@@ -409,7 +409,7 @@ def _logit_bytes(spec: TrainSpec) -> int:
     return _FLOAT_BYTES * _LOGIT_COPIES * min(_microbatch_tokens(spec) * spec.model.vocab_size, MAX_LOGITS)
 
 
-def local_state_bytes(spec: TrainSpec) -> int:
+def _local_state_bytes(spec: TrainSpec) -> int:
     """Return the size of the trained weights with the moments of local steps. AdamW keeps two, and Muon only one."""
     parameters = get_parameter_specs(spec.model, 0, 1)
     uses_muon = spec.training.optimizer == "muon"

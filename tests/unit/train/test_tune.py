@@ -16,6 +16,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 from unittest import mock
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -185,6 +186,16 @@ def test_layers_that_do_not_fit_are_streamed_to_the_same_bits(monkeypatch: pytes
     monkeypatch.setattr(placement, "StreamedStage", make_streamed_stage)
     assert train(plan(), "streamed").checkpoint == resident.checkpoint
     assert streamed_stages
+
+
+def test_a_local_swarm_streams_its_trained_layers_to_the_same_bits(monkeypatch: pytest.MonkeyPatch) -> None:
+    settings: dict[str, Any] = {"method": "full", "replicas": 2, "local_steps": 2, "steps": 8}
+    resident = train(plan(**settings), "resident")
+    build = Mock(wraps=placement.OffloadedStage)
+    monkeypatch.setattr(loop, "require_free_memory", lambda plans, *_, **__: plans[-1])
+    monkeypatch.setattr(placement, "OffloadedStage", build)
+    assert train(plan(**settings), "streamed").checkpoint == resident.checkpoint
+    assert build.called
 
 
 def test_the_best_checkpoint_survives_a_crash_and_can_be_continued(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import warnings
 import weakref
 from dataclasses import replace
+from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
@@ -14,6 +15,7 @@ import torch
 from torch import Tensor
 
 from lab.harness.pipeline import padding_mask
+from sentinel_market.node import rank
 from sentinel_market.node.job_process import JobProcess
 from sentinel_market.train.compute.device import Devices
 from sentinel_market.train.config.spec import ModelSection
@@ -188,6 +190,26 @@ def test_paused_steps_keep_their_bits(streams: bool) -> None:
         stage.pause_local_steps()
         train(stage, 2 * weights)
         run_passes(stage, 3 * weights, rows(), config=CONFIG)
+        stage.resume_local_steps()
+
+    assert train(stage, weights, after_step=interrupt) == train(StageModel(make_model()), weights)
+
+
+def test_other_steps_move_paused_ones_to_the_disk_and_other_passes_do_not(monkeypatch: pytest.MonkeyPatch) -> None:
+    stage = OffloadedStage(make_model(), group_size=3)
+    weights = make_weights(stage)
+    monkeypatch.setattr("sentinel_market.utils.mapped.LARGE_BYTES", 4096)
+    monkeypatch.setattr(rank, "_stages", {0: stage})
+
+    def count_held(optimizer: inner_optimizer.InnerOptimizer) -> int:
+        return sum(tensor.numel() for tensor in (*optimizer.weights.values(), *chain(*optimizer._moments.values())))
+
+    def interrupt(_loss: float) -> None:
+        stage.pause_local_steps()
+        run_passes(stage, 2 * weights, rows(), config=CONFIG)
+        assert count_held(stage._paused_optimizer) > stage.size
+        rank.step_locally(0, 0.01, CONFIG)
+        assert count_held(stage._paused_optimizer) == 0
         stage.resume_local_steps()
 
     assert train(stage, weights, after_step=interrupt) == train(StageModel(make_model()), weights)
