@@ -257,7 +257,7 @@ def test_a_swarm_that_cannot_deter_needs_all_audits(market: dict[str, Any], opti
 @pytest.mark.parametrize(
     ("market", "options", "sentence"),
     [
-        ({}, {"verifier_gb": 32}, "GB of free main memory"),
+        ({}, {"verifier_gb": 2}, "GB of free main memory"),
         ({}, {"replicas": 128, "bits": 8}, "to download and merge a round at 20 Mbit/s"),
         ({}, {"round_seconds": 100}, "too slow for rounds .* --round-seconds"),
         ({"grace_period": 200}, {}, "grace period .* fewer --bits"),
@@ -325,8 +325,9 @@ def test_only_a_local_run_needs_more_memory_for_more_replicas(home: JobPlan) -> 
     assert growth == pytest.approx(14 * home.workload.num_trained * home.spec.training.bits / 8, rel=0.01)
 
 
-def test_a_worker_with_a_gpu_needs_six_copies_of_the_weights_on_its_host(home: JobPlan) -> None:
-    plan = machines.memory_plans(home.spec, home.workload.worker, "worker")[0]
+def test_a_synchronous_worker_with_a_gpu_needs_six_copies_of_the_weights_on_its_host(home: JobPlan) -> None:
+    spec = replace(home.spec, training=replace(home.spec.training, local_steps=1, optimizer="adamw"))
+    [plan] = machines.memory_plans(spec, home.workload.worker, "worker")
     assert 6 <= plan.host_bytes / (4 * home.workload.num_trained) < 7  # The rest is the program and the data.
 
 
