@@ -16,7 +16,8 @@ https://arxiv.org/abs/2603.03592. The paper's detector maps to the code as follo
 | tainted microbatches, against cascading flags | `run_ema_check` |
 | thresholds that adapt to the false positive rate | `_adapt_fences` |
 
-The cosine between what a middle stage gets and what it sends is our own metric, and not the paper's.
+Two metrics are our own, and not the paper's: the cosine between what a middle stage gets and what it sends, and the
+cosine between an update of local steps and the gradient of its own rows (`own_rows`).
 
 The paper bans a worker after several flags. Here a flag only sends the step to an audit, so a false positive costs the
 verifier one audit and an honest worker nothing. The audit also tells the EMA check exactly which flags were false.
@@ -56,6 +57,12 @@ FALSE_ALARMS_PER_ROUND = 0.05
 
 MAX_FENCE = 12.0
 """The upper limit of `Baseline.fence`. Without a limit, a cheat could blind the EMA check by provoking flags."""
+
+STEP_EXPONENT = 0.75
+"""An update of n local steps is divided by this power of n. Its norm grows with a power between 1/2 and 1."""
+
+OWN_ROWS_COSINE = "own_rows_cosine"
+"""The name of the metric of `own_rows`. It compares the updates of one round, so it is not in `METRICS`."""
 
 # The thresholds are computed from the metrics of this many recent tensors of a stream.
 _WINDOW_SIZE = 32
@@ -98,6 +105,8 @@ class EmaFlag:
     upper: float
 
     def __str__(self) -> str:
+        if self.metric == OWN_ROWS_COSINE:
+            return f"the own-rows cosine of the update scores {self.value:.3g}, below {self.lower:.3g}"
         metric = f"log {self.metric}" if METRICS[self.metric].is_logarithm else self.metric
         return (
             f"{metric} of the {self.stream.kind} of stage {self.stream.stage} is {self.value:.3g}, "
@@ -253,7 +262,8 @@ def _tensors_in_causal_order(
         # Skip the zero gradient that equal rewards give in GRPO. It would spoil the thresholds, and `rules` checks it.
         # The gradient of a KL penalty alone is checked like any other, because no rule constrains it.
         if update.gradient is not None and (update.completions is None or not update.gradient.is_zero()):
-            yield TensorStream(stage, "gradient"), None, _sample_blocks(update.gradient, offset)
+            blocks = _sample_blocks(update.gradient, offset)
+            yield TensorStream(stage, "gradient"), None, blocks / update.num_steps**STEP_EXPONENT
 
 
 def _sample_blocks(gradient: QuantizedGradient, offset: int) -> Tensor:
@@ -268,9 +278,9 @@ def _observe(stream: TensorStream, summary: TensorSummary, baseline: Baseline | 
     thresholds = {}
     usual = {}
     if baseline is not None:
-        # With k times the usual number of local steps, an honest update is up to k times as large, and with fewer it is
-        # noisier. So the thresholds, most of which are logarithms, move apart by log(k).
-        slack = abs(math.log(steps / median(baseline.steps)))
+        # With k times the usual steps, `STEP_EXPONENT` can miss the size of an honest update by the fourth root of k.
+        # So the thresholds, most of which are logarithms, move apart by log(k) / 4.
+        slack = abs(math.log(steps / median(baseline.steps))) / 4
         for name, quartiles in _compute_quartiles(baseline).items():
             lower, upper = _compute_thresholds(stream, METRICS[name], quartiles, fence=baseline.fence)
             thresholds[name] = (lower - slack, upper + slack)

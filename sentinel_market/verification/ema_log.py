@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
 from sentinel_market.protocol.messages import MAX_EMA_POINTS, EmaHistory, encode_ema_value
-from sentinel_market.verification.ema_check import EmaFlag, EmaResult, TensorStream
+from sentinel_market.verification.ema_check import OWN_ROWS_COSINE, EmaFlag, EmaResult, TensorStream
 from sentinel_market.verification.ema_metrics import METRICS
 
 SUMMARY_METRICS: Final = ("l1", "cosine")
@@ -59,6 +59,9 @@ def log_step(log: EmaLog, cursor: int, ema_result: EmaResult) -> EmaLog:
 
 def build_history(log: EmaLog, stage: int, flag: EmaFlag | None) -> EmaHistory:
     """Return the history of the flagged metric. Without a flag, take the stage's metric with the largest excursion."""
+    if flag and flag.metric == OWN_ROWS_COSINE:  # This metric has no history, and no upper threshold.
+        point = (max(log), encode_ema_value(flag.value), encode_ema_value(flag.lower), None)
+        return EmaHistory(stage=stage, tensor=flag.stream.kind, metric=flag.metric, is_logarithm=False, points=(point,))
     stream, metric = (flag.stream, flag.metric) if flag else _find_largest_excursion(log, stage)
     values = [(cursor, step[stream, metric]) for cursor, step in log.items() if (stream, metric) in step]
     return _to_history(stream, metric, values)

@@ -230,6 +230,8 @@ class ReplayQueue(Executor):
         """Finish the replays that have started."""
         while self.waiting:
             outcome, replay = self.waiting.pop(0)
+            if outcome.cancelled():
+                continue
             try:
                 outcome.set_result(replay())
             except Exception as error:  # noqa: BLE001 (the loop reads it)

@@ -13,13 +13,15 @@ and blobs, until the proof is stored or the coordinator has the finding.
 A job with one replica, or with `--audit all`, has no open draws.
 
 The update that has raised the merged model's loss most also counts as a draw. A *flag* is a paid update that the EMA
-check found unusual. A flag is replayed only while no draw is open, never delays a vote, and lapses at the next record.
+check found unusual, before the record or in `verifier.audits.own_rows`. One of a record's flags is chosen at random.
+That flag goes ahead of the random draws while they have time to spare (`_has_spare_round`). No vote waits for a flag.
+A flag lapses at the next record, unless its replay is running.
 """
 
 from __future__ import annotations
 
 import logging
-import random
+import secrets
 import threading
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -27,7 +29,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import Final
+from typing import Final, cast
 
 from sentinel_market.node.outbox import SEND_ONCE
 from sentinel_market.node.session import find_draws_file
@@ -52,6 +54,7 @@ from sentinel_market.utils.text import escape_controls
 from sentinel_market.verification.draw import HashChain, list_draws
 from sentinel_market.verification.ema_check import EmaResult
 from sentinel_market.verification.ema_log import build_history
+from verifier.audits.own_rows import OwnRowsCheck
 from verifier.audits.peers import Peers
 from verifier.audits.replays import find_false_claim, read_evidence, read_stored_step
 from verifier.checkpoints.manager import CheckpointManager
@@ -129,7 +132,9 @@ class OpenDraws:
         with suppress(FileNotFoundError, MalformedError):  # The draws of a damaged file are missed.
             saved = _DrawsFile.from_bytes(self._file.read_bytes())
             self._record_digest, self._roster, self._draws = saved.record, saved.roster, saved.draws
-        self._flags: list[Draw] = []
+        self._own_rows = OwnRowsCheck(context, checkpoints)
+        self._paid: list[Draw] = []  # The newest record's updates, until one of their flags is chosen.
+        self._flags: list[Draw] = []  # The chosen flags.
         self._ema_results: dict[str, EmaResult] = {}  # The results of the flags, by the digest of the update.
         self._replay: _Replay | None = None
         self._finished: list[Draw] = []  # The draws whose outcomes are on the way to the coordinator.
@@ -146,13 +151,16 @@ class OpenDraws:
         if not session.spec.round_kind.draws_after_record or session.spec.audits_every_step:
             return
         records = list(session.participant.chain.market.iter_record_blocks(snapshot.job, after=self._record_digest))
-        self._flags = []  # A flag lapses with the next record.
-        self._ema_results = dict(self._context.checker.unaudited_flags)
+        self._paid = []
+        self._flags = [flag for flag in self._flags if self._replay and self._replay.draw == flag]
+        kept_results = {flag.update: self._ema_results[flag.update] for flag in self._flags}
+        self._ema_results = kept_results | self._context.checker.unaudited_flags
         for number, (record, block_hash) in enumerate(reversed(records), start=snapshot.job.rounds - len(records) + 1):
             self._open_record(record, block_hash, number)
             self._roster = record.roster
         self._draws.sort(key=lambda draw: (draw.trigger is not Trigger.LEFT_OUT, draw.round))
-        random.SystemRandom().shuffle(self._flags)  # Otherwise a cheat could hide behind the flags of its other slots.
+        measured = self._paid if self._has_spare_round(self._draws, snapshot) else []
+        self._own_rows.start({draw.update: cast("StoredStep", draw.inputs) for draw in measured})
         self._record_digest = snapshot.plan.parent
         self._save()
         # A snapshot has only confirmed records, so no worker can change a record whose link is revealed.
@@ -198,12 +206,12 @@ class OpenDraws:
                 self._draws.append(make_draw(trigger=Trigger.LEFT_OUT))
             elif work in drawn:
                 self._draws.append(make_draw(trigger=Trigger.RANDOM_AUDIT))
-            elif work.newest_update in self._ema_results and not record.last:  # Only a later record ends a flag.
-                self._flags.append(make_draw(trigger=Trigger.EMA_CHECK))
+            if session.spec.audits_only_after_records:
+                self._paid.append(make_draw(trigger=Trigger.EMA_CHECK))
 
     def list_stored_steps(self) -> list[StoredStep]:
         """Return the steps whose checkpoints, blobs and qualifying steps must stay on the disk."""
-        return [draw.inputs for draw in self._draws + self._flags if isinstance(draw.inputs, StoredStep)]
+        return [draw.inputs for draw in self._draws + self._flags + self._paid if isinstance(draw.inputs, StoredStep)]
 
     def _list_open(self, snapshot: JobSnapshot) -> list[Draw]:
         """Return the open draws in the order of their replays. The peers' findings go first. Flags are left out."""
@@ -227,8 +235,8 @@ class OpenDraws:
 
     @property
     def is_idle(self) -> bool:
-        """Whether no draw is open, and no replay is running."""
-        return not self._draws and self._replay is None
+        """Whether no draw is open, no flag is still to be chosen, and no replay is running."""
+        return not self._draws and not self._paid and self._replay is None
 
     # 2. Replay the draws, one at a time.
 
@@ -242,7 +250,7 @@ class OpenDraws:
         """
         if self._replay is not None and self._replay.outcome.done():
             replay, self._replay = self._replay, None
-            with self._missing_on_error(replay.draw):
+            with self._skipping_on_error(replay.draw):
                 self._publish(replay.draw, replay.outcome.result())
 
         if self._finished and self._session.outbox.is_sent(FINDINGS_LABEL):
@@ -253,16 +261,41 @@ class OpenDraws:
             self._finished = []
             self._save()
 
-        candidates = (self._list_open(snapshot) or self._flags) if reads_feed else self._draws
+        if self._paid and self._own_rows.is_done:
+            self._choose_flag()
+
+        candidates = self._list_candidates(snapshot) if reads_feed else self._draws
         waiting = [draw for draw in candidates if draw not in self._finished]
         if self._replay is not None and self._replay.draw not in waiting:
-            self.close()  # A flag has lapsed or yields to a draw, or the worker of a peer's finding is dropped.
-        if self._replay is None and waiting:
-            with self._missing_on_error(waiting[0]):
+            self.close()  # A flag yields to the draws, or the worker of a peer's finding is dropped.
+        if self._replay is None and waiting and not self._paid:
+            with self._skipping_on_error(waiting[0]):
                 self._start(waiting[0], snapshot)
 
+    def _choose_flag(self) -> None:
+        """Choose one of the newest record's flags at random, so that a cheat cannot hide behind its other slots."""
+        self._ema_results = self._own_rows.read_flags() | self._ema_results
+        undrawn_flags = self._ema_results.keys() - {draw.update for draw in self._draws}
+        flags = [draw for draw in self._paid if draw.update in undrawn_flags and draw.worker not in self._caught]
+        if flags:
+            self._flags.append(secrets.choice(flags))
+        self._paid = []
+
+    def _list_candidates(self, snapshot: JobSnapshot) -> list[Draw]:
+        """Return the open draws and the flags that may be replayed now, in the order of their replays."""
+        draws = self._list_open(snapshot)
+        flags = self._flags if self._has_spare_round(draws, snapshot) else []
+        return sorted(draws + flags, key=lambda draw: draw.trigger is Trigger.RANDOM_AUDIT)
+
+    def _has_spare_round(self, draws: Sequence[Draw], snapshot: JobSnapshot) -> bool:
+        """Return whether each of these draws, in turn, still has a round of its own between this round and its lag.
+
+        A replay takes about a round. Only a spare round goes to flags, so provoked flags cannot crowd out the draws.
+        """
+        return all(draw.round + self._lag > snapshot.job.rounds + place for place, draw in enumerate(draws, start=1))
+
     @contextmanager
-    def _missing_on_error(self, draw: Draw) -> Iterator[None]:
+    def _skipping_on_error(self, draw: Draw) -> Iterator[None]:
         """Give up a draw whose inputs are gone or cause an error, so that the later draws are still replayed."""
         try:
             yield
@@ -294,7 +327,8 @@ class OpenDraws:
         self._replay = _Replay(draw, outcome, cancelled)
 
     def close(self) -> None:
-        """Give up the running replay after its current step."""
+        """Give up the running replay and the own-rows cosine, after the current step."""
+        self._own_rows.cancel()
         if self._replay is not None:
             self._replay.cancelled.set()
             self._replay = None

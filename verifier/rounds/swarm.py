@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 
 from torch import Tensor
 
@@ -340,8 +340,10 @@ class SwarmTracker(ReplicaTracker):
         for update in step.updates:
             contribution = Contribution.for_batch(update.claim.batch, update.claim.update.gradient, self._config)
             # The merge reads the update and its rows from the disk, so that memory does not grow with the replicas.
-            load = partial(self.inbox.read_update, update.stage)
+            # The update is mapped and validated once. The own-rows cosine then reads only one layer of that map.
+            load = cache(partial(self.inbox.read_update, update.stage))
             self.contributions.append(replace(contribution, load=load, read_row=read_row))
+            self._context.checker.contributions[update.signed.digest] = self.contributions[-1]
         return None
 
     def _run_step(self) -> None:

@@ -20,6 +20,7 @@ from sentinel_market.protocol.market import LeaseId
 from sentinel_market.protocol.messages import EmaHistory, Reason, StepMessage, UpdateMessage, to_printable
 from sentinel_market.protocol.rounds import audit_rate, number_step
 from sentinel_market.train.engine.inputs import training_config
+from sentinel_market.train.engine.merge import Contribution
 from sentinel_market.train.engine.pipeline import boundary_shape, decode_published
 from sentinel_market.train.engine.stage import Stage
 from sentinel_market.train.engine.step import StepCallback
@@ -98,6 +99,7 @@ class StepChecker:
         proven: The workers with an update that is proven in this round, before the round's record.
         flagged: The replicas with a step that the EMA check has flagged in this round.
         unaudited_flags: The flagged updates of this round whose audits come after the record, by their digests.
+        contributions: This round's accepted updates in a swarm, by their digests, for the own-rows cosine.
         suspects_divergence: Whether a replay has given NaN or Inf, so that a swarm must test its newest weights.
         device: Every computation on the stages holds this lock.
     """
@@ -115,6 +117,7 @@ class StepChecker:
         self.proven: set[LeaseId] = set()
         self.flagged: set[int] = set()
         self.unaudited_flags: dict[str, EmaResult] = {}
+        self.contributions: dict[str, Contribution] = {}
         self.suspects_divergence = False
         self.device = DeviceLock()
         # Each audit that has begun and not passed leaves an empty file here, so a restart repeats the audit.
@@ -143,6 +146,7 @@ class StepChecker:
         self.proven.clear()
         self.flagged.clear()
         self.unaudited_flags.clear()
+        self.contributions.clear()
         self._learned.clear()
         self._results.clear()
         self._gradings.clear()

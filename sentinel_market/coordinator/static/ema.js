@@ -9,6 +9,7 @@ const METRIC_NAMES = new Map([
   ["sign_flips", "sign flip ratio against the EMA"],
   ["sliced_wasserstein", "sliced Wasserstein distance to the EMA"],
   ["cosine", "cosine with the tensor received"],
+  ["own_rows_cosine", "cosine with the gradient of its own rows"],
 ]);
 
 export const metricName = ({ metric }) => capitalize(METRIC_NAMES.get(metric) ?? metric);

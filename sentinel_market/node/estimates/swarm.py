@@ -15,6 +15,13 @@ from sentinel_market.node.estimates.workload import JobWorkload, downlink
 from sentinel_market.protocol.costs.fees import count_priced_replicas
 from sentinel_market.protocol.costs.storage import checkpoint_bytes_per_parameter
 from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.limits import (
+    MAX_PROBED_UPDATES,
+    MIN_COMPARED_UPDATES,
+    MIN_PROBED_ROWS,
+    PROBED_SHARE,
+    PROBING_TIME_SHARE,
+)
 from sentinel_market.protocol.rounds import (
     audit_rate,
     max_stall_seconds,
@@ -29,6 +36,8 @@ from sentinel_market.train.estimates.workload import count_evaluations
 
 _FALSE_ALARMS_PER_ROUND: Final = 0.1
 """The mean number of honest updates that the EMA check flags in a round. It aims at half of that, but adapts slowly."""
+_LAYER_GRADIENT_SHARE: Final = 2 / 3
+"""The gradient of one layer costs this share of a step, because on average half of the backward pass is left out."""
 _ROUND_TRIPS_PER_RECORD: Final = 10
 """The round trips in which a verifier votes and sends a record. A worker needs about as many to read the record."""
 _PARALLEL_DOWNLOADS: Final = 4
@@ -157,6 +166,15 @@ class SwarmWorkload(JobWorkload):
         num_draws = spec.verification.num_audits * spec.parallelism.replicas * spec.parallelism.stages
         return num_draws * self._draw_seconds(spec)
 
+    def probing_seconds(self, spec: JobSpec) -> float:
+        """Return the verifier's mean time in a round for the own-rows cosine, which yields to the draws."""
+        replicas, batch_size = spec.parallelism.replicas, spec.training.batch_size
+        if not spec.audits_only_after_records or replicas < MIN_COMPARED_UPDATES:
+            return 0.0
+        steps = max(MIN_PROBED_ROWS / batch_size, PROBED_SHARE * spec.usual_update_steps)
+        seconds = min(replicas, MAX_PROBED_UPDATES) * steps * _LAYER_GRADIENT_SHARE * self.audit_seconds(batch_size)
+        return min(seconds, PROBING_TIME_SHARE * (spec.rounds.seconds + spec.rounds.record_seconds))
+
     def audit_wait_seconds(self, spec: JobSpec) -> float:
         """Return how long the workers wait for audits and evaluations in the whole job."""
         training = spec.training
@@ -209,7 +227,7 @@ class SwarmWorkload(JobWorkload):
     def _step_checking_seconds(self, spec: JobSpec) -> float:
         num_updates = count_priced_replicas(spec)
         per_update = self.check_seconds(spec.training.batch_size, spec.training.bits)
-        per_update += self.merge_seconds(num_updates) / num_updates
+        per_update += (self.merge_seconds(num_updates) + self.probing_seconds(spec)) / num_updates
         return self._step_auditing_seconds(spec) + per_update / spec.usual_update_steps
 
     def _all_update_bits(self, bits: GradientBits) -> float:

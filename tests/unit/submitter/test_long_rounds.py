@@ -5,12 +5,14 @@ from __future__ import annotations
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from sentinel_market.coordinator.services.retention import _find_due_steps, _Pruning
 from sentinel_market.network.chain.deployment import Deployment
 from sentinel_market.node.estimates import machines
+from sentinel_market.node.estimates.swarm import SwarmWorkload
 from sentinel_market.node.job_process import max_pass_seconds
 from sentinel_market.protocol.costs.storage import checkpoint_bytes, find_storage_excess, plan_storage
 from sentinel_market.protocol.job import JobSpec, RoundsSection
@@ -130,3 +132,16 @@ def test_the_quote_warns_if_workers_would_mostly_wait() -> None:
 
     assert is_warned(replicas=2, local_steps=1, batch_size=1, steps=1000)
     assert not is_warned(steps=100_000)
+
+
+def test_the_verifier_is_paid_for_the_own_rows_cosine_up_to_a_tenth_of_its_time() -> None:
+    plan = plan_job(request_at_home())
+    spec, workload = plan.spec, plan.workload
+    assert isinstance(workload, SwarmWorkload)
+    limit = (spec.rounds.seconds + spec.rounds.record_seconds) / 10
+    assert 0 < workload.probing_seconds(spec) <= limit
+    assert replace(workload, min_audit_seconds=HOUR).probing_seconds(spec) == pytest.approx(limit)
+
+    with mock.patch.object(SwarmWorkload, "probing_seconds", return_value=0.0):
+        checking = workload.checking_seconds(spec)
+    assert workload.checking_seconds(spec) > checking

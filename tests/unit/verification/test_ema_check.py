@@ -270,3 +270,21 @@ def test_a_change_of_weights_may_differ_as_much_as_its_number_of_steps(steps: in
 
     baselines, _ = learn([change(16, 16) for _ in range(20)])
     assert bool(run_ema_check(baselines, change(steps, size)).flags) == is_flagged
+
+
+def local_update(steps: int, size: float) -> list[Update]:
+    return [Update((), quantize_gradient(size * torch.randn(64 * BLOCK_SIZE), 8), step_losses=torch.ones(steps))]
+
+
+def test_slow_workers_do_not_hide_an_update_that_is_too_large() -> None:
+    baselines, flagged = learn([local_update(steps, steps**0.8) for steps in (32, 8, 24, 12) * 6])
+    assert not any(flagged)
+    assert run_ema_check(baselines, local_update(16, 3 * 16**0.8)).flags
+
+
+@pytest.mark.parametrize(("steps", "power"), [(1600, 1), (4, 0.5)])
+def test_an_honest_update_may_grow_with_any_power_of_its_steps_from_a_half_to_one(steps: int, power: float) -> None:
+    baselines, _ = learn([local_update(100, 100**power) for _ in range(20)])
+    gradient = run_ema_check(baselines, local_update(steps, steps**power)).observations[-1]
+    lower, upper = gradient.thresholds["norm"]
+    assert lower < gradient.metrics["norm"] < upper

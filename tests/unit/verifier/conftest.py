@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from sentinel_market.protocol.market import LeaseId
 from sentinel_market.verification.judge import Ruling, judge_evidence
 from tests.support.scripted_job import LocalStage
 
@@ -27,3 +28,19 @@ def replay_in_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr("verifier.court.judging.judge_folder", judge_folder)
     monkeypatch.setattr("verifier.court.judging.require_working_devices", lambda *_: None)
+
+
+@pytest.fixture
+def drawn(monkeypatch: pytest.MonkeyPatch) -> set[tuple[int, LeaseId]]:
+    """Lets a test choose the draws of the first verifier, as pairs of a training round from 1 and a worker."""
+    chosen: set[tuple[int, LeaseId]] = set()
+    accounts: list[str] = []
+
+    def choose(spec: Any, record: Any, _block_hash: str, *, verifier: str, **_: Any) -> list[Any]:
+        accounts.append(verifier)
+        number = max(record.cursors) // spec.training.local_steps
+        is_first = verifier == min(accounts, key=str.lower)
+        return [work for work in record.work if is_first and (number, work.worker) in chosen]
+
+    monkeypatch.setattr("verifier.audits.draws.list_draws", choose)
+    return chosen

@@ -1,4 +1,4 @@
-"""A swarm's audits behind its records: the draws, the lag, restarts, flags, and the findings of peers."""
+"""A swarm's audits behind its records: the draws, the lag, restarts, and the findings of peers."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from dataclasses import replace
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
 from unittest.mock import DEFAULT, Mock
 
 import pytest
@@ -35,7 +34,6 @@ from sentinel_market.train.engine.merge import merge_round
 from sentinel_market.utils.errors import ProcessFailedError
 from sentinel_market.verification.claims import digest_weights
 from sentinel_market.verification.draw import HashChain, list_draws
-from sentinel_market.verification.ema_check import run_ema_check
 from sentinel_market.verification.judge import judge_evidence
 from sentinel_market.verification.proofs import open_proof
 from tests.support.in_memory import JOB
@@ -52,31 +50,6 @@ NUDGE = ("gradient", scale(1.01))
 LOCAL = {"replicas": 2, "local_steps": 2}
 KINDS = pytest.mark.parametrize("kind", [LOCAL, {"replicas": 2, "stages": 2}], ids=["local steps", "pipelines"])
 Drawn = set[tuple[int, LeaseId]]
-
-
-@pytest.fixture
-def drawn(monkeypatch: pytest.MonkeyPatch) -> Drawn:
-    """Lets a test choose the draws of the first verifier, as pairs of a training round from 1 and a worker."""
-    chosen: Drawn = set()
-    accounts: list[str] = []
-
-    def choose(spec: Any, record: Any, _block_hash: str, *, verifier: str, **_: Any) -> list[Any]:
-        accounts.append(verifier)
-        number = max(record.cursors) // spec.training.local_steps
-        is_first = verifier == min(accounts, key=str.lower)
-        return [work for work in record.work if is_first and (number, work.worker) in chosen]
-
-    monkeypatch.setattr("verifier.audits.draws.list_draws", choose)
-    return chosen
-
-
-@pytest.fixture
-def flag_everything(monkeypatch: pytest.MonkeyPatch) -> None:
-    flags = [Mock(stream=Mock(stage=0))]
-    monkeypatch.setattr(
-        "verifier.steps.checker.run_ema_check", lambda *a, **k: replace(run_ema_check(*a, **k), flags=flags)
-    )
-    monkeypatch.setattr("verifier.steps.checker.log_step", lambda *_: {})
 
 
 def hold_replays(job: ScriptedJob, number: int = 0) -> None:
@@ -394,33 +367,6 @@ def test_the_update_that_raised_the_loss_most_is_audited_before_the_draws(
     outcomes = [signed.message for signed in job.storage.feed if signed.message.kind in ("audit", "finding")]
     assert [message.kind for message in outcomes] == ["audit", "finding", "audit"]
     assert outcomes[1].trigger is Trigger.LEFT_OUT
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("flag_everything")
-@pytest.mark.parametrize(("local_steps", "paid_steps"), [(1, 0), (2, 2)])
-def test_a_flag_is_audited_before_the_record_only_without_local_steps(
-    start_job: StartJob, local_steps: int, paid_steps: int
-) -> None:
-    job = start_job(replicas=2, local_steps=local_steps)
-    job.train_round(lies={FIRST: NUDGE})
-
-    assert job.paid_steps() == paid_steps
-    assert [finding.trigger for finding in job.findings] == [Trigger.EMA_CHECK]
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("flag_everything")
-def test_flags_hold_no_vote_lapse_with_the_next_record_and_come_after_draws(start_job: StartJob, drawn: Drawn) -> None:
-    job = start_job(**LOCAL)
-    drawn.add((2, SECOND))
-    hold_replays(job)
-    for _ in range(2):
-        job.train_round()
-    finish_replays(job)
-
-    updates = {work.worker: work.newest_update for work in job.records[-1].work}
-    assert passed(job) == [updates[SECOND], updates[FIRST]]
 
 
 @pytest.mark.slow
