@@ -207,8 +207,11 @@ class SwarmWorkload(JobWorkload):
 
     def _list_steps(self, spec: JobSpec) -> list[int]:
         """Return the steps that each expected worker does in a round."""
+        usual = spec.usual_update_steps
+        if usual == self.local_steps:  # The median worker has time to spare, in which a slower one goes on.
+            usual = max(usual, self.count_steps_within(spec.training, spec.rounds.seconds))
         pairs = zip(self._list_max_steps(), self.paces, strict=True)
-        return [min(most, max(1, int(pace * spec.usual_update_steps))) for most, pace in pairs]
+        return [min(most, max(1, int(pace * usual))) for most, pace in pairs]
 
     def _list_max_steps(self) -> tuple[int, ...]:
         return self.max_steps or (self.local_steps,) * len(self.paces)

@@ -244,7 +244,10 @@ def _draft_plans(
 
 
 def _add_portable_class(spec: JobSpec, portable: ComputeClass, verifier: Machine) -> JobSpec:
-    """Return a mixed job, in which a verifier replays a portable update about as quickly as a native one."""
+    """Return a mixed job, in which a verifier replays a portable update about as quickly as a native one.
+
+    If a native update is replayed in under half a round, a portable update may take that half.
+    """
     local_steps = spec.training.local_steps
 
     def with_steps(steps: int) -> JobSpec:
@@ -254,7 +257,8 @@ def _add_portable_class(spec: JobSpec, portable: ComputeClass, verifier: Machine
         return [workload_on(item, verifier).update_audit_seconds(item.training) for item in job.by_class]
 
     native_seconds, portable_seconds = list_audit_seconds(with_steps(local_steps))
+    allowed_seconds = max(native_seconds, spec.rounds.seconds / 2)
     # A judge also replays the qualifying step.
-    steps = int((local_steps + 1) * native_seconds / portable_seconds) - 1
+    steps = int((local_steps + 1) * allowed_seconds / portable_seconds) - 1
     job = with_steps(max(min_portable_steps(local_steps), min(steps, local_steps)))
     return replace(job, rounds=replace(job.rounds, audit_seconds=int(max(list_audit_seconds(job)))))

@@ -17,6 +17,7 @@ from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.submitter.quoting.summary import describe_job
 from sentinel_market.train.estimates.memory import RESIDENT, vector_sizes
 from sentinel_market.utils.errors import ConfigError
+from tests.unit.submitter.support import CLASSES, PORTABLE, listing, online_market, quote
 
 pytestmark = pytest.mark.slow
 
@@ -119,3 +120,15 @@ def test_a_class_that_deters_no_cheat_is_left_out_and_refused(
     assert list_kinds(plan_job(request)) == [strong]
     with pytest.raises(ConfigError, match="need a slash"):
         require_deterrence(mixed.spec, request.market.describe_court(mixed.spec), terms)
+
+
+@pytest.mark.parametrize("options", [{"local_steps": 4}, {"local_steps": 4, "round_seconds": 20}, {"local_steps": 50}])
+def test_a_small_swarm_with_given_local_steps_is_mixed_too(options: Any) -> None:
+    other = replace(CLASSES["cpu"], id="d" * 64)
+    serves = {"private_submitters": ("*",)}
+    workers = [listing(1, **serves), *(listing(number, classes=(other, PORTABLE), **serves) for number in (2, 3))]
+    market = online_market(*(listing(number, role="verifier", **serves) for number in (0x11, 0x22)), *workers)
+
+    spec = quote(market=market, replicas=3, steps=3000, batch_size=2, **options).spec
+
+    assert spec.classes == [CLASSES["cpu"], PORTABLE]

@@ -1,0 +1,92 @@
+"""A live swarm whose workers have two native classes, of which the verifier has one."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from torch import Tensor
+
+from lab.harness.machines import MACHINES
+from sentinel_market.network.keys.keystore import Keystore
+from sentinel_market.node.job_process import native_class
+from sentinel_market.node.policy import JobPolicy
+from sentinel_market.protocol.messages import AuditMessage, FindingMessage
+from sentinel_market.submitter import Client, Options
+from sentinel_market.submitter.verify import verify_result
+from sentinel_market.train.compute.classes import portable_class
+from sentinel_market.train.compute.device import Devices
+from sentinel_market.train.config.spec import ComputeClass
+from sentinel_market.train.planning.tiny_model import tiny_model
+from sentinel_market.utils.settings import PasswordSource, Settings
+from sentinel_market.verification.proofs import open_proof
+from tests.support.localnet import UNIT
+from tests.support.market import Market
+from tests.support.models import cpu_class
+from tests.unit.submitter.support import chat_rows
+from worker.trainer import StageTrainer
+
+pytestmark = [pytest.mark.chain, pytest.mark.live]
+
+
+class LateCheat(StageTrainer):
+    """It halves every update but its first."""
+
+    has_trained = False
+
+    def compute_pseudo_gradient(self, weights: Tensor) -> Tensor:
+        factor = 0.5 if self.has_trained else 1
+        self.has_trained = self.cursor is not None
+        return super().compute_pseudo_gradient(weights) * factor
+
+
+def make_policy(native: ComputeClass) -> JobPolicy:
+    return JobPolicy(
+        machine=MACHINES["cpu"].model_copy(update={"classes": (native, portable_class())}), hourly_price=UNIT
+    )
+
+
+def test_each_worker_is_audited_in_its_class_and_a_cheat_in_each_is_slashed(
+    market: Market, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("verifier.audits.draws.list_draws", lambda _, record, *__, **___: record.work)
+    one_thread, two_threads = cpu_class(), native_class(Devices(), 2)
+    native_cheat = market.start_worker(policy=make_policy(one_thread), trainer=LateCheat).party.account
+    portable_cheat = market.start_worker(policy=make_policy(two_threads), trainer=LateCheat).party.account
+    honest = market.start_worker(policy=make_policy(two_threads)).party.account
+    for _ in ("verifier", "judge"):
+        market.start_verifier(policy=make_policy(one_thread))
+    market.wait_until(lambda: len(market.client.get_listings()) == 5)
+    settings = Settings(home=tmp_path, network_file=tmp_path / "network.json", password=PasswordSource(value="x"))
+    network = replace(market.net.network, coordinator=market.coordinator.url)
+    network.save(settings.network_file)
+    account = Keystore(settings.keys_dir).create("sam", "x", light=True).account
+    market.net.chain.fund(network, gas=[account], amounts={account: 10 * UNIT})
+
+    with Client(settings=settings) as client:
+        options = Options(replicas=3, local_steps=4, steps=600, batch_size=2, round_seconds=20)
+        quote = client.quote(tiny_model(), chat_rows(40), options)
+        assert quote.spec.classes == [one_thread, portable_class()]
+        number = client.post(quote)
+        job_id = client.history(number).job.id
+
+        def list_proven() -> set[tuple[str, str]]:
+            proofs = (signed.message for signed in market.messages(job_id, AuditMessage))
+            updates = [open_proof(proof).message for proof in proofs if proof.signature]
+            leases = client.history(number).leases
+            return {(leases[update.worker].worker, update.claim.compute_class) for update in updates}
+
+        market.wait_until(lambda: len(market.chain.court.list_slashes(market.job(job_id))) == 2)
+        market.wait_until(lambda: len(list_proven()) == 3)
+        client.close_job(number)
+        market.wait_for_end(job_id)
+        client.result(number, tmp_path / "result")
+        leases = client.history(number).leases
+        portable = portable_class().id
+        assert list_proven() == {(native_cheat, one_thread.id), (portable_cheat, portable), (honest, portable)}
+
+    accused = {leases[signed.message.accused].worker for signed in market.messages(job_id, FindingMessage)}
+    assert accused == {lease.worker for lease in leases.values() if lease.slashed} == {native_cheat, portable_cheat}
+    assert "no local run has the bits" in (tmp_path / "result" / "README.md").read_text()
+    assert verify_result(tmp_path / "result", market.chain).problems == ()
