@@ -66,7 +66,7 @@ def pull(context: CommandContext, name: str, number: int, case_id: str, folder: 
 @click.argument("folder", type=click.Path(file_okay=False, path_type=Path))
 @click.option("--device", default="cpu", show_default=True, help=DEVICE_HELP)
 def replay(context: CommandContext, folder: Path, device: str) -> int:
-    """Replay a case's evidence, as a verifier does. This machine must be in the job's compute class.
+    """Replay a case's evidence, as a verifier does. This machine must be in the worker's compute class.
 
     Exits with code 0 if the evidence proves a violation, and 6 if it does not.
     """

@@ -293,6 +293,7 @@ def max_pass_seconds(spec: JobSpec) -> float:
 
     The time to replay a few steps comes on top, because a verifier may be far slower than the workers.
     """
+    spec = spec.by_class[-1]  # A step in the portable class of a mixed job takes longer.
     allowed = spec.rounds.step_seconds + spec.rounds.timeout_seconds
     replay_seconds = spec.rounds.audit_seconds / spec.training.local_steps
     return min(max(2 * allowed, _MIN_PASS_SECONDS), STALL_TIMEOUT_SECONDS) + 4 * replay_seconds

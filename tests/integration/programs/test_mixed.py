@@ -12,7 +12,6 @@ from lab.harness.machines import MACHINES
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.node.job_process import native_class
 from sentinel_market.node.policy import JobPolicy
-from sentinel_market.protocol.messages import AuditMessage, FindingMessage
 from sentinel_market.submitter import Client, Options
 from sentinel_market.submitter.verify import verify_result
 from sentinel_market.train.compute.classes import portable_class
@@ -20,7 +19,6 @@ from sentinel_market.train.compute.device import Devices
 from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.settings import PasswordSource, Settings
-from sentinel_market.verification.proofs import open_proof
 from tests.support.localnet import UNIT
 from tests.support.market import Market
 from tests.support.models import cpu_class
@@ -72,21 +70,21 @@ def test_each_worker_is_audited_in_its_class_and_a_cheat_in_each_is_slashed(
         job_id = client.history(number).job.id
 
         def list_proven() -> set[tuple[str, str]]:
-            proofs = (signed.message for signed in market.messages(job_id, AuditMessage))
-            updates = [open_proof(proof).message for proof in proofs if proof.signature]
-            leases = client.history(number).leases
-            return {(leases[update.worker].worker, update.claim.compute_class) for update in updates}
+            history = client.history(number)
+            updates = [update.message for proof, update in history.proofs if proof.signature]
+            return {(history.leases[update.worker].worker, update.claim.compute_class) for update in updates}
 
         market.wait_until(lambda: len(market.chain.court.list_slashes(market.job(job_id))) == 2)
         market.wait_until(lambda: len(list_proven()) == 3)
         client.close_job(number)
         market.wait_for_end(job_id)
         client.result(number, tmp_path / "result")
-        leases = client.history(number).leases
+        history = client.history(number)
         portable = portable_class().id
         assert list_proven() == {(native_cheat, one_thread.id), (portable_cheat, portable), (honest, portable)}
 
-    accused = {leases[signed.message.accused].worker for signed in market.messages(job_id, FindingMessage)}
-    assert accused == {lease.worker for lease in leases.values() if lease.slashed} == {native_cheat, portable_cheat}
+    accused = {history.leases[finding.accused].worker for finding in history.findings}
+    slashed = {lease.worker for lease in history.leases.values() if lease.slashed}
+    assert accused == slashed == {native_cheat, portable_cheat}
     assert "no local run has the bits" in (tmp_path / "result" / "README.md").read_text()
     assert verify_result(tmp_path / "result", market.chain).problems == ()

@@ -9,6 +9,7 @@ import pytest
 
 from lab.harness.honest import train_on_records
 from lab.harness.machines import MACHINES
+from sentinel_market.node.job_process import max_pass_seconds
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.job import PortableSection
@@ -98,11 +99,13 @@ def test_a_job_without_local_steps_has_one_class(post_job: StartJob) -> None:
 
 
 def test_the_portable_class_has_its_own_precision_steps_and_time_for_a_step(post_job: StartJob) -> None:
-    native, portable = post_job(**MIXED, precision="bf16").spec.by_class
+    spec = post_job(**MIXED, precision="bf16").spec
+    native, portable = spec.by_class
 
     assert (native.training.precision, native.training.local_steps, native.rounds.step_seconds) == ("bf16", 4, 100)
     assert (portable.training.precision, portable.training.local_steps) == ("fp32", 2)
     assert portable.rounds.step_seconds == 200
+    assert max_pass_seconds(spec) == max_pass_seconds(portable) > max_pass_seconds(native)
     assert portable.checked().classes == [portable_class()]
 
 
