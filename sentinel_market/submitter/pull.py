@@ -22,6 +22,7 @@ from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.receipt import Receipt, list_signers
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.config.metrics import find_best
+from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.train.data.tokenization.template_option import make_saved_template, read_template_option
 from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.engine.completions import Completions
@@ -177,7 +178,8 @@ def _describe_provenance(history: JobHistory, receipt: Receipt) -> dict[str, str
 
 def _describe_classes(history: JobHistory, receipt: Receipt) -> str:
     """Name the classes of the paid workers. A worker whose updates the feed has lost may have taken any."""
-    spec, taken = receipt.spec, set()
+    spec = receipt.spec
+    taken: set[ComputeClass] = set()
     for signer in receipt.signers:
         taken.update(history.classes[signer.worker] or spec.classes)
     if len(taken) > 1:

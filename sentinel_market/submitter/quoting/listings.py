@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Final, TypeVar
 
 from sentinel_market.node.estimates import machines
 from sentinel_market.node.estimates.workload import JobWorkload
@@ -26,6 +26,8 @@ from sentinel_market.train.planning.fitting import find_memory_shortage
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import ConfigError, Obstacle
 from sentinel_market.utils.text import format_count, format_gigabytes
+
+W = TypeVar("W", bound=JobWorkload)
 
 _STANDARD_BATCH_SIZE: Final = 8
 """The batch size of the reference step by which machines are compared."""
@@ -98,7 +100,7 @@ def rank_workers(workers: Ranking, workload: JobWorkload, compute_class: Compute
     return replace(workers, listings=ranked), plausible
 
 
-def on_worker(workload: JobWorkload, worker: Listing, compute_class: ComputeClass) -> JobWorkload:
+def on_worker(workload: W, worker: Listing, compute_class: ComputeClass) -> W:
     """Return the workload on a worker's machine. A worker that lacks the job's main class takes the portable class."""
     is_portable = workload.portable or compute_class not in worker.machine.classes
     return replace(workload, hardware=worker.machine, portable=is_portable)
