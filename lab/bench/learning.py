@@ -1,16 +1,24 @@
-"""Measure how much a swarm learns from the same tokens, with synchronous steps and with local steps of AdamW or Muon.
+"""Measure how much a swarm learns from its tokens, and how many it needs for the validation loss of one card.
 
 A small Llama reads Python's standard library from random weights. The rounds are those of a local run, with its
-quantization, merge and loss check. Each combination of recipe, learning rate and seed is one run.
+quantization, merge and loss check. Each combination of recipe, rounds, learning rate and seed is one run, with a
+complete schedule of its own.
+
+The recipes are `synchronous` steps of AdamW, and local steps of `adamw` or `muon`. `muloco` is `muon` with the outer
+optimizer of MuLoCo (Therien et al., https://arxiv.org/abs/2505.23725). The control is one card, which runs the same
+Muon, keeps its optimizer state from the first step to the last, and quantizes nothing.
 """
 
 from __future__ import annotations
 
 import argparse
+import math
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
-from itertools import product
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, replace
+from itertools import pairwise, product
 from typing import Final
+from unittest.mock import patch
 
 import torch
 from torch import Tensor
@@ -19,6 +27,7 @@ from lab.harness.corpus import small_llama, standard_library
 from lab.harness.tables import print_table
 from sentinel_market.train.config.spec import ComputeClass, DataSection, ParallelismSection, TrainingSection, TrainSpec
 from sentinel_market.train.data.corpus import Corpus
+from sentinel_market.train.engine import merge
 from sentinel_market.train.engine.batches import make_batch
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.inputs import train_batch, training_config
@@ -28,6 +37,32 @@ from sentinel_market.train.engine.swarm import train_round
 
 _SEQ_LEN: Final = 32
 _VALIDATION_ROWS: Final = 1024
+
+
+@dataclass(frozen=True, kw_only=True)
+class Trial:
+    """The settings of one run.
+
+    Attributes:
+        batch_size: The rows in a step of one replica.
+        rounds: The rounds of local steps at full pace.
+        slowest: The paces of the replicas are spread evenly from 1 to this.
+    """
+
+    recipe: str
+    replicas: int
+    batch_size: int
+    local_steps: int
+    rounds: int
+    rate: float
+    seed: int
+    layers: int = 2
+    slowest: float = 1
+
+    @property
+    def num_tokens(self) -> int:
+        """The tokens of all replicas together."""
+        return self.rounds * self.local_steps * self.replicas * self.batch_size * _SEQ_LEN
 
 
 @dataclass(frozen=True)
@@ -40,32 +75,47 @@ class Run:
     num_left_out: int
 
 
-def make_spec(arguments: argparse.Namespace, recipe: str, *, rate: float, seed: int) -> TrainSpec:
+def make_spec(trial: Trial) -> TrainSpec:
     """Return a run with the planner's schedule. Local steps send 4 bits, and synchronous steps 8."""
-    is_synchronous = recipe == "synchronous"
-    steps_each = arguments.rounds * arguments.local_steps
+    steps_each = trial.rounds * trial.local_steps
     training = TrainingSection(
-        steps=steps_each * arguments.replicas,
-        local_steps=1 if is_synchronous else arguments.local_steps,
-        optimizer="muon" if recipe == "muon" else "adamw",
-        bits=8 if is_synchronous else 4,
-        batch_size=arguments.batch_size,
+        steps=steps_each * trial.replicas,
+        local_steps=trial.local_steps,
+        optimizer="adamw" if trial.recipe in {"synchronous", "adamw"} else "muon",
+        bits=4,
+        batch_size=trial.batch_size,
         microbatch_size=64,
-        learning_rate=rate,
-        min_learning_rate=rate / 10,
-        warmup_steps=min(100, steps_each // 10) * arguments.replicas,
+        learning_rate=trial.rate,
+        min_learning_rate=trial.rate / 10,
+        warmup_steps=min(100, steps_each // 10) * trial.replicas,
     )
+    if trial.recipe == "synchronous":
+        training = replace(training, local_steps=1, bits=8)
+    if trial.recipe == "card":  # In a single round, the inner optimizer never restarts and the outer one adds nothing.
+        training = replace(training, local_steps=steps_each, bits=32)
     return TrainSpec(
         name="learning",
-        seed=seed,
-        model=small_llama(
-            dim=48, num_layers=arguments.layers, num_heads=2, num_kv_heads=2, ffn_dim=128, seq_len=_SEQ_LEN
-        ),
+        seed=trial.seed,
+        model=small_llama(dim=48, num_layers=trial.layers, num_heads=2, num_kv_heads=2, ffn_dim=128, seq_len=_SEQ_LEN),
         data=DataSection(digest="0" * 64, size=1),
         training=training,
         compute_class=ComputeClass(id="0" * 64, name="any", kind="cpu"),
-        parallelism=ParallelismSection(replicas=arguments.replicas),
+        parallelism=ParallelismSection(replicas=trial.replicas),
     )
+
+
+@contextmanager
+def muloco_outer_optimizer(replicas: int) -> Iterator[None]:
+    """Give the merge the outer learning rate and momentum that MuLoCo's code has for 2 and 8 workers, or for 16."""
+    rate, momentum = (0.9, 0.8) if replicas < 16 else (1.0, 0.9)
+    compute_factors = merge.compute_factors
+
+    # The outer step is linear in the mean of the updates, so scaling the mean sets its learning rate.
+    def scale_factors(contributions: Sequence[merge.Contribution]) -> list[float]:
+        return [rate * factor for factor in compute_factors(contributions)]
+
+    with patch.multiple(merge, OUTER_MOMENTUM=momentum, compute_factors=scale_factors):
+        yield
 
 
 def train(model: StageModel, spec: TrainSpec, corpus: Corpus, *, paces: Sequence[float]) -> Run:
@@ -92,38 +142,80 @@ def train(model: StageModel, spec: TrainSpec, corpus: Corpus, *, paces: Sequence
     return Run(state.weights, num_rounds, num_updates, num_left_out)
 
 
-def compare_recipes(arguments: argparse.Namespace) -> Iterator[list[object]]:
-    """Yield a row for each run. The validation rows are spread evenly over files that no run reads."""
-    corpus = standard_library(8_000_000).corpus(_SEQ_LEN)
+def measure(trial: Trial, corpus: Corpus) -> tuple[float, Run]:
+    """Train, and return the validation loss in nats. Its rows are spread evenly over files that no run reads."""
+    spec = make_spec(trial)
+    model = StageModel(spec.model)
+    with muloco_outer_optimizer(trial.replicas) if trial.recipe == "muloco" else nullcontext():
+        run = train(model, spec, corpus, paces=torch.linspace(1, trial.slowest, trial.replicas).tolist())
     stride = len(corpus.validation) // _VALIDATION_ROWS
-    validation = make_batch(
-        corpus.validation, [index * stride for index in range(_VALIDATION_ROWS)], microbatch_size=64
-    )
-    paces = torch.linspace(1, arguments.slowest, arguments.replicas).tolist()
-    for recipe, rate, seed in product(arguments.recipes, arguments.rates, arguments.seeds):
-        spec = make_spec(arguments, recipe, rate=rate, seed=seed)
-        model = StageModel(spec.model)
-        run = train(model, spec, corpus, paces=paces)
-        loss = evaluate([model], [run.weights], validation, config=training_config(spec)).loss
-        yield [recipe, rate, seed, run.num_rounds, f"{loss:.3f}", f"{run.num_left_out} of {run.num_updates}"]
+    rows = [index * stride for index in range(_VALIDATION_ROWS)]
+    validation = make_batch(corpus.validation, rows, microbatch_size=64)
+    loss = evaluate([model], [run.weights], validation, config=training_config(spec)).loss
+    assert loss is not None
+    return loss, run
+
+
+def interpolate_tokens(losses: dict[int, float], loss: float) -> float | None:
+    """Return the tokens that give a loss, or None if the loss is not between two of the measured ones.
+
+    Args:
+        losses: The final loss of runs, by their tokens. Between two runs, the loss is taken as linear in log(tokens).
+    """
+    for (fewer, higher), (more, lower) in pairwise(sorted(losses.items())):
+        if lower < loss <= higher:
+            return fewer * math.pow(more / fewer, (higher - loss) / (higher - lower))
+    return None
+
+
+def compare_recipes(arguments: argparse.Namespace) -> Iterator[list[object]]:
+    """Yield a row for each run. A swarm is compared with the card that has its seed."""
+    corpus = standard_library(8_000_000).corpus(_SEQ_LEN)
+    shared = {name: getattr(arguments, name) for name in ("replicas", "batch_size", "local_steps", "layers", "slowest")}
+    card_settings = shared | {
+        "replicas": 1,
+        "batch_size": arguments.card_batch_size or arguments.replicas * arguments.batch_size,
+    }
+    for seed in arguments.seeds:
+        trials = [
+            Trial(recipe="card", rounds=rounds, rate=arguments.card_rate, seed=seed, **card_settings)
+            for rounds in arguments.card_rounds
+        ]
+        for recipe, rounds, rate in product(arguments.recipes, arguments.rounds, arguments.rates):
+            trials.append(Trial(recipe=recipe, rounds=rounds, rate=rate, seed=seed, **shared))
+        card_losses = {}
+        for trial in trials:
+            loss, run = measure(trial, corpus)
+            ratio = ""
+            if trial.recipe == "card":
+                card_losses[trial.num_tokens] = loss
+            elif card_tokens := interpolate_tokens(card_losses, loss):
+                ratio = f"{trial.num_tokens / card_tokens:.2f}"
+            left_out = f"{run.num_left_out} of {run.num_updates}"
+            yield [trial.recipe, trial.rate, seed, run.num_rounds, trial.num_tokens, f"{loss:.3f}", ratio, left_out]
 
 
 def main() -> None:
     """Print the table."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("recipes", nargs="+", choices=["synchronous", "adamw", "muon"])
+    parser.add_argument("recipes", nargs="+", choices=["synchronous", "adamw", "muon", "muloco"])
     parser.add_argument("--rates", nargs="+", type=float, default=[0.003, 0.006, 0.012])
     parser.add_argument("--seeds", nargs="+", type=int, default=[0])
     parser.add_argument("--layers", type=int, default=2)
-    parser.add_argument("--batch-size", type=int, default=4)
+    parser.add_argument("--batch-size", type=int, default=4, help="the rows in a step of one replica")
     parser.add_argument("--replicas", type=int, default=4)
     parser.add_argument("--local-steps", type=int, default=16)
-    parser.add_argument("--rounds", type=int, default=36, help="the rounds of local steps at full pace")
+    parser.add_argument("--rounds", nargs="+", type=int, default=[36], help="the rounds of local steps at full pace")
     parser.add_argument("--slowest", type=float, default=1, help="the paces are spread evenly from 1 to this")
+    parser.add_argument(
+        "--card-rounds", nargs="+", type=int, default=[], help="train one card for the steps of each number of rounds"
+    )
+    parser.add_argument("--card-batch-size", type=int, help="default: the rows of all replicas together")
+    parser.add_argument("--card-rate", type=float, default=0.012)
     arguments = parser.parse_args()
     torch.set_num_threads(1)
-    header = ["recipe", "learning rate", "seed", "rounds", "validation loss", "updates left out"]
-    print_table(header, compare_recipes(arguments))
+    header = ["recipe", "learning rate", "seed", "rounds", "tokens", "validation loss"]
+    print_table([*header, "tokens / one card's for that loss", "updates left out"], compare_recipes(arguments))
 
 
 if __name__ == "__main__":

@@ -34,6 +34,7 @@ OUTER_MOMENTUM: Final = 0.6
 """The Nesterov momentum of the outer optimizer, whose learning rate is 1.
 
 With an inner optimizer that restarts each round, this learns better than DiLoCo's learning rate 0.7 and momentum 0.9.
+`lab.bench.learning` compares it with MuLoCo's settings.
 """
 
 
