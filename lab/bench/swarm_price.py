@@ -11,15 +11,13 @@ import argparse
 import math
 import random
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from pathlib import Path
 from statistics import fmean
 from typing import Any, Final
 
 from lab.bench.price_table import llama_config, make_job_request
-from lab.demo.figure import draw_text, wrap_svg
-from lab.harness.estimates import Estimate, estimate_job, estimate_rent
+from lab.harness.estimates import estimate_job, estimate_rent
 from lab.harness.machines import MACHINES, market_of
 from lab.harness.tables import print_table
 from sentinel_market.network.hosting.options import ShareOptions
@@ -44,13 +42,12 @@ CONFIGS: Final = {
     "0.6B": llama_config(1024, 5632, layers=16, heads=16),
     "0.1B": llama_config(768, 2048, layers=12, heads=12, num_key_value_heads=4, vocab_size=32_000),
     "1.1B": llama_config(2048, 5632, layers=22, heads=32, num_key_value_heads=4, vocab_size=32_000),
-    "1.5B": llama_config(2048, 5632, layers=31, heads=32, num_key_value_heads=4, vocab_size=32_000),
     "4B": llama_config(3072, 13_312, layers=22, heads=24),
+    "8B": llama_config(4096, 14_336, layers=32, heads=32),
 }
 GIGABIT: Final = {"uplink": 10**9, "max_downlink": 10**9, "round_trip_ms": 20}
 _SEQUENCES: Final = 5000 * 16 * 32
 _NUM_SEEDS: Final = 5
-_DRAWN_JOB: Final = "1.1B, 10B tokens, "
 _PAPER: Final = {"replicas": 16, "batch_size": 32}
 
 
@@ -255,38 +252,13 @@ def _list_jobs() -> Iterator[tuple[str, JobRequest]]:
         crowd = f"16 mixed cards with 5 RTX 4090s, 1.1B, {billions}B tokens"
         yield crowd, make_mixed_request(tokens=billions * 1e9)
         yield f"{crowd}, all portable", make_mixed_request(tokens=billions * 1e9, compute_class="portable")
-    yield "1.5B, 10B tokens, 16 mixed cards", make_crowd_request(16, name="1.5B")
-    yield "1.5B, 10B tokens, 16 RTX 4090s", make_scaling_request(16, [1.0] * 16, name="1.5B", compute_class=None)
     yield "LoRA of 8B, 80M tokens, 16 mixed cards", make_lora_request(16, 8e7)
-
-
-def draw_figure(estimates: Mapping[str, Estimate]) -> str:
-    """Return an SVG file with a bar for the time and one for the price of each estimate. The first is the baseline."""
-    subtitle = "Calculated for a 1.1B model and 10B tokens. Swarms have home links, a verifier and the default prices."
-    parts = [draw_text(30, 32, "Large swarms are faster than one rented card, and all cost more", style="title")]
-    parts.append(draw_text(30, 53, subtitle))
-    panels = (
-        (190, "Time", [item.hours / 24 for item in estimates.values()], "{:.1f} days"),
-        (540, "Price", [item.price for item in estimates.values()], "${:,.0f}"),
-    )
-    tops = range(108, 380, 44)
-    parts += [draw_text(178, top + 18, name, anchor="end") for name, top in zip(estimates, tops, strict=False)]
-    for left, title, values, label in panels:
-        parts.append(draw_text(left, 94, title, style="title"))
-        for value, top in zip(values, tops, strict=False):
-            width, colour = round(240 * value / max(values)), "#b9bec9" if top == tops[0] else "#4051b5"
-            parts.append(f'<rect x="{left}" y="{top}" width="{width}" height="26" rx="2" fill="{colour}"/>')
-            parts.append(draw_text(left + width + 8, top + 18, label.format(value)))
-    return wrap_svg("The time and price of swarms against one rented card", parts)
 
 
 def main() -> None:
     """Print the table in Markdown."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--figure", type=Path, help="write the README's figure to this SVG file")
-    figure = parser.parse_args().figure
+    argparse.ArgumentParser(description=__doc__).parse_args()
     rows = []
-    drawn: dict[str, Estimate] = {}
     for name, request in _list_jobs():
         try:
             plan = plan_job(request)
@@ -295,13 +267,9 @@ def main() -> None:
             continue
         quoted, rented = estimate_job(request, plan), estimate_rent(request)
         rows.append([name, *_describe_plan(plan), quoted, rented])
-        if name.startswith(_DRAWN_JOB):
-            drawn |= {"1 rented RTX 4090": rented, name.removeprefix(_DRAWN_JOB): quoted}
     columns = ("class", "workers in stages", "batch x local steps", "lag, draws", "verifier's memory, disk in GB")
     shares = ("kept, quoted", "kept, simulated", "kept without a lag")
     print_table(("job", *columns, *shares, "quote", "one rented card"), rows)
-    if figure:
-        figure.write_text(draw_figure(drawn))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The calculated time and price of a job, and of the alternative: a local run on one rented RTX 4090."""
+"""The calculated time and price of a job, and of the alternative: a local run on one rented card."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Final
 from unittest.mock import patch
 
 from lab.harness.machines import MACHINES
+from sentinel_market.protocol.listing import Machine
 from sentinel_market.submitter.quoting.pricing import plan_terms, total_cost
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.train.config.spec import ComputeClass, TrainSpec
@@ -16,7 +17,7 @@ from sentinel_market.train.planning.plan import PreparedRun, TrainPlan
 from sentinel_market.utils.amounts import TEST_CURRENCY
 
 HOURLY_RENT: Final = 0.60
-"""In US dollars, on demand at RunPod in March 2026."""
+"""For an RTX 4090 in US dollars, on demand at RunPod in March 2026."""
 _NATIVE: Final = ComputeClass(id="0" * 64, name="rented", kind="cuda")
 
 
@@ -38,9 +39,10 @@ def estimate_job(request: JobRequest, plan: JobPlan) -> Estimate:
     return Estimate(plan.seconds / 3600, price / 10**TEST_CURRENCY.decimals)
 
 
-def estimate_rent(request: JobRequest) -> Estimate:
+def estimate_rent(
+    request: JobRequest, card: Machine = MACHINES["24gb"], *, hourly_rent: float = HOURLY_RENT
+) -> Estimate:
     """Return the plan of a local run on the same model and data, with one replica, native kernels and no verifier."""
-    card = MACHINES["24gb"]
     options = replace(request.options, replicas=1, compute_class=None)
     run = PreparedRun(request=replace(request, options=options), source=RunSources(), data=b"")
     with (
@@ -51,7 +53,7 @@ def estimate_rent(request: JobRequest) -> Estimate:
         patch.object(local, "complete_plan", _plan_without_data),
     ):
         hours = local.plan_locally(run).seconds / 3600
-    return Estimate(hours, hours * HOURLY_RENT)
+    return Estimate(hours, hours * hourly_rent)
 
 
 def _plan_without_data(run: PreparedRun, spec: TrainSpec) -> TrainPlan:

@@ -44,6 +44,7 @@ MACHINES: Final = {
     "cpu": _machine("CPU", gpu_gib=0, host_gb=16, fp32_flops=100e9, half_flops=10e9),
     "cpu server": _machine("CPU server", gpu_gib=0, host_gb=64, fp32_flops=2e12, half_flops=2e11),
     "24gb": _machine("GeForce RTX 4090", gpu_gib=24, host_gb=64, fp32_flops=82.6e12 / 2, half_flops=165.2e12 / 2),
+    "80gb": _machine("H100", gpu_gib=80, host_gb=256, fp32_flops=67e12 / 2, half_flops=989e12 / 2),
 }
 
 TEST_MARKET: Final = MarketState(

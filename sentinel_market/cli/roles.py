@@ -56,7 +56,7 @@ def shared_options(function: Function) -> Function:
             "--max-disk-gb",
             type=click.IntRange(1, 1_000_000),
             metavar="GB",
-            default=100,
+            default=150,
             show_default=True,
             help="Size of the model cache, beyond which the least recently used models are evicted. "
             "It also limits a swarm's files.",

@@ -23,9 +23,11 @@ from sentinel_market.train.models.hub import HubUnreachableError, download_small
 from sentinel_market.train.models.store import is_public_model
 from sentinel_market.train.rewards.sandbox import SANDBOX_VERSION, require_working_sandbox
 from sentinel_market.utils.errors import ConfigError, JobUnavailableError
+from sentinel_market.utils.files import cache_folder
 from sentinel_market.utils.text import describe_shortage
 
-DEFAULT_MAX_DISK_BYTES: Final = 100 * 10**9
+DEFAULT_MAX_DISK_BYTES: Final = 150 * 10**9
+"""That holds a worker's files in a swarm of 4B parameters."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -127,7 +129,10 @@ class JobPolicy:
         return chosen
 
     def require_disk(self, spec: JobSpec, needed: int, directory: Path) -> None:
-        """Raise JobUnavailableError unless this many bytes of a job's files fit into an existing directory."""
+        """Raise JobUnavailableError unless this many bytes of a job's files fit into a directory."""
+        if spec.training.local_steps > 1:  # Most of its files are in the cache folder. See `utils.mapped`.
+            directory = cache_folder()
+        directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         free = shutil.disk_usage(directory).free
         if needed > free:
             raise JobUnavailableError(describe_shortage("free disk", needed, free))

@@ -20,14 +20,14 @@ from typing import Final
 
 import verifier.turns
 from sentinel_market.network.retry import WarningLog
-from sentinel_market.node.estimates.machines import require_worker_memory
+from sentinel_market.node.estimates.machines import find_worker_shortage
 from sentinel_market.node.evidence import choose_reported_class, judge_folder, pull_evidence
 from sentinel_market.node.job_process import require_working_devices
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.node.session import require_job_file
 from sentinel_market.node.snapshot import read_signing_keys
-from sentinel_market.protocol.costs.storage import evidence_bytes, worker_disk_bytes
+from sentinel_market.protocol.costs.storage import judge_disk_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import REPLAY_SHARE
 from sentinel_market.protocol.market import Job, LeaseId
@@ -41,6 +41,7 @@ from sentinel_market.protocol.messages import (
 )
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import (
+    ConfigError,
     DeviceError,
     FatalError,
     ProcessFailedError,
@@ -330,11 +331,12 @@ class Judge:
 
     def _require_room(self, spec: JobSpec) -> None:
         """Raise ConfigError if this machine lacks the disk or the memory, before a download that can take hours."""
-        self._directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-        self._policy.require_disk(spec, evidence_bytes(spec) + worker_disk_bytes(spec), self._directory)
+        self._policy.require_disk(spec, judge_disk_bytes(spec), self._participant.directory)
         machine = self._policy.machine
         if machine is not None and spec.training.local_steps > 1:  # The estimate builds a stranger's model.
-            run_isolated(require_worker_memory, spec, machine, timeout=START_SECONDS)
+            shortage = run_isolated(find_worker_shortage, spec, machine, timeout=START_SECONDS)
+            if shortage:
+                raise ConfigError(shortage)
 
     def _end_replays(self) -> None:
         """Take the results of finished replays, and stop the overdue replays. Raises DeviceError."""

@@ -10,10 +10,10 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final
 
-from sentinel_market.node.estimates.machines import fits_worker, workload_on
+from sentinel_market.node.estimates.machines import find_worker_shortage, workload_on
 from sentinel_market.node.estimates.workload import JobWorkload, downlink
 from sentinel_market.protocol.costs.fees import divide_up
-from sentinel_market.protocol.costs.storage import evidence_bytes
+from sentinel_market.protocol.costs.storage import evidence_bytes, judge_disk_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.limits import MAX_LAG, REPLAY_SHARE
 from sentinel_market.protocol.listing import Listing, Machine
@@ -140,6 +140,9 @@ def judging_seconds(workload: JobWorkload, spec: JobSpec) -> float:
 
 
 def _can_judge(spec: JobSpec, machine: Machine, max_seconds: float) -> bool:
-    if spec.compute_class not in machine.classes:
+    if spec.compute_class not in machine.classes or find_worker_shortage(spec, machine):
         return False
-    return fits_worker(spec, machine) and judging_seconds(workload_on(spec, machine), spec) <= max_seconds
+    return (
+        judge_disk_bytes(spec) <= machine.disk_bytes
+        and judging_seconds(workload_on(spec, machine), spec) <= max_seconds
+    )

@@ -23,7 +23,7 @@ from sentinel_market.train.config.hardware import MAX_RATE
 from sentinel_market.train.config.spec import TrainSpec
 from sentinel_market.train.estimates.memory import MemoryPlan, choose_memory_plan
 from sentinel_market.train.planning.fitting import expected_workload, find_streaming, fit_workload
-from sentinel_market.utils.errors import ConfigError, Obstacle
+from sentinel_market.utils.errors import Obstacle
 from sentinel_market.utils.text import describe_shortage, format_duration
 
 VERIFIER_PRESENCE: Final = 0.25
@@ -41,20 +41,15 @@ def memory_plans(spec: TrainSpec, machine: Machine, role: ListedRole) -> tuple[M
     return list_memory_plans(spec, on_gpu=machine.has_gpu, is_verifier=role == "verifier")
 
 
-def fits_worker(spec: TrainSpec, machine: Machine) -> bool:
-    """Return whether a machine has the memory for one stage of a job, as a worker or as a judge."""
-    plans = memory_plans(spec, machine, "worker")
-    return any(plan.fits(host_bytes=machine.host_bytes, device_bytes=machine.gpu_bytes) for plan in plans)
-
-
-def require_worker_memory(spec: TrainSpec, machine: Machine) -> None:
-    """Like `fits_worker`, but raise ConfigError with the memory that the machine lacks."""
+def find_worker_shortage(spec: TrainSpec, machine: Machine) -> str | None:
+    """Return the memory that a machine lacks for one stage of a job, as a worker or as a judge. None if it fits."""
     plans = memory_plans(spec, machine, "worker")
     plan = choose_memory_plan(plans, host_bytes=machine.host_bytes, device_bytes=machine.gpu_bytes)
-    if plan.host_bytes > machine.host_bytes:
-        raise ConfigError(describe_shortage("memory", plan.host_bytes, machine.host_bytes))
     if plan.device_bytes > machine.gpu_bytes:
-        raise ConfigError(describe_shortage("GPU memory", plan.device_bytes, machine.gpu_bytes))
+        return describe_shortage("GPU memory", plan.device_bytes, machine.gpu_bytes)
+    if plan.host_bytes > machine.host_bytes:
+        return describe_shortage("memory", plan.host_bytes, machine.host_bytes)
+    return None
 
 
 def job_workload(spec: TrainSpec, worker: Machine, verifier: Machine) -> JobWorkload:

@@ -52,6 +52,9 @@ _ADD_SECONDS_PER_PARAMETER: Final = 2e-9
 """A verifier's time to add one update to the mean, also on four cores."""
 _SPOOL_SECONDS_PER_BYTE: Final = 3e-9
 """The time to spool a blob, which is written, read, and digested several times."""
+_STATE_DISK_PASSES: Final = 5
+"""A merge of local steps also moves this many states: it reads the old one and 32 updates, and writes and reads the new
+one as temporary files. That assumes that the page cache holds none of them."""
 
 
 class SwarmWorkload(JobWorkload):
@@ -108,6 +111,7 @@ class SwarmWorkload(JobWorkload):
         seconds = self.num_merged * (_STATE_SECONDS_PER_PARAMETER + num_replicas * _ADD_SECONDS_PER_PARAMETER)
         if self.local_steps > 1:  # The loss check runs the old and the new weights.
             seconds += 2 * self.pass_seconds(loss_check_rows(self.model.seq_len), self.verifier)
+            seconds += _STATE_DISK_PASSES * self.checkpoint_bytes / self.verifier.disk_speed
         return seconds + checkpoint_bytes_per_parameter(self.local_steps) * self.num_merged / self.verifier.disk_speed
 
     def record_seconds(self, batch_size: int, bits: GradientBits) -> float:

@@ -14,7 +14,7 @@ from sentinel_market.node.estimates.deterrence import (
     max_lag,
     relies_on_slash,
 )
-from sentinel_market.node.estimates.machines import find_missed_round, fits_worker, workload_on
+from sentinel_market.node.estimates.machines import find_missed_round, find_worker_shortage, workload_on
 from sentinel_market.node.estimates.swarm import SwarmWorkload
 from sentinel_market.node.estimates.workload import JobWorkload
 from sentinel_market.protocol.job import JobSpec, VerificationSection
@@ -187,7 +187,7 @@ def _choose_local_steps(request: JobRequest, workload: JobWorkload, compute_clas
         suits_all_workers = _ROUND_MARGIN * min(workload.paces) >= 1
         is_as_good = is_brief or (suits_all_workers and sequence_seconds <= _MIN_SPEEDUP * min(choices.values()))
         # Only local steps may have long rounds, and only they stream the trained layers.
-        if is_as_good and job.rounds.seconds <= MAX_ROUND_SECONDS and fits_worker(job, workload.worker):
+        if is_as_good and job.rounds.seconds <= MAX_ROUND_SECONDS and not find_worker_shortage(job, workload.worker):
             return 1
     return _first_fast_choice(choices).training.local_steps if choices else _MAX_PACE
 

@@ -1,0 +1,201 @@
+"""Calculate what a swarm of 1.1B, 4B or 8B parameters needs, takes and costs, against one rented H100.
+
+Nothing is trained. The quote's own functions plan and price each job, on a network with a real currency's default
+periods and a default coordinator. Workers have home links. Four verifiers have the workers' machine, with a larger disk
+and a gigabit link. The coordinator's link is not limited.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+from lab.bench.swarm_price import GIGABIT, SEQ_LEN, ideal_seconds, make_scaling_request
+from lab.demo.figure import draw_text, wrap_svg
+from lab.harness.estimates import HOURLY_RENT, Estimate, estimate_job, estimate_rent
+from lab.harness.machines import MACHINES, market_of
+from lab.harness.tables import print_table
+from sentinel_market.network.hosting.options import ShareOptions
+from sentinel_market.node.estimates.machines import job_workload, memory_plans
+from sentinel_market.protocol.costs.storage import (
+    checkpoint_bytes,
+    plan_storage,
+    verifier_disk_bytes,
+    worker_disk_bytes,
+)
+from sentinel_market.protocol.listing import ListedRole, Machine
+from sentinel_market.submitter.quoting.planner import plan_job
+from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
+from sentinel_market.train.config.hardware import MAX_BYTES
+from sentinel_market.train.estimates.memory import choose_memory_plan
+from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.text import format_duration
+
+REPLICAS: Final = 32
+TOKENS: Final = {"1.1B": 22e9, "4B": 80e9, "8B": 160e9}
+"""About 20 tokens for each parameter."""
+STEP_TOKENS: Final = 32_768
+_RTX_4090: Final = MACHINES["24gb"]
+SMALLEST_MACHINES: Final = {
+    name: _RTX_4090.model_copy(
+        update={"gpu_bytes": gpu_gib << 30, "host_bytes": host_gb * 10**9, "disk_bytes": disk_gb * 10**9}
+    )
+    for name, gpu_gib, host_gb, disk_gb in (("1.1B", 8, 24, 150), ("4B", 12, 64, 150), ("8B", 24, 128, 250))
+}
+"""They differ from an RTX 4090 only in their memory and disk."""
+_H100_RENT: Final = 2.70
+"""The assumed price of an hour, in US dollars."""
+_TITLE: Final = "A swarm pretrains a 4B model sooner than one rented H100, and costs more"
+
+
+def make_large_request(name: str, machine: Machine | None = None, **options: Any) -> JobRequest:
+    """Return the request to pretrain a model of `TOKENS` on 32 equal machines, by default RTX 4090s with enough RAM."""
+    machine = machine or SMALLEST_MACHINES[name].model_copy(update={"gpu_bytes": _RTX_4090.gpu_bytes})
+    request = make_scaling_request(REPLICAS, name=name, tokens=TOKENS[name], **{"compute_class": None} | options)
+    members = market_of(machine, num_workers=REPLICAS)
+    defaults, [first] = ShareOptions(), members.list_online("verifier")
+    server = first.machine.model_copy(update=GIGABIT | {"disk_bytes": 2 * 10**12})
+    verifiers = [
+        first.model_copy(update={"account": "0x" + str(9 - number) * 40, "machine": server})
+        for number in range(defaults.countersignatures + 2)
+    ]
+    market = replace(
+        request.market,
+        online=(*verifiers, *members.list_online("worker")),
+        admitted=tuple(listing.account for listing in verifiers),
+        slashing_classes=tuple(compute_class.id for compute_class in server.classes),
+        countersignatures=defaults.countersignatures,
+        test_token=False,
+    )
+    return replace(request, market=market)
+
+
+def make_smallest_request(name: str) -> JobRequest:
+    """Return the request with 32,768 tokens in a step, on the model's `SMALLEST_MACHINES`."""
+    return make_large_request(name, SMALLEST_MACHINES[name], batch_size=STEP_TOKENS // SEQ_LEN)
+
+
+def resident_seconds(plan: JobPlan) -> float:
+    """Return the job's duration if its workers did nothing but steps, on cards that hold the whole model."""
+    unlimited = plan.workload.worker.model_copy(update={"gpu_bytes": MAX_BYTES, "host_bytes": MAX_BYTES})
+    workers = tuple(worker.model_copy(update={"machine": unlimited}) for worker in plan.workers)
+    return ideal_seconds(replace(plan, workload=job_workload(plan.spec, unlimited, unlimited), workers=workers))
+
+
+def cards_rent(plan: JobPlan) -> float:
+    """Return the rent of the workers' cards for the job's duration, in US dollars."""
+    return len(plan.workers) * HOURLY_RENT * plan.seconds / 3600
+
+
+def format_requirements(plans: Mapping[str, JobPlan]) -> str:
+    """Return the guide's table in Markdown, with a column for each plan."""
+    columns = [_list_requirements(plan) for plan in plans.values()]
+    lines = [f"| Calculated for {REPLICAS} replicas | {' | '.join(plans)} |", "|---" * (1 + len(plans)) + "|"]
+    lines += [f"| {label} | {' | '.join(column[label] for column in columns)} |" for label in columns[0]]
+    return "\n".join(lines)
+
+
+def _list_requirements(plan: JobPlan) -> dict[str, str]:
+    spec, workload = plan.spec, plan.workload
+    training, rounds = spec.training, spec.rounds
+
+    def show(size: float) -> str:
+        return f"{size / 1e9:,.0f} GB"
+
+    def host_bytes(role: ListedRole) -> int:
+        machine = workload.worker
+        plans = memory_plans(spec, machine, role)
+        return choose_memory_plan(plans, host_bytes=machine.host_bytes, device_bytes=machine.gpu_bytes).host_bytes
+
+    merged_bytes = workload.update_bits(training.merged_bits) / 8
+    return {
+        "Card, for both roles": f"{workload.worker.gpu_bytes >> 30} GB",
+        "Worker's free RAM": show(host_bytes("worker")),
+        "Worker's disk": show(worker_disk_bytes(spec)),
+        "Worker's upload in a round, at 20 Mbit/s": f"{workload.upload_seconds(training.bits) / 60:.0f} min",
+        "Newcomer's longest download": show(checkpoint_bytes(spec) + spec.checkpoint_rounds * merged_bytes),
+        "Verifier's free RAM": show(host_bytes("verifier")),
+        "Verifier's disk": show(verifier_disk_bytes(spec)),
+        "Verifier's download and merge, at 1 Gbit/s": f"{rounds.record_seconds / 60:.0f} min",
+        "Round": f"{rounds.seconds / 60:.0f} min",
+    }
+
+
+def draw_figure(estimates: Mapping[str, Estimate]) -> str:
+    """Return an SVG file with a bar for the time and one for the price of each estimate. The first is the baseline."""
+    parts = [
+        draw_text(30, 32, _TITLE, style="title"),
+        draw_text(
+            30, 55, "4B parameters, 80B tokens. All figures are calculated by the quote, and no GPU has run this."
+        ),
+        draw_text(30, 356, "The swarm has home links and the default prices, with a verifier and all fees."),
+    ]
+    panels = (
+        (230, "Time (calculated)", [item.hours / 24 for item in estimates.values()], "{:.0f} days"),
+        (560, "Price (calculated)", [item.price for item in estimates.values()], "${:,.0f}"),
+    )
+    tops = range(124, 330, 70)
+    for name, top in zip(estimates, tops, strict=True):
+        cards, detail = name.split(", ")
+        parts += [
+            draw_text(216, top + 18, cards, style="title", anchor="end"),
+            draw_text(216, top + 38, detail, anchor="end"),
+        ]
+    for left, title, values, label in panels:
+        parts.append(draw_text(left, 106, title, style="title"))
+        for value, top in zip(values, tops, strict=True):
+            width, colour = round(230 * value / max(values)), "#b9bec9" if top == tops[0] else "#4051b5"
+            parts.append(f'<rect x="{left}" y="{top}" width="{width}" height="44" rx="2" fill="{colour}"/>')
+            parts.append(draw_text(left + width + 8, top + 27, label.format(round(value, -2 if value > 1000 else 0))))
+    return wrap_svg(_TITLE, parts)
+
+
+def _describe_job(request: JobRequest, plan: JobPlan) -> list[object]:
+    spec, quoted = plan.spec, estimate_job(request, plan)
+    return [
+        f"{spec.training.batch_size * SEQ_LEN:,} x {spec.rounds.steps}",
+        format_duration(spec.rounds.seconds),
+        f"{resident_seconds(plan) / plan.seconds:.2f}",
+        f"{plan_storage(spec).total(len(plan.verifiers)).size / 1e12:.1f}",
+        f"{quoted.hours / 24:.1f}",
+        f"${quoted.price:,.0f}",
+        f"{quoted.price / cards_rent(plan):.2f}",
+    ]
+
+
+def main() -> None:
+    """Print the guide's table, and the times and prices, in Markdown."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--figure", type=Path, help="write the README's figure to this SVG file")
+    figure = parser.parse_args().figure
+    print(format_requirements({name: plan_job(make_smallest_request(name)) for name in TOKENS}), end="\n\n")
+
+    rows: list[list[object]] = []
+    for name in ("4B", "8B"):
+        card = MACHINES["80gb"]
+        if name == "8B":  # A single replica of 8B needs 100 GB, so this baseline is better than a real card.
+            card = card.model_copy(update={"gpu_bytes": 100 << 30, "host_bytes": 512 * 10**9})
+        rented = estimate_rent(make_large_request(name), card, hourly_rent=_H100_RENT)
+        drawn = {"1 rented H100, 80 GB": rented}
+        rows.append([name, "1 rented H100", "", "", "", "", f"{rented.hours / 24:.1f}", f"${rented.price:,.0f}", ""])
+        for compute_class in ("native", "portable"):
+            request = make_large_request(name, compute_class=compute_class)
+            plan = plan_job(request)
+            drawn[f"32 RTX 4090s, {compute_class} class"] = estimate_job(request, plan)
+            rows.append([name, compute_class, *_describe_job(request, plan)])
+        control = make_large_request(name, compute_class="native", round_seconds=1800)
+        try:
+            rows.append([name, "native, control", *_describe_job(control, plan_job(control))])
+        except ConfigError as refusal:
+            print(f"{name} is refused with rounds of 30 minutes: {refusal}\n")
+        if figure and name == "4B":
+            figure.write_text(draw_figure(drawn))
+    columns = ("tokens x steps in a round", "round", "kept of resident", "storage plan, TB", "days", "price")
+    print_table(("model", "cards", *columns, "price over the cards' rent"), rows)
+
+
+if __name__ == "__main__":
+    main()

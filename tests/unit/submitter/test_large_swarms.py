@@ -1,0 +1,114 @@
+"""Swarms of 1.1B, 4B and 8B parameters on ordinary cards, with a real token's defaults."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lab.bench.large_swarms import (
+    REPLICAS,
+    SMALLEST_MACHINES,
+    TOKENS,
+    cards_rent,
+    format_requirements,
+    make_large_request,
+    make_smallest_request,
+    resident_seconds,
+)
+from lab.harness.estimates import estimate_job
+from sentinel_market.node.estimates import machines
+from sentinel_market.node.estimates.deterrence import list_able_judges, relies_on_slash, require_deterrence
+from sentinel_market.node.policy import JobPolicy
+from sentinel_market.protocol.costs.storage import find_storage_excess, judge_disk_bytes, worker_disk_bytes
+from sentinel_market.protocol.limits import StorageCaps
+from sentinel_market.submitter.quoting.planner import plan_job
+from sentinel_market.submitter.quoting.pricing import plan_terms
+from sentinel_market.submitter.quoting.request import JobPlan
+from sentinel_market.train.engine.checks import require_trainable_spec
+from sentinel_market.utils.errors import ConfigError
+from tests.unit.worker.support import accepted_job
+from verifier.jobs.acceptance import require_fair_terms
+from worker.job_selection import require_worthwhile
+
+pytestmark = pytest.mark.slow
+GUIDE = Path(__file__).parents[3] / "docs/swarm.md"
+
+
+@cache
+def smallest_plan(name: str) -> JobPlan:
+    return plan_job(make_smallest_request(name))
+
+
+@pytest.mark.parametrize("name", TOKENS)
+def test_workers_and_verifiers_take_the_job_on_the_smallest_machines(name: str) -> None:
+    request, plan = make_smallest_request(name), smallest_plan(name)
+    spec, market = plan.spec, request.market
+    terms = plan_terms(plan, request.options, market)
+    assert len(plan.workers) == REPLICAS
+    assert relies_on_slash(spec)
+    assert plan.seconds < terms.deadline
+    require_trainable_spec(spec)
+
+    worker = plan.workers[0]
+    policy = JobPolicy(machine=worker.machine, hourly_price=worker.hourly_price)
+    job = accepted_job(terms=terms)
+    pay = require_worthwhile(job, spec, policy, account="", max_deposit=terms.deposit, grace_period=market.grace_period)
+    assert pay.min_price <= terms.opening_price
+    assert (worker_disk_bytes(spec) <= policy.max_disk_bytes) == (name != "8B")  # 8B needs more than the default.
+
+    [verifier] = plan.verifiers
+    assert machines.find_verifier_delay(spec, verifier.machine) is None
+    require_deterrence(spec, market.describe_court(spec), terms)
+    require_fair_terms(
+        spec,
+        terms,
+        hourly_price=verifier.hourly_price,
+        paid_seconds=machines.verifier_seconds(spec, verifier.machine),
+        start_seconds=machines.verifier_start_seconds(spec, verifier.machine),
+        gas_price=market.gas_price,
+    )
+
+
+def test_the_guide_has_the_calculated_requirements() -> None:
+    table = format_requirements({name: smallest_plan(name) for name in TOKENS})
+    assert table in GUIDE.read_text(), f"the table is now:\n{table}"
+
+
+def test_home_links_keep_most_of_the_speed_of_a_4b_job() -> None:
+    request = make_large_request("4B", compute_class="native")
+    plan = plan_job(request)
+
+    assert resident_seconds(plan) / plan.seconds >= 0.6
+    # The workers' default price alone is 1.25 times the rent. The verifier and all fees add about a ninth to that.
+    assert estimate_job(request, plan).price <= 1.42 * cards_rent(plan)
+    assert find_storage_excess(plan.spec, 1, StorageCaps(max_job_bytes=10**13)) is None
+
+
+@pytest.mark.parametrize(
+    ("periods", "option"),
+    [({"grace_period": 1200}, "--grace-minutes"), ({"slashable_period": 2400}, "--slashable-minutes")],
+)
+def test_a_network_with_short_periods_refuses_4b_and_names_its_option(periods: dict[str, Any], option: str) -> None:
+    request = make_large_request("4B", compute_class="native")
+    with pytest.raises(ConfigError, match=option):
+        plan_job(replace(request, market=replace(request.market, **periods)))
+
+
+def test_workers_without_the_disk_are_left_out() -> None:
+    request = make_large_request("1.1B", SMALLEST_MACHINES["1.1B"].model_copy(update={"disk_bytes": 10**9}))
+    with pytest.raises(ConfigError, match=r"GB of disk.* a worker's owner"):
+        plan_job(request)
+
+
+def test_a_verifier_without_the_disk_does_not_count_as_a_judge() -> None:
+    spec = smallest_plan("1.1B").spec.by_class[0]
+    court = make_smallest_request("1.1B").market.describe_court(spec)
+    first, *others = court.judges
+    small = first.machine.model_copy(update={"disk_bytes": judge_disk_bytes(spec) - 1})
+    judges = (first.model_copy(update={"machine": small}), *others)
+
+    assert list_able_judges(spec, replace(court, judges=judges)) == {judge.account for judge in others}
