@@ -101,7 +101,8 @@ def plan_storage(spec: JobSpec) -> StoragePlan:
     step_proofs = Usage(PROOF_BYTES, messages=1) * spec.parallelism.stages
     # A lease can cause two records, a report, the upload of an idle job's newest and best checkpoint, and the proofs of
     # a round that is not paid.
-    takeover = one_round * 2 + Usage(evidence_bytes(spec) + 2 * checkpoint_bytes(spec))
+    report_bytes = _step_evidence_bytes(spec) if spec.round_kind.merges_updates else evidence_bytes(spec)
+    takeover = one_round * 2 + Usage(report_bytes + 2 * checkpoint_bytes(spec))
     takeover += step_proofs * max_round_steps(spec)
     # The planned takeovers also cover the first and the last records, with their checkpoints.
     verifier = restored + one_round * num_rounds + takeover * PLANNED_DROPS
@@ -120,7 +121,7 @@ def plan_storage(spec: JobSpec) -> StoragePlan:
         num_merged += PLANNED_DROPS + spec.num_saves  # A checkpoint is kept with the update that led to it.
         # Each replica may be reported. All reports of a stage and a class share one blob for the qualifying step.
         num_evidence_steps = num_replicas + min(num_replicas, spec.parallelism.stages * len(spec.classes))
-        verifier += Usage(num_merged * _merged_bytes(spec) + num_evidence_steps * _step_evidence_bytes(spec))
+        verifier += Usage(num_merged * _merged_bytes(spec) + num_evidence_steps * report_bytes)
     return StoragePlan(
         submitter=restored + Usage(sharded_bytes(spec)),
         worker=_plan_slot(spec, num_updates),
