@@ -32,7 +32,6 @@ from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.train.config.hardware import MAX_BYTES
 from sentinel_market.train.estimates.memory import choose_memory_plan
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.utils.text import format_duration
 
 REPLICAS: Final = 32
 TOKENS: Final = {"1.1B": 22e9, "4B": 80e9, "8B": 160e9}
@@ -48,7 +47,7 @@ SMALLEST_MACHINES: Final = {
 """They differ from an RTX 4090 only in their memory and disk."""
 _H100_RENT: Final = 2.70
 """The assumed price of an hour, in US dollars."""
-_TITLE: Final = "A swarm pretrains a 4B model sooner than one rented H100, and costs more"
+_TITLE: Final = "A swarm gets through the tokens sooner than one rented H100, and costs more"
 
 
 def make_large_request(name: str, machine: Machine | None = None, **options: Any) -> JobRequest:
@@ -110,13 +109,13 @@ def _list_requirements(plan: JobPlan) -> dict[str, str]:
         plans = memory_plans(spec, machine, role)
         return choose_memory_plan(plans, host_bytes=machine.host_bytes, device_bytes=machine.gpu_bytes).host_bytes
 
-    merged_bytes = workload.update_bits(training.merged_bits) / 8
+    download = checkpoint_bytes(spec) + spec.checkpoint_rounds * workload.update_bits(training.merged_bits) / 8
     return {
         "Card, for both roles": f"{workload.worker.gpu_bytes >> 30} GB",
         "Worker's free RAM": show(host_bytes("worker")),
         "Worker's disk": show(worker_disk_bytes(spec)),
         "Worker's upload in a round, at 20 Mbit/s": f"{workload.upload_seconds(training.bits) / 60:.0f} min",
-        "Newcomer's longest download": show(checkpoint_bytes(spec) + spec.checkpoint_rounds * merged_bytes),
+        "Newcomer's longest download, at 100 Mbit/s": f"{show(download)}, {8 * download / 1e8 / 60:.0f} min",
         "Verifier's free RAM": show(host_bytes("verifier")),
         "Verifier's disk": show(verifier_disk_bytes(spec)),
         "Verifier's download and merge, at 1 Gbit/s": f"{rounds.record_seconds / 60:.0f} min",
@@ -131,7 +130,11 @@ def draw_figure(estimates: Mapping[str, Estimate]) -> str:
         draw_text(
             30, 55, "4B parameters, 80B tokens. All figures are calculated by the quote, and no GPU has run this."
         ),
-        draw_text(30, 356, "The swarm has home links and the default prices, with a verifier and all fees."),
+        draw_text(
+            30,
+            356,
+            "The swarm has home links and default prices, with all fees. It learns less from a token.",
+        ),
     ]
     panels = (
         (230, "Time (calculated)", [item.hours / 24 for item in estimates.values()], "{:.0f} days"),
@@ -157,7 +160,7 @@ def _describe_job(request: JobRequest, plan: JobPlan) -> list[object]:
     spec, quoted = plan.spec, estimate_job(request, plan)
     return [
         f"{spec.training.batch_size * SEQ_LEN:,} x {spec.rounds.steps}",
-        format_duration(spec.rounds.seconds),
+        f"{spec.rounds.seconds / 60:.0f} min",
         f"{resident_seconds(plan) / plan.seconds:.2f}",
         f"{plan_storage(spec).total(len(plan.verifiers)).size / 1e12:.1f}",
         f"{quoted.hours / 24:.1f}",

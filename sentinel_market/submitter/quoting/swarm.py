@@ -162,8 +162,10 @@ def _choose_local_steps(request: JobRequest, workload: JobWorkload, compute_clas
         return job, fitted.training_seconds(job) / (job.training.steps * job.training.batch_size)
 
     choices = {}
+    allows_local_steps = False
     with suppress(SpecError):  # The job allows no local steps, or no more of them.
         job, _ = draft(_MAX_PACE)
+        allows_local_steps = True
         for seconds in [options.round_seconds] if options.round_seconds else (*_ROUND_SECONDS, *_LONG_ROUND_SECONDS):
             fitted = replace(workload, local_steps=job.training.local_steps)
             max_steps = job.training.steps // (_MIN_ROUNDS * options.replicas)
@@ -181,13 +183,14 @@ def _choose_local_steps(request: JobRequest, workload: JobWorkload, compute_clas
 
     if options.optimizer != "muon":  # Muon needs local steps.
         job, sequence_seconds = draft(1)
-        if not choices:
+        if not allows_local_steps:
             return 1
         is_brief = replace(workload, local_steps=1).training_seconds(job) <= NEGLIGIBLE_SECONDS
         suits_all_workers = _ROUND_MARGIN * min(workload.paces) >= 1
-        is_as_good = is_brief or (suits_all_workers and sequence_seconds <= _MIN_SPEEDUP * min(choices.values()))
+        is_fast = not choices or (suits_all_workers and sequence_seconds <= _MIN_SPEEDUP * min(choices.values()))
         # Only local steps may have long rounds, and only they stream the trained layers.
-        if is_as_good and job.rounds.seconds <= MAX_ROUND_SECONDS and not find_worker_shortage(job, workload.worker):
+        needs_local_steps = job.rounds.seconds > MAX_ROUND_SECONDS or find_worker_shortage(job, workload.worker)
+        if (is_brief or is_fast) and not needs_local_steps:
             return 1
     return _first_fast_choice(choices).training.local_steps if choices else _MAX_PACE
 

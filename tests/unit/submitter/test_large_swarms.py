@@ -99,7 +99,8 @@ def test_a_network_with_short_periods_refuses_4b_and_names_its_option(periods: d
 
 
 def test_workers_without_the_disk_are_left_out() -> None:
-    request = make_large_request("1.1B", SMALLEST_MACHINES["1.1B"].model_copy(update={"disk_bytes": 10**9}))
+    machine = SMALLEST_MACHINES["1.1B"].model_copy(update={"disk_bytes": 10**9})
+    request = make_large_request("1.1B", machine, compute_class="native", local_steps=200)
     with pytest.raises(ConfigError, match=r"GB of disk.* a worker's owner"):
         plan_job(request)
 
@@ -112,3 +113,9 @@ def test_a_verifier_without_the_disk_does_not_count_as_a_judge() -> None:
     judges = (first.model_copy(update={"machine": small}), *others)
 
     assert list_able_judges(spec, replace(court, judges=judges)) == {judge.account for judge in others}
+
+
+def test_a_model_that_fits_only_with_local_steps_gets_them_or_is_refused_for_its_round() -> None:
+    assert plan_job(make_large_request("4B", compute_class="native", steps=64)).spec.training.local_steps == 2
+    with pytest.raises(ConfigError, match="longer --round-seconds"):
+        plan_job(make_large_request("4B", compute_class="native", round_seconds=600))
