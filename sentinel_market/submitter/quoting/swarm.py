@@ -161,7 +161,7 @@ def _choose_local_steps(request: JobRequest, workload: JobWorkload, compute_clas
         job = _choose_audits(request, fitted, job, staked_steps=job.training.steps // options.replicas)
         return job, fitted.training_seconds(job) / (job.training.steps * job.training.batch_size)
 
-    choices = {}
+    choices: dict[JobSpec, float] = {}
     allows_local_steps = False
     with suppress(SpecError):  # The job allows no local steps, or no more of them.
         job, _ = draft(_MAX_PACE)
