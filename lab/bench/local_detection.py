@@ -22,8 +22,12 @@ from unittest import mock
 import torch
 
 from lab.attacks.updates import PAPER_ATTACKS, TensorHistory
+from lab.bench.large_swarms import make_large_request
 from lab.bench.local_rounds import MODEL, ROUNDS, SPEEDS, Job
+from lab.bench.swarm_price import make_scaling_request
 from lab.harness.tables import print_table
+from sentinel_market.node.estimates.swarm import SwarmWorkload
+from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.train.compute.classes import class_settings
 from sentinel_market.train.engine.codecs.gradients import quantize_gradient
 from sentinel_market.train.engine.merge import Contribution
@@ -183,13 +187,31 @@ def measure(verifiers: Sequence[Verifier], variant: str, attacks: Sequence[str])
     )
 
 
+def print_time_shares() -> None:
+    """Print the share of a job's time in which its verifier computes the own-rows cosine, by the quote."""
+    requests = {"8 replicas": make_scaling_request(8), "4B with 32 replicas": make_large_request("4B")}
+    for name, request in requests.items():
+        plan = plan_job(request)
+        spec, workload = plan.spec, plan.workload
+        assert isinstance(workload, SwarmWorkload)
+        seconds = workload.probing_seconds(spec)
+        with mock.patch("sentinel_market.node.estimates.swarm.PROBING_TIME_SHARE", 1):
+            measured_share = seconds / workload.probing_seconds(spec)
+        share = workload.count_rounds(spec) * seconds / workload.working_seconds(spec)
+        print(f"{name} ({spec.model.name}): {share:.1%} of the time, for {measured_share:.0%} of the rounds")
+
+
 def main() -> None:
     """Run the trials."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, nargs="+", default=[2, 3], help="the rules were chosen with 0 and 1")
     parser.add_argument("--variants", nargs="+", choices=VARIANTS, default=VARIANTS)
     parser.add_argument("--cache", type=Path, help="a folder that keeps the honest rounds for the next run")
+    parser.add_argument("--time", action="store_true", help="only calculate the metric's share of a verifier's time")
     arguments = parser.parse_args()
+    if arguments.time:
+        print_time_shares()
+        return
     torch.manual_seed(0)
     with class_settings(1):
         verifiers = [Verifier(seed, arguments.cache) for seed in arguments.seeds]

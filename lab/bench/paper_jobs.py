@@ -149,6 +149,7 @@ def _begin_run(setup: Setup) -> Iterator[tuple[Run, Corpus]]:
     with ExitStack() as stack, class_settings(1):
         if setup.checks == "draws":
             stack.enter_context(mock.patch("sentinel_market.verification.ema_check._find_flag", lambda *_: None))
+            stack.enter_context(mock.patch("verifier.audits.own_rows.find_flags", lambda *_: {}))
         stack.enter_context(mock.patch("verifier.steps.checker.audit_claim", count_replay))
         yield run, corpus
 
