@@ -6,7 +6,6 @@ docs/reference/jobs.md#the-stake-of-a-swarm has a worked example.
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final
 
@@ -51,16 +50,12 @@ def require_deterrence(spec: JobSpec, court: CourtState, terms: Terms) -> None:
     This builds the model's skeleton, so a verifier calls it in a child process.
     """
     for in_class in spec.by_class:
-        obstacle = find_weak_deterrence(
-            in_class, court, verifiers=terms.verifiers, stake=terms.stake, highest_price=terms.highest_price
-        )
+        obstacle = find_weak_deterrence(in_class, court, terms)
         if obstacle:
             raise ConfigError("; ".join(obstacle))
 
 
-def find_weak_deterrence(
-    spec: JobSpec, court: CourtState, *, verifiers: Collection[str], stake: int, highest_price: int
-) -> Obstacle | None:
+def find_weak_deterrence(spec: JobSpec, court: CourtState, terms: Terms) -> Obstacle | None:
     """Return an obstacle if a swarm's worker could profit from skipping updates in a job of one class."""
     if not relies_on_slash(spec):
         return None
@@ -72,7 +67,7 @@ def find_weak_deterrence(
     limit = REPLAY_SHARE * court.slashable_period
     able = list_able_judges(spec, court)
     num_judges = len(able)
-    if able.intersection(verifiers):
+    if able.intersection(terms.verifiers):
         num_judges -= 1  # Any verifier of the job may be the reporter, which cannot countersign.
     if num_judges < court.countersignatures:
         return Obstacle(
@@ -85,11 +80,11 @@ def find_weak_deterrence(
             f"a lag of {spec.verification.lag} does not fit a quarter of this network's slashable period",
             "use --audit all, a shorter --round-seconds, or a network with more --slashable-minutes",
         )
-    needed = count_deterring_audits(spec, stake, highest_price)
+    needed = count_deterring_audits(spec, terms.stake, terms.highest_price)
     if needed is None or spec.verification.num_audits < needed:
         return Obstacle(
-            f"the random audits do not deter skipping, with a stake of {show_amount(stake)} and "
-            f"{show_amount(highest_price)} for a step",
+            f"the random audits do not deter skipping, with a stake of {show_amount(terms.stake)} and "
+            f"{show_amount(terms.highest_price)} for a step",
             "remove --num-audits and --stake, or use --audit all",
         )
     return None

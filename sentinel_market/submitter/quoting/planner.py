@@ -64,16 +64,16 @@ def plan_job(request: JobRequest) -> JobPlan:
                 with suppress(SpecError, ConfigError):
                     plans.append(_plan_in_classes(request, [main, second], verifiers))
 
-    max_seconds = max(_ACCEPTABLE_SECONDS, _ACCEPTABLE_SLOWDOWN * min(plan.seconds for plan in plans))
-    acceptable = [plan for plan in plans if plan.seconds <= max_seconds]
-    return min(acceptable, key=partial(_list_drawbacks, request, plans))
+    return min(plans, key=partial(_list_drawbacks, request, plans))
 
 
 def _list_drawbacks(request: JobRequest, plans: Sequence[JobPlan], plan: JobPlan) -> tuple[int, ...]:
-    """Return a plan's sort key, in which good verifiers, two classes and a full swarm outweigh the cost."""
+    """Return a plan's sort key, in which speed, good verifiers, two classes and a full swarm outweigh the cost."""
     terms = pricing.plan_terms(plan, request.options, request.market)
+    # A swarm's time is estimated for all its replicas, so a plan with fewer workers only seems to be faster.
     fastest_seconds = min(other.seconds for other in plans if len(other.workers) >= len(plan.workers))
     return (
+        plan.seconds > max(_ACCEPTABLE_SECONDS, _ACCEPTABLE_SLOWDOWN * fastest_seconds),
         any(is_avoided(request, account) for account in terms.verifiers),
         any(verifier.is_busy for verifier in plan.verifiers),
         plan.spec.portable is None or plan.seconds > _MIXED_SLOWDOWN * fastest_seconds,

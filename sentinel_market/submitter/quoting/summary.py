@@ -31,7 +31,7 @@ def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: i
     topics: dict[str, list[str]] = {
         "Model": [],
         "Data": [f"Your data can be read by the coordinator, the verifiers, and {readers}."],
-        "Workers": [f"{len(plan.workers)} on {plan.workload.worker.device}, in the class {spec.compute_class}."],
+        "Workers": [f"{len(plan.workers)} on {plan.workload.worker.device}, in the class {spec.describe_classes()}."],
         "Verifiers": list(terms.verifiers),
         "Audits": _describe_audits(spec, market),
         "Time": [f"About {format_duration(seconds)} after all have joined and downloaded."],
@@ -43,11 +43,7 @@ def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: i
         ],
     }
     if spec.portable is not None:
-        num_native = sum(spec.compute_class in worker.machine.classes for worker in plan.workers)
-        topics["Workers"] = [
-            f"{num_native} in the class {spec.compute_class}, and {len(plan.workers) - num_native} in the class "
-            f"{spec.portable.compute_class}. With workers in both, no local run has the bits of the result."
-        ]
+        topics["Workers"].append("Each takes the faster class that it has, and no local run has the bits of a mix.")
     if spec.model.is_pretrained and not spec.model.is_on_hub:
         topics["Model"].append("Each worker and verifier needs a copy of it (`sentinel model add`).")
     if spec.has_code:

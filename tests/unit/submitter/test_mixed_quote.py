@@ -55,11 +55,22 @@ def test_five_cards_of_the_verifiers_model_make_sixteen_half_again_as_fast(mixed
     assert fmean(simulate_seconds(mixed, seed) for seed in range(3)) == pytest.approx(mixed.seconds, rel=0.1)
 
 
+def test_one_fast_card_does_not_shut_out_a_slow_crowd() -> None:
+    request = make_mixed_request(num_native=1, tokens=TOKENS)
+    online = list(request.market.online)
+    for index, item in enumerate(online[3:], start=3):
+        speeds = {name: getattr(item.machine, name) // 2 for name in ("half_flops", "portable_flops")}
+        online[index] = item.model_copy(update={"machine": item.machine.model_copy(update=speeds)})
+
+    assert len(plan_job(replace(request, market=replace(request.market, online=tuple(online)))).workers) > 8
+
+
 def test_the_summary_names_both_classes(crowd: JobRequest, mixed: JobPlan) -> None:
     terms = plan_terms(mixed, crowd.options, crowd.market)
-    (sentence,) = describe_job(crowd, mixed, terms, seconds=1)["Workers"]
+    sentence, caveat = describe_job(crowd, mixed, terms, seconds=1)["Workers"]
     native, portable = mixed.spec.classes
-    assert f"5 in the class {native}, and 11 in the class {portable}" in sentence
+    assert f"{native} and {portable}" in sentence
+    assert "local run" in caveat
 
 
 def test_no_update_outlasts_the_planned_audit_and_the_price_assumes_the_slower_class(mixed: JobPlan) -> None:
