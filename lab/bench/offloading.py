@@ -16,7 +16,7 @@ import json
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import Any, Final, cast
 from unittest.mock import patch
 
 import torch
@@ -27,7 +27,7 @@ from lab.harness.machines import MACHINES
 from lab.harness.step_count import time_kernel
 from sentinel_market.node.estimates.machines import job_workload, memory_plans
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.train.config.spec import ComputeClass, ModelSection
+from sentinel_market.train.config.spec import ComputeClass, ModelSection, Precision
 from sentinel_market.train.engine.batches import Microbatch
 from sentinel_market.train.engine.copier import Copier
 from sentinel_market.train.engine.inputs import training_config
@@ -76,7 +76,7 @@ def make_spec(name: str, kind: str = "bf16", *, optimizer: str = "muon", rows: i
     model = with_architecture(ModelSection(name=name, method="full", seq_len=_SEQ_LEN), CONFIGS[name] | config)
     spec = make_job_spec(model, replicas=2, local_steps=2, optimizer=optimizer, batch_size=rows)
     if kind != "portable":
-        return replace(spec, training=replace(spec.training, microbatch_size=1, precision=kind))
+        return replace(spec, training=replace(spec.training, microbatch_size=1, precision=cast("Precision", kind)))
     portable = ComputeClass(id="0" * 64, name="portable", kind="portable")
     return replace(spec, training=replace(spec.training, microbatch_size=2), compute_class=portable)
 

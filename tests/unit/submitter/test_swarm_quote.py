@@ -257,7 +257,7 @@ def test_a_swarm_that_cannot_deter_needs_all_audits(market: dict[str, Any], opti
 @pytest.mark.parametrize(
     ("market", "options", "sentence"),
     [
-        ({}, {"verifier_gb": 2}, "GB of free main memory"),
+        ({}, {"verifier_gb": 24, "local_steps": 1}, "GB of free main memory"),
         ({}, {"replicas": 128, "bits": 8}, "to download and merge a round at 20 Mbit/s"),
         ({}, {"round_seconds": 100}, "too slow for rounds .* --round-seconds"),
         ({"grace_period": 200}, {}, "grace period .* fewer --bits"),
