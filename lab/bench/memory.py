@@ -1,14 +1,12 @@
-"""Measure the peak host memory of a swarm's worker and verifier, in fp32 copies of the trained weights.
+"""Measure the peak RAM of a worker, a verifier and a judge of local steps, and what each further parameter adds.
 
-The programs are the real ones. One worker passes its qualifying step and trains for two rounds. It is then killed,
-catches up from an uploaded checkpoint, and trains for two more. The verifier audits, merges, evaluates and uploads.
+The programs are the real ones, and stream their layers with Muon. The worker qualifies and trains two rounds, with
+updates that are 1 % too long. The verifier merges, evaluates and uploads. Its replay of the first update is paused
+while it merges the second, with trial merges as after a rise of the loss. It then reports, and the judge upholds that.
 
-A role's memory is the sum of Linux's RssAnon over its program and its job process, sampled every 5 ms. Both are forks
-of an idle interpreter with torch loaded, whose size is subtracted from each. On a machine without a GPU, run
-
-    python -m tests.support.simulated_cuda python -m lab.bench.memory --device cuda
-
-The simulated card then keeps its tensors of 64 KiB and more in shared memory, which RssAnon leaves out.
+A role's memory is the sum of Linux's RssAnon and RssShmem over its program and its job process, less an idle
+interpreter for each. The pages of mapped files do not count, because the kernel drops them when it needs the room.
+`--in-memory` is the control, which maps no file. `--one-step` runs only a worker's step, for a much larger model.
 """
 
 from __future__ import annotations
@@ -16,48 +14,66 @@ from __future__ import annotations
 import argparse
 import os
 import re
+import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
+from importlib import import_module
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
+from unittest.mock import patch
 
 import psutil
+from torch import Tensor
 
 from lab.bench.programs import VERIFIER, RunningJob, make_spec, post_job, process_tree
 from lab.harness.corpus import small_llama, standard_library
 from lab.harness.network import PASSWORD, WITHOUT_FEES, LabNetwork
 from lab.harness.tables import print_table
+from sentinel_market.node import rank
 from sentinel_market.node.estimates.memory import list_memory_plans
-from sentinel_market.node.job_process import native_class
+from sentinel_market.node.job_process import JobProcess
 from sentinel_market.node.participant import open_participant
 from sentinel_market.node.policy import JobPolicy
-from sentinel_market.protocol.job import JobSpec, RoundsSection
+from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSection
 from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.train.compute.device import Devices
-from sentinel_market.train.estimates.memory import PROGRAM_BYTES, vector_sizes
+from sentinel_market.train.engine.arrays import make_vector
+from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.inputs import train_batch, training_config
+from sentinel_market.train.engine.merge import Merge, apply_merged, merge_round
+from sentinel_market.train.engine.payloads import encode_update
+from sentinel_market.train.engine.step import compute_update
+from sentinel_market.train.estimates.memory import PROGRAM_BYTES, MemoryPlan, vector_sizes
+from sentinel_market.utils import mapped
 from sentinel_market.utils.settings import load_settings
 from verifier import service as verifier_service
+from verifier.steps.device import DeviceLock
 from worker import service as worker_service
+from worker.trainer import StageTrainer
 
 _WORKER: Final = "worker-0"
-_SAMPLE_SECONDS: Final = 0.005
-_SAMPLES_PER_LISTING: Final = 100  # Listing a program's children costs far more than a sample.
+_JUDGE: Final = "verifier-2"
+_ROLES: Final = {"worker": _WORKER, "verifier": VERIFIER, "judge": _JUDGE}
+_SAMPLE_SECONDS: Final = 0.02
+_SAMPLES_PER_LISTING: Final = 25  # Listing a program's children costs far more than a sample.
 _PATIENCE_SECONDS: Final = 900
 _STEPS: Final = 100
 
 
-def anonymous_bytes(pid: int) -> int:
-    """Return a process's resident private memory that no file backs."""
-    match = re.search(r"RssAnon:\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text(encoding="utf-8"))
-    return 1024 * int(match[1]) if match else 0
+def private_bytes(pid: int) -> int:
+    """Return a process's resident memory that no file on a disk backs."""
+    status = Path(f"/proc/{pid}/status").read_text(encoding="utf-8")
+    return 1024 * sum(map(int, re.findall(r"Rss(?:Anon|Shmem):\s+(\d+) kB", status)))
 
 
-def watch_peaks(pids: dict[str, int], run: Callable[[], object]) -> dict[str, list[int]]:
-    """Return the bytes of each program and of its job process, at the peak of their sum during `run`."""
+@contextmanager
+def watch_peaks(pids: Mapping[str, int]) -> Iterator[dict[str, list[int]]]:
+    """Yield the bytes of each program and of its job process, at the peak of their sum within the block."""
     peaks: dict[str, list[int]] = {name: [] for name in pids}
     is_over = threading.Event()
 
@@ -65,87 +81,167 @@ def watch_peaks(pids: dict[str, int], run: Callable[[], object]) -> dict[str, li
         while not is_over.wait(_SAMPLE_SECONDS):
             with suppress(OSError, psutil.Error, ValueError):  # A process has just ended, or has yet to start.
                 program, launcher, *children = process_tree(pids[name])
-                idle_bytes = anonymous_bytes(launcher.pid)
+                idle_bytes = private_bytes(launcher.pid)
                 for _ in range(_SAMPLES_PER_LISTING):
-                    sizes = [max(0, anonymous_bytes(process.pid) - idle_bytes) for process in (program, *children)]
+                    sizes = [max(0, private_bytes(process.pid) - idle_bytes) for process in (program, *children)]
                     peaks[name] = max(peaks[name], sizes, key=sum)
                     time.sleep(_SAMPLE_SECONDS)
 
     for name in pids:
         threading.Thread(target=watch, args=(name,), daemon=True).start()
-    run()
+    yield peaks
     is_over.set()
-    return dict(peaks)
 
 
-def measure(spec: JobSpec, device: str) -> dict[str, list[int]]:
-    """Run four rounds, and return the results of `watch_peaks` by role."""
-    options = {**WITHOUT_FEES, "contact_seconds": _PATIENCE_SECONDS}
-    with tempfile.TemporaryDirectory() as directory, LabNetwork(Path(directory), options=options) as network:
-        job_id = post_job(network, spec, standard_library().corpus(spec.model.seq_len).to_bytes())
-        running = RunningJob(network, spec, job_id, 0.0)
+def measure(spec: JobSpec, *, in_memory: bool) -> dict[str, list[int]]:
+    """Run the job until the judge has ruled, and return the results of `watch_peaks` by role."""
+    options = {**WITHOUT_FEES, "contact_seconds": _PATIENCE_SECONDS, "grace_minutes": 120, "slashable_minutes": 240}
+    with tempfile.TemporaryDirectory() as folder, LabNetwork(Path(folder), verifiers=2, options=options) as network:
+        data = standard_library().corpus(spec.model.seq_len).to_bytes()
+        running = RunningJob(network, spec, post_job(network, spec, data, (network.identities[VERIFIER].account,)), 0.0)
         network.add_staked_party(_WORKER)
-        for name in (VERIFIER, _WORKER):
-            command = ["lab.bench.memory", f"--serve={name}", f"--device={device}"]
+        for name in _ROLES.values():
+            command = ["lab.bench.memory", f"--serve={name}", *["--in-memory"] * in_memory]
             network.start_program(name, command, num_peers=psutil.cpu_count() or 1)
 
-        def wait_for_round() -> None:
-            steps = network.reader.market.get_job(job_id).recorded_steps
-            running.wait_until(lambda job: job.recorded_steps > steps)
+        def read_log(name: str) -> str:
+            return network.get_log_file(name).read_text()
 
-        def wait_for_two_rounds() -> None:
-            wait_for_round()
-            wait_for_round()
-
-        first = watch_peaks({name: network.pids()[name] for name in (VERIFIER, _WORKER)}, wait_for_two_rounds)
-        network.kill(_WORKER)
-        network.restart(_WORKER)
-        second = watch_peaks({name: network.pids()[name] for name in (VERIFIER, _WORKER)}, wait_for_two_rounds)
-    return {
-        "worker, from the start": first[_WORKER],
-        "worker, from a checkpoint": second[_WORKER],
-        "verifier": max(first[VERIFIER], second[VERIFIER], key=sum),
-    }
+        with watch_peaks({role: network.pids()[name] for role, name in _ROLES.items()}) as peaks:
+            running.wait_until(lambda _: "The second merge begins." in read_log(VERIFIER))
+            network.kill(_WORKER)
+            running.wait_until(lambda _: "is upheld" in read_log(_JUDGE))
+    return peaks
 
 
-def serve(name: str, device: str) -> None:
-    """Run the worker or the verifier until SIGTERM."""
+def measure_one_step(spec: JobSpec) -> dict[str, list[int]]:
+    """Take a local step and an outer step in this process and its child, and return the result of `watch_peaks`."""
+    config = training_config(spec)
+    batch = train_batch(spec, standard_library().corpus(spec.model.seq_len), 0, 0, steps=1)
+    with watch_peaks({"worker": os.getpid()}) as peaks, JobProcess(spec, [0], Devices(), role="worker") as process:
+        [stage] = process.stages
+        state = Checkpoint.initial(stage, spec.seed, local_steps=config.local_steps)
+        update = compute_update(stage, state.weights, batch, config=config, with_secret=True)
+        assert update.gradient is not None
+        blob = encode_update(update)
+        state = apply_merged(stage, state, update.gradient, config=config, steps=range(1))
+        print(
+            f"The loss is {update.step_losses}, the update has {len(blob):,} bytes, and the state is {state.digest()}."
+        )
+    return peaks
+
+
+class _Cheat(StageTrainer):
+    def compute_pseudo_gradient(self, weights: Tensor) -> Tensor:
+        change = super().compute_pseudo_gradient(weights)
+        return change if self.cursor is None else make_vector(lambda part: 1.01 * change[part], self.size)
+
+
+def admit_streamed(spec: JobSpec, _policy: object, role: rank.Role, _num_ranks: int, *, in_memory: bool) -> MemoryPlan:
+    """Return the plan that streams, in place of `rank.admit_job`."""
+    if in_memory:
+        _map_no_file()
+    return rank.list_rank_plans(spec, "cpu", role=role)[-1]
+
+
+def _map_no_file() -> None:
+    patch.multiple(mapped, LARGE_BYTES=sys.maxsize, _MIN_MAPPED_BYTES=sys.maxsize).start()
+
+
+def _pause_replay_for_second_merge() -> None:
+    """Make the verifier draw every update, and pause its first replay until a merge with trials is done."""
+    is_paused, has_merged = threading.Event(), threading.Event()
+    merges: list[Callable[..., Merge]] = [merge_round]
+
+    def yield_turn(lock: DeviceLock) -> None:
+        is_paused.set()
+        lock.__exit__()
+        has_merged.wait()
+        lock.__enter__()
+
+    def merge(*args: Any, **kwargs: Any) -> Merge:
+        if merges:
+            return merges.pop()(*args, **kwargs)
+        assert is_paused.is_set()
+        print("The second merge begins.", flush=True)
+        with patch("sentinel_market.train.engine.merge.LOSS_FENCE", -100.0):
+            result = merge_round(*args, **kwargs)
+        has_merged.set()
+        return result
+
+    patch("verifier.audits.draws.list_draws", lambda _spec, record, *_, **__: record.work).start()
+    patch.object(DeviceLock, "yield_turn", yield_turn).start()
+    patch("verifier.rounds.swarm.merge_round", merge).start()
+
+
+def serve(name: str) -> None:
+    """Run the worker or a verifier until SIGTERM."""
     policy = JobPolicy(private_submitters=(ANY_SUBMITTER,))
-    with open_participant(load_settings(), name, PASSWORD, devices=Devices(device)) as participant:
-        if name == VERIFIER:
-            verifier_service.serve(participant, policy)
+    with open_participant(load_settings(), name, PASSWORD, devices=Devices()) as participant:
+        if name == _WORKER:
+            worker_service.serve(participant, worker_service.WorkerOptions(policy=policy, stop_seconds=0), _Cheat)
         else:
-            worker_service.serve(participant, worker_service.WorkerOptions(policy=policy, stop_seconds=0))
+            _pause_replay_for_second_merge()
+            verifier_service.serve(participant, policy)
+
+
+def make_job(layers: int, width: int) -> JobSpec:
+    """Return a job with few tokens. Its layers are narrow, because Muon's time per parameter grows with the width."""
+    model = small_llama(dim=width, num_layers=layers, num_heads=4, num_kv_heads=4, ffn_dim=8192, seq_len=2)
+    rounds = RoundsSection(steps=1, seconds=5, timeout_seconds=5, step_seconds=_PATIENCE_SECONDS, checkpoint_steps=1)
+    training = {
+        "steps": _STEPS,
+        "local_steps": 2,
+        "bits": 8,
+        "optimizer": "muon",
+        "batch_size": 32,
+        "microbatch_size": 32,
+    }
+    spec = make_spec(model, rounds=rounds, num_audits=_STEPS, replicas=2, **training)
+    return replace(spec, verification=VerificationSection(num_audits=_STEPS, lag=2))
 
 
 def main() -> None:
     """Print the table in Markdown."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--device", default="cpu")
-    parser.add_argument("--local-steps", type=int, default=2)
-    parser.add_argument("--bits", type=int, default=8)
-    parser.add_argument("--layers", type=int, default=12, help="each has 3.4 million parameters")
+    parser.add_argument("--layers", type=int, nargs="+", default=[16, 62], help="one run for each number")
+    parser.add_argument("--width", type=int, default=128, help="at 128, a layer has 3.2 million parameters")
+    parser.add_argument("--in-memory", action="store_true")
+    parser.add_argument("--one-step", action="store_true")
     parser.add_argument("--serve", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
+    # A child finds the function by its module's name, which must not be `__main__`.
+    admit = partial(import_module("lab.bench.memory").admit_streamed, in_memory=arguments.in_memory)
+    patch.object(rank, "admit_job", admit).start()
+    if arguments.in_memory:
+        _map_no_file()
     if arguments.serve:
-        serve(arguments.serve, arguments.device)
+        serve(arguments.serve)
         return
 
-    os.environ["SIMULATED_CUDA_IN_SHMEM"] = "1"
-    model = small_llama(dim=512, num_layers=arguments.layers, num_heads=8, num_kv_heads=8, ffn_dim=1536, seq_len=8)
-    rounds = RoundsSection(steps=1, seconds=20, timeout_seconds=20, step_seconds=_PATIENCE_SECONDS, checkpoint_steps=1)
-    training = {"steps": _STEPS, "local_steps": arguments.local_steps, "bits": arguments.bits, "eval_steps": 2}
-    spec = make_spec(model, rounds=rounds, num_audits=_STEPS // 4, replicas=2, **training)
-    spec = replace(spec, compute_class=native_class(Devices(arguments.device), threads=1))
-    [copy_bytes] = vector_sizes(spec)
     rows = []
-    for role, sizes in measure(spec, arguments.device).items():
-        plan = list_memory_plans(spec, on_gpu=arguments.device != "cpu", is_verifier=role == "verifier")[0]
-        parts = " + ".join(f"{size / copy_bytes:.2f}" for size in sizes)
-        estimate = (plan.host_bytes - PROGRAM_BYTES) / copy_bytes
-        rows.append([role, f"{sum(sizes) / copy_bytes:.2f}", parts, f"{estimate:.2f}"])
-    print(f"One copy of the weights has {copy_bytes / 1e6:.0f} MB.")
-    print_table(("role", "peak, copies", "program + job process", "estimate"), rows)
+    smallest: dict[str, tuple[int, int]] = {}
+    for layers in sorted(arguments.layers):
+        spec = make_job(layers, arguments.width)
+        size = vector_sizes(spec)[0] // 4
+        peaks = measure_one_step(spec) if arguments.one_step else measure(spec, in_memory=arguments.in_memory)
+        print(f"{size:,} parameters: {peaks}", file=sys.stderr)
+        for role, sizes in peaks.items():
+            first_size, first_peak = smallest.setdefault(role, (size, sum(sizes)))
+            slope = f"{(sum(sizes) - first_peak) / (size - first_size):.1f}" if size > first_size else ""
+            planned = list_memory_plans(spec, on_gpu=False, is_verifier=role == "verifier")[-1].host_bytes
+            parts = " + ".join(f"{part / 1e6:.0f}" for part in sizes)
+            megabytes = [f"{value / 1e6:.0f}" for value in (size, sum(sizes), planned - PROGRAM_BYTES)]
+            rows.append([role, *megabytes, parts, slope])
+    header = (
+        "role",
+        "million parameters",
+        "peak, MB",
+        "planned",
+        "program + job process",
+        "bytes per further parameter",
+    )
+    print_table(header, rows)
 
 
 if __name__ == "__main__":
