@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from sentinel_market.utils.errors import DiskError
 import errno
 import logging
 import os
@@ -144,6 +145,14 @@ def test_a_crash_beside_a_full_disk_is_no_reason_to_end_the_job(
     with pytest.raises(RecoverableError):
         job.train()
     assert not job.chain.get_job().has_ended
+
+
+@pytest.mark.usefixtures("toy_model")
+def test_a_verifier_does_not_go_on_in_memory_after_a_failed_write(start_job: StartJob) -> None:
+    job = start_job(audit="all")
+    job.verifiers[0].stages[0].run_microbatches = Mock(side_effect=DiskError("it is full"))
+    with pytest.raises(DiskError):
+        job.train()
 
 
 def test_a_failed_write_leaves_nothing_in_the_outbox(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
