@@ -225,7 +225,6 @@ def main() -> None:
         spec = make_job(layers, arguments.width)
         size = vector_sizes(spec)[0] // 4
         peaks = measure_one_step(spec) if arguments.one_step else measure(spec, in_memory=arguments.in_memory)
-        print(f"{size:,} parameters: {peaks}", file=sys.stderr)
         for role, sizes in peaks.items():
             first_size, first_peak = smallest.setdefault(role, (size, sum(sizes)))
             slope = f"{(sum(sizes) - first_peak) / (size - first_size):.1f}" if size > first_size else ""

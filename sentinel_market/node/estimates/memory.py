@@ -6,6 +6,7 @@ from functools import lru_cache
 from typing import Final
 
 from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.limits import MAX_PROBED_UPDATES
 from sentinel_market.train.config.spec import TrainSpec
 from sentinel_market.train.estimates.memory import (
     RESIDENT,
@@ -36,6 +37,8 @@ _CHUNK_BYTES: Final = 256 << 20
 _SCALES_PER_VECTOR: Final = 32
 # The initial values of one parameter at a time take this many bytes for each element.
 _INITIAL_BYTES: Final = 12
+# The own-rows cosine holds one layer in fp32 for each probed update, and three more while it computes.
+_PROBING_BYTES: Final = 4 * (MAX_PROBED_UPDATES + 3)
 
 
 @lru_cache(maxsize=256)  # Each estimate of a job's time needs the plans, to tell whether a machine streams.
@@ -50,7 +53,7 @@ def list_memory_plans(spec: TrainSpec, *, on_gpu: bool, is_verifier: bool) -> tu
         return tuple(_with_idle_stage(plan, native) for plan in plans)
     if spec.training.local_steps > 1:
         plans = list_stage_plans(spec, on_gpu=on_gpu, num_vectors=0)
-        return tuple(_with_local_buffers(plan, spec) for plan in plans)
+        return tuple(_with_local_buffers(plan, spec, is_verifier=is_verifier) for plan in plans)
     if is_verifier:
         state = _swarm_verifier_state(spec) if spec.is_swarm else pipeline_state(spec)
         return list_pipeline_plans(spec, state, on_gpu=on_gpu)
@@ -59,11 +62,13 @@ def list_memory_plans(spec: TrainSpec, *, on_gpu: bool, is_verifier: bool) -> tu
     return list_stage_plans(spec, on_gpu=on_gpu)
 
 
-def _with_local_buffers(plan: MemoryPlan, spec: TrainSpec) -> MemoryPlan:
+def _with_local_buffers(plan: MemoryPlan, spec: TrainSpec, *, is_verifier: bool) -> MemoryPlan:
     """Add what a program with local steps holds beside its stage. A paused replay waits on the disk."""
-    largest = max(parameter.size for parameter in get_parameter_specs(spec.model, 0, 1))
-    host_bytes = plan.host_bytes + _CHUNK_BYTES + vector_sizes(spec)[0] // _SCALES_PER_VECTOR + _INITIAL_BYTES * largest
-    return plan._replace(host_bytes=host_bytes)
+    temporary = _INITIAL_BYTES * max(parameter.size for parameter in get_parameter_specs(spec.model, 0, 1))
+    if is_verifier:
+        temporary = max(temporary, _PROBING_BYTES * spec.model.layer_trained)
+    scales = vector_sizes(spec)[0] // _SCALES_PER_VECTOR
+    return plan._replace(host_bytes=plan.host_bytes + _CHUNK_BYTES + scales + temporary)
 
 
 def _with_idle_stage(plan: MemoryPlan, spec: TrainSpec) -> MemoryPlan:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from sentinel_market.utils.errors import DiskError
 import errno
 import logging
 import os
@@ -23,7 +22,7 @@ from sentinel_market.node.presence import send_status
 from sentinel_market.protocol.status import Awaited
 from sentinel_market.protocol.waits import describe_wait
 from sentinel_market.train.models import store
-from sentinel_market.utils.errors import ProcessFailedError, RecoverableError
+from sentinel_market.utils.errors import DiskError, ProcessFailedError, RecoverableError
 from sentinel_market.utils.logs import start_logging
 from tests.support.in_memory import GRACE_SECONDS, JOB, MIN_HOLD_SECONDS
 from tests.support.scripted_job import FIRST, StartJob
