@@ -189,7 +189,7 @@ def make_job(layers: int, width: int) -> JobSpec:
     """Return a job with few tokens. Its layers are narrow, because Muon's time per parameter grows with the width."""
     model = small_llama(dim=width, num_layers=layers, num_heads=4, num_kv_heads=4, ffn_dim=8192, seq_len=2)
     rounds = RoundsSection(steps=1, seconds=5, timeout_seconds=5, step_seconds=_PATIENCE_SECONDS, checkpoint_steps=1)
-    training = {
+    training: dict[str, Any] = {
         "steps": _STEPS,
         "local_steps": 2,
         "bits": 8,
