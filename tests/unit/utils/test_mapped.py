@@ -57,8 +57,9 @@ def test_storing_a_whole_map_makes_no_second_copy(tmp_path: Path) -> None:
     write_or_link(tmp_path / "whole", blob)
     assert (tmp_path / "whole").stat().st_ino == os.fstat(find_file(blob)[0]).st_ino
 
-    write_or_link(tmp_path / "whole", blob[1:])
-    assert (tmp_path / "whole").read_bytes() == DATA[1:]
+    for name in ("part", "whole"):
+        write_or_link(tmp_path / name, blob[1:])
+        assert (tmp_path / name).read_bytes() == DATA[1:]
     assert blob == DATA
 
 
