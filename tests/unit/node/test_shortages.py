@@ -44,6 +44,7 @@ def test_a_worker_without_the_disk_neither_loads_nor_stakes(
     worker._search.open_jobs.job_ids.return_value = [JOB]
     offer(job)
     monkeypatch.setattr(worker, "_prepare_trainer", load := Mock())
+    monkeypatch.setattr(worker, "_hold_slot", Mock())
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=needed + free))
 
     assert not worker.serve_best_job()
