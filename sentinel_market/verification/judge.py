@@ -124,7 +124,7 @@ def _open_messages(
         if (signer, message.job, message.worker) != (report.key, report.job, report.accused):
             raise MalformedError("the accused worker has not signed the message in this slot of this job")
     if qualifying.claim.compute_class != reported.claim.compute_class:
-        raise MalformedError("the qualifying step is of another compute class than the reported one")
+        raise MalformedError(f"the qualifying step is of another compute class than {reported.claim.compute_class[:8]}")
     if isinstance(qualifying, QualifyingStepMessage):  # A swarm's qualifying step precedes all training.
         return qualifying, reported
     if qualifying.run == reported.run and qualifying.cursor >= reported.cursor:
