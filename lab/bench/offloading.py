@@ -33,7 +33,7 @@ from sentinel_market.train.engine.copier import Copier
 from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.train.engine.placement import make_stage
 from sentinel_market.train.estimates import memory
-from sentinel_market.train.estimates.workload import COPY_SPEED, disk_seconds
+from sentinel_market.train.estimates.workload import COPY_SPEED, loading_seconds
 from sentinel_market.train.models.architecture import with_architecture
 from tests.support.models import make_job_spec
 from tests.support.simulated_cuda import Gpu, Launch, call_on_gpu, trace_kernels
@@ -166,7 +166,7 @@ def quoted_seconds(spec: JobSpec) -> float:
     """Return the quote's time of a streamed step on an RTX 4090 whose memory is too small for a resident one."""
     card = MACHINES["24gb"].model_copy(update={"gpu_bytes": 1})
     workload = job_workload(spec, card, card)
-    passes = max(workload.compute_seconds(spec.training.batch_size), disk_seconds(workload.streaming))
+    passes = max(workload.compute_seconds(spec.training.batch_size), loading_seconds(workload.streaming))
     return passes + workload.inner_seconds(card)
 
 

@@ -2,6 +2,7 @@
 
 A digest covers the last checkpoint with its moments. That of a local run also covers each loss and gradient norm.
 The control is a run with a slightly higher learning rate, whose digest must differ from the first.
+`--live` needs OMP_NUM_THREADS=1 and the variables of `with_deterministic_settings`, as the tests set them.
 For the worst-rounding simulated card, start this with `python -m tests.support.simulated_cuda --other-rounding`.
 """
 

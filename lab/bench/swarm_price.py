@@ -243,16 +243,16 @@ def _describe_plan(plan: JobPlan) -> list[str]:
 
 def _list_jobs() -> Iterator[tuple[str, JobRequest]]:
     for replicas in (4, 16, 64):
-        yield f"1.1B, 10B tokens, {replicas} mixed cards", make_crowd_request(replicas, tokens=1e10)
+        yield f"1.1B, 10B tokens, {replicas} unequal cards", make_crowd_request(replicas, tokens=1e10)
     for replicas in (16, 64):
         request = make_scaling_request(replicas, [1.0] * replicas, tokens=1e10, compute_class=None)
         yield f"1.1B, 10B tokens, {replicas} RTX 4090s", request
-    yield "1.1B, 100B tokens, 64 mixed cards", make_crowd_request(64, tokens=1e11)
+    yield "1.1B, 100B tokens, 64 unequal cards", make_crowd_request(64, tokens=1e11)
     for billions in (10, 20, 100):
-        crowd = f"16 mixed cards with 5 RTX 4090s, 1.1B, {billions}B tokens"
+        crowd = f"16 unequal cards with 5 RTX 4090s, 1.1B, {billions}B tokens"
         yield crowd, make_mixed_request(tokens=billions * 1e9)
         yield f"{crowd}, all portable", make_mixed_request(tokens=billions * 1e9, compute_class="portable")
-    yield "LoRA of 8B, 80M tokens, 16 mixed cards", make_lora_request(16, 8e7)
+    yield "LoRA of 8B, 80M tokens, 16 unequal cards", make_lora_request(16, 8e7)
 
 
 def main() -> None:

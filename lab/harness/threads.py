@@ -23,7 +23,7 @@ from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.network.manifest import Network
 from sentinel_market.node.job_process import JobProcess
 from sentinel_market.node.participant import Participant
-from sentinel_market.node.rank import PORTABLE_STAGE
+from sentinel_market.node.rank import PORTABLE_KEY
 from sentinel_market.protocol.market import Domain
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.estimates.memory import RESIDENT, MemoryPlan
@@ -58,7 +58,7 @@ class _InProcess(JobProcess):
                 for stage in self._indices
             }
             if spec.portable is not None:
-                self._models[PORTABLE_STAGE] = StageModel(spec.model, portable=True)
+                self._models[PORTABLE_KEY] = StageModel(spec.model, portable=True)
         return [self._models[stage].specs for stage in self._indices]
 
 

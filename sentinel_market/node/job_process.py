@@ -56,7 +56,7 @@ class RemoteStage(Stage):
     """A proxy of a stage that computes in a `JobProcess`. Its methods raise the errors of `JobProcess.call`.
 
     Attributes:
-        key: The number by which the child knows the stage: its index, or `rank.PORTABLE_STAGE`.
+        key: The number by which the child knows the stage: its index, or `rank.PORTABLE_KEY`.
         compute_seconds: The time of all its passes, local steps, tool calls and rewards so far.
     """
 
@@ -198,7 +198,7 @@ class JobProcess:
         self.stages_by_class = {spec.compute_class.id: self.stages}
         if spec.portable is not None:
             portable_stage = stage_class(self, 0, parameters[0])
-            portable_stage.key = rank.PORTABLE_STAGE
+            portable_stage.key = rank.PORTABLE_KEY
             self.stages_by_class[spec.portable.compute_class.id] = [portable_stage]
 
     def __enter__(self) -> Self:

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from sentinel_market.node.hours import WorkingHours
+from sentinel_market.protocol.costs.storage import temporary_disk_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import ANY_SUBMITTER, Machine, is_private_submitter
 from sentinel_market.train.config.spec import ComputeClass, ModelSection
@@ -129,15 +130,20 @@ class JobPolicy:
         return chosen
 
     def require_disk(self, spec: JobSpec, needed: int, directory: Path) -> None:
-        """Raise JobUnavailableError unless this many bytes of a job's files fit into a directory."""
-        if spec.training.local_steps > 1:  # Most of its files are in the cache folder. See `utils.mapped`.
-            directory = cache_folder()
-        directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-        free = shutil.disk_usage(directory).free
-        if needed > free:
-            raise JobUnavailableError(describe_shortage("free disk", needed, free))
+        """Raise JobUnavailableError unless a job's files fit into the program's directory and the cache folder.
+
+        Args:
+            needed: The bytes of all files, with the temporary files of local steps.
+        """
+        temporary = temporary_disk_bytes(spec)
+        # The cache folder is usually on the same disk, so it must have room for both kinds of file.
+        for folder, size in ((cache_folder(), needed if temporary else 0), (directory, needed - temporary)):
+            folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+            free = shutil.disk_usage(folder).free
+            if size > free:
+                raise JobUnavailableError(describe_shortage("free disk", size, free))
         if spec.is_swarm and needed > self.max_disk_bytes:
-            raise JobUnavailableError(describe_shortage("--max-disk-gb", needed, self.max_disk_bytes))
+            raise JobUnavailableError(f"{describe_shortage('disk', needed, self.max_disk_bytes)}; raise --max-disk-gb")
 
     @property
     def sandbox(self) -> str:

@@ -49,8 +49,8 @@ from sentinel_market.utils.memory import free_memory, reuse_freed_memory
 Role = Literal["worker", "verifier"]
 """A worker trains one stage, and a verifier audits all stages, one at a time."""
 
-PORTABLE_STAGE: Final = -1
-"""The number by which calls name the single stage of a mixed job in the portable class."""
+PORTABLE_KEY: Final = -1
+"""The key of a mixed job's single stage in the portable class. Any other stage's key is its index."""
 
 # The state of this child.
 _device = "cpu"
@@ -169,7 +169,7 @@ def build_stage(
     else:
         keeps_passes = role == "worker" and group == memory.RESIDENT and stage < spec.parallelism.stages - 1
         max_kept = _count_kept_passes(spec, stage) if keeps_passes else 0
-        for key, in_class in zip((stage, PORTABLE_STAGE), spec.by_class, strict=False):
+        for key, in_class in zip((stage, PORTABLE_KEY), spec.by_class, strict=False):
             _stages[key] = make_stage(in_class, stage, _device, group=group, max_kept=max_kept)
     return _stages[stage].specs
 
@@ -186,67 +186,68 @@ def _count_kept_passes(spec: JobSpec, stage: int) -> int:
 
 
 # The remaining functions are the methods of `train.engine.stage.Stage`. Only the first rank returns a flat vector.
+# `key` is the index of the stage, or `PORTABLE_KEY`.
 
 
-def initial_weights(stage: int, seed: int) -> Tensor | None:
-    return _stages[stage].initial_weights(seed) if _is_first_rank() else None
+def initial_weights(key: int, seed: int) -> Tensor | None:
+    return _stages[key].initial_weights(seed) if _is_first_rank() else None
 
 
-def load_weights(stage: int, weights: Tensor) -> None:
-    _unload_other_class(stage)
-    _stages[stage].load_weights(weights)
+def load_weights(key: int, weights: Tensor) -> None:
+    _unload_other_class(key)
+    _stages[key].load_weights(weights)
 
 
-def sample(stage: int, *args: Any) -> tuple[Tensor, Tensor]:
-    return _stages[stage].sample(*args)
+def sample(key: int, *args: Any) -> tuple[Tensor, Tensor]:
+    return _stages[key].sample(*args)
 
 
-def load_reference(stage: int, weights: Tensor) -> None:
-    _stages[stage].load_reference(weights)
+def load_reference(key: int, weights: Tensor) -> None:
+    _stages[key].load_reference(weights)
 
 
 def run_microbatches(
-    stage: int, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
+    key: int, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
 ) -> list[MicrobatchOutput]:
-    return _stages[stage].run_microbatches(microbatches, config, num_targets)
+    return _stages[key].run_microbatches(microbatches, config, num_targets)
 
 
-def step_locally(stage: int, lr: float, config: TrainingConfig) -> float | None:
+def step_locally(key: int, lr: float, config: TrainingConfig) -> float | None:
     """Return None in place of raising NonFiniteError, which is no failure of this process."""
     for model in _stages.values():  # The host has room for the state of only one streamed update.
-        model.offload_paused_steps()
+        model.save_paused_steps()
     with suppress(NonFiniteError):
-        return _stages[stage].step_locally(lr, config)
+        return _stages[key].step_locally(lr, config)
     return None
 
 
-def compute_layer_gradient(stage: int, batch: Batch, layer: int, config: TrainingConfig) -> Tensor:
-    return _stages[stage].compute_layer_gradient(batch, layer, config)
+def compute_layer_gradient(key: int, batch: Batch, layer: int, config: TrainingConfig) -> Tensor:
+    return _stages[key].compute_layer_gradient(batch, layer, config)
 
 
-def pause_local_steps(stage: int) -> None:
-    _stages[stage].pause_local_steps()
+def pause_local_steps(key: int) -> None:
+    _stages[key].pause_local_steps()
 
 
-def resume_local_steps(stage: int) -> None:
-    _unload_other_class(stage)
-    _stages[stage].resume_local_steps()
+def resume_local_steps(key: int) -> None:
+    _unload_other_class(key)
+    _stages[key].resume_local_steps()
 
 
-def read_weights(stage: int) -> Tensor:
-    return _stages[stage].read_weights()
+def read_weights(key: int) -> Tensor:
+    return _stages[key].read_weights()
 
 
-def accumulated_gradient(stage: int) -> Tensor | None:
-    gradient = _stages[stage].accumulated_gradient()  # All ranks take part.
-    _stages[stage].zero_grad()  # A verifier's device then holds the gradient of only one stage.
+def accumulated_gradient(key: int) -> Tensor | None:
+    gradient = _stages[key].accumulated_gradient()  # All ranks take part.
+    _stages[key].zero_grad()  # A verifier's device then holds the gradient of only one stage.
     return gradient if _is_first_rank() else None
 
 
-def _unload_other_class(stage: int) -> None:
+def _unload_other_class(key: int) -> None:
     """In a mixed job, free the stage that does not compute now, so that the device never holds two sets of moments."""
-    if PORTABLE_STAGE in _stages:
-        _stages[0 if stage == PORTABLE_STAGE else PORTABLE_STAGE].unload()
+    if PORTABLE_KEY in _stages:
+        _stages[0 if key == PORTABLE_KEY else PORTABLE_KEY].unload()
 
 
 def _is_first_rank() -> bool:

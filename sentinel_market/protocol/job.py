@@ -195,7 +195,9 @@ class JobSpec(TrainSpec):
         if self.compute_class.is_portable or not second.is_portable or second.id == self.compute_class.id:
             problems.append(f"the classes are {self.compute_class} and {second}; name a native and the portable class")
         fewest = min_portable_steps(local_steps)
-        if not fewest <= portable.local_steps <= local_steps:
+        if local_steps == 1:
+            problems.append("local_steps is 1; only a job with local steps can name two classes")
+        elif not fewest <= portable.local_steps <= local_steps:
             problems.append(f"portable.local_steps is {portable.local_steps}; it must be {fewest} to {local_steps}")
         return problems
 

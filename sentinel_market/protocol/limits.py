@@ -10,7 +10,7 @@ from typing import Final
 from sentinel_market.utils.blobs import JsonModel
 
 STALL_TIMEOUT_SECONDS: Final = 3600
-"""The longest wait in a job without local steps. See `max_wait_seconds`."""
+"""The base of `max_wait_seconds`. It also caps the default timeout, and the time limit of a pass."""
 MAX_ROUND_SECONDS: Final = 1800
 """The longest round without local steps. It bounds how long a leaving worker must stay, and the wait for its pay."""
 MAX_LOCAL_ROUND_SECONDS: Final = 4 * 3600

@@ -1,6 +1,6 @@
 """The audit replays a step with the worker's own functions, and compares digests with no tolerance.
 
-The replay must run in the job's compute class (see `train.compute.classes`), and costs as much as the step itself.
+The replay must run in the worker's compute class (see `train.compute.classes`), and costs as much as the step itself.
 Only sampling can be cheaper to check, in the portable class (see `train.engine.sampling`).
 
 An audit runs no reward, environment or tokenizer, because the submitter's code could frame a worker. The replay takes

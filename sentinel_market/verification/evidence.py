@@ -1,4 +1,4 @@
-"""A step claim as one safetensors file, with which anybody in the job's compute class can replay the step."""
+"""A step claim as one safetensors file, with which anybody in the worker's compute class can replay the step."""
 
 from __future__ import annotations
 

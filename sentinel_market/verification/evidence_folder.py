@@ -1,6 +1,6 @@
 """The folder that holds the evidence of a case.
 
-Anybody who has the base model and a machine of the job's compute class can judge it, without a chain or a coordinator.
+Anybody who has the base model and the worker's compute class can judge it, without a chain or a coordinator.
 
 | file | content |
 |---|---|

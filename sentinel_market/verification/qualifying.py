@@ -33,7 +33,7 @@ QUALIFYING_BATCHES: Final = range(1)
 
 
 def can_qualify(claim: StepClaim) -> bool:
-    """Return whether a passed audit of this step proves that the worker's machine is in the job's compute class.
+    """Return whether a passed audit of this step proves that the worker's machine is in its compute class.
 
     A GRPO step with a zero gradient shows nothing of the backward pass, so it proves too little.
     """

@@ -133,7 +133,7 @@ class OpenDraws:
             saved = _DrawsFile.from_bytes(self._file.read_bytes())
             self._record_digest, self._roster, self._draws = saved.record, saved.roster, saved.draws
         self._own_rows = OwnRowsCheck(context, checkpoints)
-        self._paid: list[Draw] = []  # The newest record's updates, until one of their flags is chosen.
+        self._flag_candidates: list[Draw] = []  # The newest record's updates, until a flag is chosen.
         self._flags: list[Draw] = []  # The chosen flags.
         self._ema_results: dict[str, EmaResult] = {}  # The results of the flags, by the digest of the update.
         self._replay: _Replay | None = None
@@ -151,7 +151,7 @@ class OpenDraws:
         if not session.spec.round_kind.draws_after_record or session.spec.audits_every_step:
             return
         records = list(session.participant.chain.market.iter_record_blocks(snapshot.job, after=self._record_digest))
-        self._paid = []
+        self._flag_candidates = []
         self._flags = [flag for flag in self._flags if self._replay and self._replay.draw == flag]
         kept_results = {flag.update: self._ema_results[flag.update] for flag in self._flags}
         self._ema_results = kept_results | self._context.checker.unaudited_flags
@@ -159,7 +159,7 @@ class OpenDraws:
             self._open_record(record, block_hash, number)
             self._roster = record.roster
         self._draws.sort(key=lambda draw: (draw.trigger is not Trigger.LEFT_OUT, draw.round))
-        measured = self._paid if self._has_spare_round(self._draws, snapshot) else []
+        measured = self._flag_candidates if self._has_spare_round(self._draws, snapshot) else []
         self._own_rows.start({draw.update: cast("StoredStep", draw.inputs) for draw in measured})
         self._record_digest = snapshot.plan.parent
         self._save()
@@ -207,11 +207,15 @@ class OpenDraws:
             elif work in drawn:
                 self._draws.append(make_draw(trigger=Trigger.RANDOM_AUDIT))
             if session.spec.audits_only_after_records:
-                self._paid.append(make_draw(trigger=Trigger.EMA_CHECK))
+                self._flag_candidates.append(make_draw(trigger=Trigger.EMA_CHECK))
 
     def list_stored_steps(self) -> list[StoredStep]:
         """Return the steps whose checkpoints, blobs and qualifying steps must stay on the disk."""
-        return [draw.inputs for draw in self._draws + self._flags + self._paid if isinstance(draw.inputs, StoredStep)]
+        return [
+            draw.inputs
+            for draw in self._draws + self._flags + self._flag_candidates
+            if isinstance(draw.inputs, StoredStep)
+        ]
 
     def _list_open(self, snapshot: JobSnapshot) -> list[Draw]:
         """Return the open draws in the order of their replays. The peers' findings go first. Flags are left out."""
@@ -236,7 +240,7 @@ class OpenDraws:
     @property
     def is_idle(self) -> bool:
         """Whether no draw is open, no flag is still to be chosen, and no replay is running."""
-        return not self._draws and not self._paid and self._replay is None
+        return not self._draws and not self._flag_candidates and self._replay is None
 
     # 2. Replay the draws, one at a time.
 
@@ -261,14 +265,14 @@ class OpenDraws:
             self._finished = []
             self._save()
 
-        if self._paid and self._own_rows.is_done:
+        if self._flag_candidates and self._own_rows.is_done:
             self._choose_flag()
 
         candidates = self._list_candidates(snapshot) if reads_feed else self._draws
         waiting = [draw for draw in candidates if draw not in self._finished]
         if self._replay is not None and self._replay.draw not in waiting:
             self.close()  # A flag yields to the draws, or the worker of a peer's finding is dropped.
-        if self._replay is None and waiting and not self._paid:
+        if self._replay is None and waiting and not self._flag_candidates:  # The own-rows cosine comes first.
             with self._skipping_on_error(waiting[0]):
                 self._start(waiting[0], snapshot)
 
@@ -276,10 +280,12 @@ class OpenDraws:
         """Choose one of the newest record's flags at random, so that a cheat cannot hide behind its other slots."""
         self._ema_results = self._own_rows.read_flags() | self._ema_results
         undrawn_flags = self._ema_results.keys() - {draw.update for draw in self._draws}
-        flags = [draw for draw in self._paid if draw.update in undrawn_flags and draw.worker not in self._caught]
+        flags = [
+            draw for draw in self._flag_candidates if draw.update in undrawn_flags and draw.worker not in self._caught
+        ]
         if flags:
             self._flags.append(secrets.choice(flags))
-        self._paid = []
+        self._flag_candidates = []
 
     def _list_candidates(self, snapshot: JobSnapshot) -> list[Draw]:
         """Return the open draws and the flags that may be replayed now, in the order of their replays."""

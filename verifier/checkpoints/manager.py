@@ -92,7 +92,7 @@ class CheckpointManager:
             return False
         snapshot = self._session.snapshot
         behind = snapshot.plan.recorded_steps - self._uploaded_steps
-        return self._upload.is_needed or behind >= 2 * self._interval or self._count_missed_uploads(snapshot) >= 2
+        return self._upload.is_needed or behind >= 2 * self._interval or self._count_due_uploads(snapshot) >= 2
 
     @property
     def obstacle(self) -> str | None:
@@ -175,7 +175,7 @@ class CheckpointManager:
         """Upload the newest checkpoint if `save_steps` keeps it, or a multiple of `checkpoint_steps` has passed."""
         steps = snapshot.plan.recorded_steps
         is_due = steps // self._interval > self._uploaded_steps // self._interval
-        is_due |= self._count_missed_uploads(snapshot) >= 1
+        is_due |= self._count_due_uploads(snapshot) >= 1
         if self._session.spec.count_saves(steps - snapshot.plan.parent_steps, steps):
             # The next vote waits, so this checkpoint stays the newest until it has arrived, also across a restart.
             self._start_upload(snapshot, is_needed=True)
@@ -208,7 +208,7 @@ class CheckpointManager:
             self._start_upload(snapshot, is_needed=False, best=best)
         return not self.is_uploading or self._upload.failures >= _HAND_OVER_ATTEMPTS
 
-    def _count_missed_uploads(self, snapshot: JobSnapshot) -> int:
+    def _count_due_uploads(self, snapshot: JobSnapshot) -> int:
         """Return how often a swarm with local steps has had `checkpoint_rounds` records since the newest upload."""
         spec = self._session.spec
         if spec.training.local_steps == 1 or not snapshot.plan.recorded_steps:

@@ -1,4 +1,4 @@
-"""The qualifying step, with which a new worker shows that its machine reproduces the job's compute class.
+"""The qualifying step, with which a new worker shows that its machine reproduces its compute class.
 
 Our definition of a compute class may be incomplete, so a machine can differ from its class without any fraud. Such a
 machine fails the qualifying step, and is only dropped. A later false step is a violation, and the report must
@@ -187,9 +187,10 @@ class Newcomers:
 
         After a lost feed, the stored step counts until the worker posts a step again. If that step is of the other
         class and passes, the lease changes its class, because a verifier that has missed the old feed knows no other.
-        The lease's paid updates stay slashable in their own class.
+        The lease's paid updates stay slashable in their own class. A verifier that has checked no step of the lease
+        follows the feed, because its peers may have put the worker on the roster.
         """
-        qualified = self._steps.list_classes(lease.id) or [self._session.spec.compute_class.id]
+        qualified = self._steps.list_classes(lease.id) or list(self._process.stages_by_class)
         stated = self._find_stated_class(lease)
         return stated if stated in qualified else qualified[0]
 

@@ -171,7 +171,7 @@ class SwarmWorkload(JobWorkload):
         return num_draws * self._draw_seconds(spec)
 
     def probing_seconds(self, spec: JobSpec) -> float:
-        """Return the verifier's mean time in a round for the own-rows cosine, which yields to the draws."""
+        """Return the verifier's mean time in a round for the own-rows cosine, if the draws leave time for it."""
         replicas, batch_size = spec.parallelism.replicas, spec.training.batch_size
         if not spec.audits_only_after_records or replicas < MIN_COMPARED_UPDATES:
             return 0.0

@@ -29,7 +29,7 @@ from sentinel_market.train.config.spec import (
     shard_bytes,
     shard_rows,
 )
-from sentinel_market.train.estimates.workload import Streaming, Workload, count_evaluations, disk_seconds
+from sentinel_market.train.estimates.workload import Streaming, Workload, count_evaluations, loading_seconds
 from sentinel_market.train.rewards.replies import tokenizer_seconds
 from sentinel_market.train.rewards.sandbox import environment_seconds, time_limit_seconds
 
@@ -92,7 +92,7 @@ class JobWorkload(Workload):
 
     def audit_seconds(self, batch_size: int) -> float:
         """Return how long the verifier replays one step of one stage. An audit replays all local steps."""
-        return max(self._replay_seconds(batch_size), disk_seconds(self.verifier_streaming), self.min_audit_seconds)
+        return max(self._replay_seconds(batch_size), loading_seconds(self.verifier_streaming), self.min_audit_seconds)
 
     def update_audit_seconds(self, training: TrainingSection) -> float:
         """Return how long the verifier replays an update with all its local steps."""
@@ -113,7 +113,7 @@ class JobWorkload(Workload):
 
     def longest_catch_up_seconds(self, spec: TrainSpec, *, checkpoint_steps: int, round_steps: int) -> float:
         """Return the time to catch up just before the next checkpoint is uploaded, if a single replica is staffed."""
-        if self.local_steps > 1:  # Its checkpoints are no more rounds apart. See `JobSpec.checkpoint_rounds`.
+        if self.local_steps > 1:  # A swarm that is not full uploads after about as many rounds as a full swarm.
             checkpoint_steps = math.ceil(checkpoint_steps / self.parallelism.replicas)
         steps = min(checkpoint_steps + round_steps, spec.training.steps)
         num_updates = math.ceil(steps / min(round_steps, self.local_steps))
@@ -255,7 +255,7 @@ class JobWorkload(Workload):
         num_tensors = count_neighbours(self.parallelism) * math.ceil(batch_size / self.microbatch_size)
         latency = num_tensors * self.worker.round_trip_ms / 1000
         sending = max(self._sending_seconds(batch_size), latency)
-        busy = max(self.compute_seconds(batch_size), disk_seconds(self.streaming), sending)
+        busy = max(self.compute_seconds(batch_size), loading_seconds(self.streaming), sending)
         return busy + self.bubble_seconds(batch_size)
 
     def _sending_seconds(self, batch_size: int) -> float:

@@ -185,16 +185,17 @@ def round_bytes(spec: JobSpec) -> int:
 
 def worker_disk_bytes(spec: JobSpec) -> int:
     """Return the disk that a worker needs beside the base model."""
-    return round_bytes(spec) + _state_disk_bytes(spec)
+    return round_bytes(spec) + temporary_disk_bytes(spec)
 
 
 def judge_disk_bytes(spec: JobSpec) -> int:
     """Return the disk that the replay of a report needs beside the base model."""
-    return evidence_bytes(spec) + _state_disk_bytes(spec)
+    # `pull_evidence` downloads the two steps only if as much room remains. The replay can then use that room.
+    return evidence_bytes(spec) + max(evidence_bytes(spec), temporary_disk_bytes(spec))
 
 
-def _state_disk_bytes(spec: JobSpec) -> int:
-    """Return the temporary files of local steps, whose whole vectors are not in memory."""
+def temporary_disk_bytes(spec: JobSpec) -> int:
+    """Return the size of the unnamed files of local steps, which are in the cache folder. See `utils.mapped`."""
     # A late worker has three states: its last complete one, and those before and after an outer step. The weights after
     # local steps with their pseudo-gradient take one state's room. So does a verifier's merge, and its evidence.
     return 3 * checkpoint_bytes(spec) + 2 * _merged_bytes(spec) if spec.training.local_steps > 1 else 0
@@ -209,7 +210,7 @@ def verifier_disk_bytes(spec: JobSpec) -> int:
     shape, lag = spec.parallelism, spec.verification.lag
     num_drawn = min(shape.replicas, 1 + math.ceil(audit_rate(spec) * shape.replicas * shape.stages))
     stage_bytes = (2 * shape.replicas + lag * num_drawn) * round_bytes(spec)
-    stage_bytes += len(spec.classes) * _step_evidence_bytes(spec) + _state_disk_bytes(spec)
+    stage_bytes += len(spec.classes) * _step_evidence_bytes(spec) + temporary_disk_bytes(spec)
     if spec.training.local_steps > 1:  # A paused replay saves its weights and up to two moments.
         stage_bytes += _tensor_bytes(spec, stages=1, bits=3 * 32)
     # There are five more checkpoints: the recorded, the next, the evaluated, the best, and the one being uploaded.

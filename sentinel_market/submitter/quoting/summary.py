@@ -15,7 +15,7 @@ from sentinel_market.protocol.rounds import audited_share
 from sentinel_market.submitter.books import acceptance_fees
 from sentinel_market.submitter.quoting.pricing import estimate_cost, total_cost
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, MarketState
-from sentinel_market.train.estimates.workload import disk_seconds
+from sentinel_market.train.estimates.workload import loading_seconds
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.text import format_count, format_duration
 
@@ -70,14 +70,14 @@ def _name_longest_wait(plan: JobPlan) -> str:
     # Each step time below adds one cause of delay, so the differences give the time lost to each cause.
     unlimited = replace(workload, hardware=workload.worker.model_copy(update=UNLIMITED_LINK))
     computing = workload.compute_seconds(batch_size)
-    with_disk = max(computing, disk_seconds(workload.streaming))
+    with_streaming = max(computing, loading_seconds(workload.streaming))
     with_optimizer = unlimited.step_seconds(batch_size, bits)
     with_link = workload.step_seconds(batch_size, bits)
     with_records = with_link + spec.rounds.record_seconds / spec.usual_update_steps
     with_checks = plan.seconds / plan.workload.count_worker_steps(spec)
     waits = {
-        "their disks (see --quantization and --stages)": with_disk - computing,
-        "the optimizer or other stages (see --batch-size)": with_optimizer - with_disk,
+        "streamed layers (see --quantization, --stages and --batch-size)": with_streaming - computing,
+        "the optimizer or other stages (see --batch-size)": with_optimizer - with_streaming,
         "their links (see --bits)": with_link - with_optimizer,
         "the merge and the record of each round (see --local-steps)": with_records - with_link,
         "the verifiers' audits, evaluations and transfers": with_checks - with_records,

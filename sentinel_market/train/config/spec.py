@@ -320,7 +320,9 @@ class Hyperparameters:
     beta2: Annotated[float, Field(ge=0, le=0.9999999)] = option(0.95, "AdamW's second beta.", group=OPTIMIZER)
     eps: Annotated[float, Field(ge=1e-10, le=0.1)] = option(1e-8, "The optimizer's epsilon.", group=OPTIMIZER)
     max_grad_norm: Annotated[float, Field(gt=0, le=10**9)] = option(
-        1.0, "The gradient's L2 norm is clipped to this. Local steps give each layer an equal share.", group=OPTIMIZER
+        1.0,
+        "The gradient's L2 norm is clipped to this. Local steps clip each of n layers to this over the root of n.",
+        group=OPTIMIZER,
     )
     save_steps: Annotated[int, Field(ge=0, le=MAX_STEPS, exclude_if=operator.not_)] = option(
         0, "Steps between the checkpoints that are kept as OUT/checkpoint-STEP. With 0, none is kept.", group=EVALUATION

@@ -64,7 +64,7 @@ class Checkpoint:
         )
 
     def extract_weights(self) -> Tensor:
-        """Return the weights in a form that does not keep the moments in memory."""
+        """Return mapped weights as they are, and other weights as a copy, so that the moments can be freed."""
         return self.weights if find_file(to_buffer(self.weights)) else self.weights.clone()
 
     def clone(self) -> Checkpoint:
@@ -136,7 +136,7 @@ def apply_gradient(
     """
     lr = config.learning_rate_at(position)
     state = checkpoint if in_place else checkpoint.clone()
-    if not len(state.second_moment):  # The run continues a checkpoint of local steps.
+    if not len(state.second_moment):  # A job file may name a checkpoint of local steps as its start.
         state = replace(state, second_moment=torch.zeros_like(state.weights))
     decay_mask = model.decay_mask  # Otherwise each thread would build it in the first step.
 

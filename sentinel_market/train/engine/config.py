@@ -34,7 +34,7 @@ class TrainingConfig(TrainingSection):
         return max(self.earliest_decay, total - (self.decay_steps or default))
 
     def clipping_bound(self, num_parts: int) -> float:
-        """Return the norm to which each pipeline stage, or each group of a local step, clips its gradient.
+        """Return the norm to which each pipeline stage, or parameter group of a local step, clips its gradient.
 
         The whole gradient then stays within `max_grad_norm`.
         """

@@ -3,8 +3,8 @@
 It starts without any state in each update, so a verifier can replay the update from the weights alone. It runs on the
 device, and its bits depend on the compute class. `torch.optim` would use operations that the portable class lacks.
 
-Each decoder layer, the embedding and the head is a *group*, whose gradient is clipped on its own. So `offloading` can
-step a layer before the gradients of the earlier layers exist.
+Each decoder layer, the embedding and the head is a *parameter group*, whose gradient is clipped on its own.
+So `offloading` can step a layer before the gradients of the earlier layers exist.
 
 Sources: Jordan et al., "Muon: An optimizer for hidden layers in neural networks",
 https://kellerjordan.github.io/posts/muon/. The scale of its steps is from Liu et al., https://arxiv.org/abs/2502.16982.
@@ -67,7 +67,7 @@ class InnerOptimizer:
         self._config = config
         self._num_steps = 0
         self._lr = 0.0
-        self._saved: list[tuple[Tensor, Tensor]] = []  # Each tensor that `offload` has saved, and its saved values.
+        self._saved: list[tuple[Tensor, Tensor]] = []  # Each saved tensor, and its values on the disk.
         self._moments: dict[ParameterSpec, list[Tensor]] = {}
         self._groups: dict[int, list[ParameterSpec]] = defaultdict(list)
         for spec, weight in self.weights.items():
@@ -124,7 +124,7 @@ class InnerOptimizer:
             weight.sub_(compute_step(gradients[spec][position] * factor, moments, self._lr))
         return norm
 
-    def offload(self) -> None:
+    def save_to_disk(self) -> None:
         """Move the weights and the moments into a file, unless they are there already. Raises DiskError."""
         if self._saved:
             return
@@ -136,7 +136,7 @@ class InnerOptimizer:
                 tensor.data = tensor.new_empty(0)
 
     def restore(self) -> None:
-        """Put back what `offload` has saved, if anything."""
+        """Put back what `save_to_disk` has saved, if anything."""
         for tensor, values in self._saved:
             tensor.data = values.to(tensor.device, copy=True)
         self._saved.clear()

@@ -132,28 +132,28 @@ def _find_harmful(order: Sequence[int], measure: Callable[[frozenset[int]], floa
     """Find the harmful updates by halving, and return `Merge.left_out`.
 
     As in a greedy model soup (Wortsman et al., https://arxiv.org/abs/2203.05482), updates are kept if the loss's rise
-    stays below the fence with them, or falls. They are tried in groups, and a group that fails is split in two.
+    stays below the fence with them, or falls. They are tried in subsets, and a subset that fails is split in two.
 
     Args:
         measure: Returns the rise of the loss if only these updates are merged. It should cache its results.
     """
     kept: frozenset[int] = frozenset()  # The momentum moves the weights even without any update.
     harms = {}
-    groups = _halve(order)
-    while groups:
-        group = groups.pop()
-        rise, new_rise = measure(kept), measure(kept.union(group))
+    subsets = _halve(order)
+    while subsets:
+        subset = subsets.pop()
+        rise, new_rise = measure(kept), measure(kept.union(subset))
         if new_rise < max(LOSS_FENCE, rise):
-            kept = kept.union(group)
-        elif len(group) == 1:
-            harms[group[0]] = new_rise - rise
+            kept = kept.union(subset)
+        elif len(subset) == 1:
+            harms[subset[0]] = new_rise - rise
         else:
-            groups += _halve(group)
+            subsets += _halve(subset)
     return sorted(harms, key=lambda index: -harms[index])
 
 
-def _halve(group: Sequence[int]) -> list[Sequence[int]]:
-    return [half for half in (group[::2], group[1::2]) if half]
+def _halve(subset: Sequence[int]) -> list[Sequence[int]]:
+    return [half for half in (subset[::2], subset[1::2]) if half]
 
 
 def compute_factors(contributions: Sequence[Contribution]) -> list[float]:

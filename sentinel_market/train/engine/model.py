@@ -198,15 +198,15 @@ class StageModel(nn.Module, Stage):
     def unload(self) -> None:
         """Free all that the last computation has left."""
         if not self._steps_on_host:
-            self.offload_paused_steps()
+            self.save_paused_steps()
         self._clear_passes()
         self._reference = self._inner_optimizer = None
         self._weights = self._trained
 
-    def offload_paused_steps(self) -> None:
+    def save_paused_steps(self) -> None:
         """Move the state of paused local steps, if there are any, to the disk. Raises DiskError."""
         if self._paused_optimizer is not None:
-            self._paused_optimizer.offload()
+            self._paused_optimizer.save_to_disk()
 
     def _set_weights(self, weights: Tensor) -> None:
         for spec, parameter in self._trained.items():

@@ -2,7 +2,7 @@
 
 A step's whole batch goes through one layer before the next. In the backward pass, a layer's gradient is complete when
 the batch has left the layer. The device steps that layer at once and writes it back, so no whole gradient exists.
-A resident `StageModel` clips and steps the same groups in the same order, so both have the same bits.
+A resident `StageModel` clips and steps the same parameter groups in the same order, so both have the same bits.
 
 A process streams if its resident `MemoryPlan` does not fit the free memory, on a CPU too. Tests and benchmarks force
 that with `tests/support/streaming.py`.

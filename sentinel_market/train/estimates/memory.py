@@ -187,7 +187,6 @@ def _plan_offloading(spec: TrainSpec, *, on_gpu: bool, num_vectors: int) -> Memo
 
     table = _FLOAT_BYTES * spec.model.vocab_size * spec.model.dim
     in_head = _HEAD_COPIES * table + _logit_bytes(spec)
-    # The gradient of a tied table waits on the device while the layers are stepped.
     in_layer = _LAYER_COPIES[spec.training.optimizer] * _FLOAT_BYTES * spec.model.layer_trained
     in_layer += max(2 * _layer_bytes(spec, spec.training.precision), _stepping_bytes(spec))
     in_layer += table  # The gradient of a tied table waits for the backward pass of the embedding.

@@ -14,6 +14,7 @@ from sentinel_market.train.config.hardware import Hardware
 from sentinel_market.train.config.objectives import ObjectiveName
 from sentinel_market.train.config.rewards import MAX_REFERENCE_BYTES, MEAN_TOKEN_BYTES
 from sentinel_market.train.config.spec import (
+    MAX_BATCH_SIZE,
     ModelSection,
     Optimizer,
     ParallelismSection,
@@ -64,12 +65,12 @@ class Streaming:
 
     Attributes:
         group: The microbatches that go through a layer together.
-        disk_seconds: How long the stage reads frozen layers in a step, which is 0 if the main memory can cache them.
+        loading_seconds: How long the stage reads frozen layers in a step, which is 0 if the main memory can cache them.
             For trained layers, it is the time of their copies between the host and the device.
     """
 
     group: int
-    disk_seconds: float
+    loading_seconds: float
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -83,6 +84,7 @@ class Workload:
         sampling: The settings of an objective that samples. Every completion counts with its greatest length.
         cache_size: The elements in the KV cache of one full sequence.
         microbatch_size: The number of sequences in one forward pass.
+        max_batch_size: The most sequences in a default step of a swarm's replica.
         local_steps: The steps in one update of a swarm's replica.
         inner_optimizer: The optimizer of the local steps. It has no effect while `local_steps` is 1.
         activation_checkpointing: Whether a backward pass computes each layer again.
@@ -104,6 +106,7 @@ class Workload:
     sampling: SamplingSection | None = None
     cache_size: int = 0
     microbatch_size: int = 1
+    max_batch_size: int = MAX_BATCH_SIZE
     local_steps: int = 1
     inner_optimizer: Optimizer = "adamw"
     activation_checkpointing: bool = False
@@ -266,9 +269,9 @@ class Workload:
         return self.parallelism.stages * training.eval_sequences * sequence_seconds
 
 
-def disk_seconds(streaming: Streaming | None) -> float:
+def loading_seconds(streaming: Streaming | None) -> float:
     """Return how long a step reads or copies layers, while it computes."""
-    return 0.0 if streaming is None else streaming.disk_seconds
+    return 0.0 if streaming is None else streaming.loading_seconds
 
 
 def largest_share(model: ModelSection, stages: int) -> float:

@@ -10,7 +10,7 @@ from typing import Final, TypeVar
 
 from sentinel_market.train.config.hardware import Hardware
 from sentinel_market.train.config.options import TrainOptions, given_or
-from sentinel_market.train.config.spec import ComputeClass, Optimizer, ParallelismSection, TrainSpec
+from sentinel_market.train.config.spec import MAX_BATCH_SIZE, ComputeClass, Optimizer, ParallelismSection, TrainSpec
 from sentinel_market.train.engine.decoder import is_capturable
 from sentinel_market.train.engine.sampling import has_forced_pass
 from sentinel_market.train.estimates.memory import (
@@ -67,6 +67,8 @@ def draft_specs(
 ) -> Iterator[TrainSpec]:
     """Yield specs with ever smaller microbatches, each with the largest waves that fit. Given sizes are kept.
 
+    Streamed local steps keep the activations of their whole batch. So the same specs follow with half the batch.
+
     Args:
         machines: Each of them must hold a wave.
         write: Chooses the hyperparameters for a workload.
@@ -78,12 +80,17 @@ def draft_specs(
         draft = write(replace(workload, microbatch_size=size))
         if draft.training.sampling:
             draft = with_wave_size(draft, options.wave_size or choose_wave_size(draft, machines))
-        spec = write(replace(fit(draft), microbatch_size=size, inner_optimizer=workload.inner_optimizer))
+        fitted = replace(fit(draft), max_batch_size=workload.max_batch_size, inner_optimizer=workload.inner_optimizer)
+        spec = write(replace(fitted, microbatch_size=size))
         size = 0 if options.microbatch_size else spec.training.microbatch_size // 2
         # On a CPU, a smaller microbatch is faster than activation checkpointing. So skip a spec that needs
         # checkpointing, unless it is the last one (`size` is 0).
         if not size or workload.hardware.has_gpu or not needs_activation_checkpointing(spec, stage=0):
             yield spec
+    may_shrink = options.batch_size is None and workload.max_batch_size == MAX_BATCH_SIZE
+    if may_shrink and spec.training.local_steps > 1 and not spec.model.is_lora:
+        halved = replace(workload, max_batch_size=math.ceil(spec.training.batch_size / 2))
+        yield from draft_specs(halved, options, machines, write=write, fit=fit)
 
 
 def choose_wave_size(spec: TrainSpec, machines: Sequence[Hardware]) -> int:
@@ -177,9 +184,9 @@ def find_streaming(
     if not streamed or resident.fits(host_bytes=hardware.host_bytes, device_bytes=hardware.gpu_bytes):
         return None
     if not spec.model.is_lora:  # Trained layers come from the main memory.
-        return Streaming(group=streamed[0].group, disk_seconds=offloaded_bytes_per_step(spec) / COPY_SPEED)
+        return Streaming(group=streamed[0].group, loading_seconds=offloaded_bytes_per_step(spec) / COPY_SPEED)
     # On a GPU machine, the layers may stay in the page cache. Assume that it gets half of the unused memory.
     stored_bytes = stored_base_bytes(spec.model, 1 if all_stages else spec.parallelism.stages)
     is_cached = hardware.has_gpu and 2 * stored_bytes < hardware.host_bytes - resident.host_bytes
-    disk_seconds = 0.0 if is_cached else streamed_bytes_per_step(spec) / hardware.disk_speed
-    return Streaming(group=streamed[0].group, disk_seconds=disk_seconds)
+    loading_seconds = 0.0 if is_cached else streamed_bytes_per_step(spec) / hardware.disk_speed
+    return Streaming(group=streamed[0].group, loading_seconds=loading_seconds)

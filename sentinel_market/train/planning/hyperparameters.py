@@ -12,7 +12,7 @@ from typing import Final
 from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.train.config.options import TrainOptions, given_or
 from sentinel_market.train.config.spec import MAX_BATCH_SIZE, Hyperparameters, TrainingSection
-from sentinel_market.train.estimates.workload import Workload, disk_seconds
+from sentinel_market.train.estimates.workload import Workload, loading_seconds
 from sentinel_market.train.planning.plan import DataShape
 from sentinel_market.utils.errors import ConfigError
 
@@ -76,7 +76,7 @@ def choose_batch_size(workload: Workload, data: DataShape, options: TrainOptions
         idle_seconds = workload.optimizer_seconds() if waits_for_host else 0.0
         busy_seconds = (idle_seconds + workload.inner_seconds(workload.hardware)) / OVERHEAD_SHARE
         if not workload.model.is_lora:  # A step must also outlast the copies of its streamed layers.
-            busy_seconds = max(busy_seconds, disk_seconds(workload.streaming))
+            busy_seconds = max(busy_seconds, loading_seconds(workload.streaming))
         num_microbatches = max(1, math.ceil(busy_seconds / sequence_seconds / workload.microbatch_size))
         busy_size = num_microbatches * workload.microbatch_size
         affordable_size = sequences_read // max(_MIN_STEPS_WHEN_BUSY, given_steps)
@@ -91,7 +91,7 @@ def choose_batch_size(workload: Workload, data: DataShape, options: TrainOptions
     batch_size = max(1, batch_size, min(size_that_hides_upload, largest_size))
     if workload.is_swarm:
         usual_size = max(data.sequences_for(_EXAMPLES_PER_STEP), workload.microbatch_size)
-        batch_size = min(batch_size, _MAX_SWARM_GROWTH * usual_size)
+        batch_size = min(batch_size, _MAX_SWARM_GROWTH * usual_size, workload.max_batch_size)
     return max(batch_size, min(size_that_fills, largest_size))
 
 

@@ -28,7 +28,7 @@ from sentinel_market.train.estimates.memory import (
     pipeline_state,
     with_device_optimizer,
 )
-from sentinel_market.train.estimates.workload import Workload, count_evaluations, disk_seconds, download_bytes
+from sentinel_market.train.estimates.workload import Workload, count_evaluations, download_bytes, loading_seconds
 from sentinel_market.train.models.families import get_family
 from sentinel_market.train.planning import summary
 from sentinel_market.train.planning.fitting import (
@@ -220,7 +220,7 @@ def _fit(spec: TrainSpec, hardware: Hardware, device: str) -> Workload:
 
 def _estimate_seconds(workload: Workload, spec: TrainSpec) -> float:
     training = spec.training
-    stage_seconds = max(workload.compute_seconds(training.batch_size), disk_seconds(workload.streaming))
+    stage_seconds = max(workload.compute_seconds(training.batch_size), loading_seconds(workload.streaming))
     step_seconds = stage_seconds + workload.inner_seconds(workload.hardware)
     # Each update costs about one optimizer step, and so does each merge.
     num_updates = training.steps // training.local_steps

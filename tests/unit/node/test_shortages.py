@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -11,7 +12,7 @@ import pytest
 from sentinel_market.node import rank
 from sentinel_market.node.estimates.machines import memory_plans
 from sentinel_market.node.policy import JobPolicy
-from sentinel_market.protocol.costs.storage import worker_disk_bytes
+from sentinel_market.protocol.costs.storage import evidence_bytes, judge_disk_bytes, worker_disk_bytes
 from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.estimates.memory import PROGRAM_BYTES
@@ -32,7 +33,7 @@ GB = 10**9
     ("free", "quota", "lacking"),
     [
         (-3 * GB, 0, "free disk, and this machine lacks 3.0 GB"),
-        (0, -2 * GB, "--max-disk-gb, and this machine lacks 2.0 GB"),
+        (0, -2 * GB, "disk, and this machine lacks 2.0 GB; raise --max-disk-gb"),
     ],
 )
 def test_a_worker_without_the_disk_neither_loads_nor_stakes(
@@ -51,6 +52,21 @@ def test_a_worker_without_the_disk_neither_loads_nor_stakes(
     assert lacking in read_reason(job, participant)
     assert not load.called
     assert not job.chain.get_job().holders
+
+
+def test_a_cache_on_a_large_disk_does_not_excuse_a_full_directory(
+    lora: ModelSection, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    spec = make_job_spec(lora, replicas=2, local_steps=2)
+    monkeypatch.setattr("shutil.disk_usage", lambda folder: SimpleNamespace(free=0 if folder == tmp_path else 99 * GB))
+    with pytest.raises(JobUnavailableError, match="free disk"):
+        JobPolicy().require_disk(spec, worker_disk_bytes(spec), tmp_path)
+
+
+@pytest.mark.parametrize("local_steps", [1, 2])
+def test_a_judge_plans_the_room_that_its_download_requires(lora: ModelSection, local_steps: int) -> None:
+    spec = make_job_spec(lora, replicas=2, local_steps=local_steps)
+    assert judge_disk_bytes(spec) // 4 >= evidence_bytes(spec) // 2
 
 
 def test_a_workers_process_does_not_start_without_the_memory(

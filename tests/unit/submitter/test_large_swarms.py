@@ -73,6 +73,14 @@ def test_workers_and_verifiers_take_the_job_on_the_smallest_machines(name: str) 
     )
 
 
+def test_the_default_batch_is_halved_for_machines_with_little_memory() -> None:
+    small, large = SMALLEST_MACHINES["1.1B"], SMALLEST_MACHINES["1.1B"].model_copy(update={"host_bytes": 10**11})
+    plans = [plan_job(make_large_request("1.1B", machine, compute_class="native")) for machine in (small, large)]
+
+    assert [len(plan.workers) for plan in plans] == [REPLICAS, REPLICAS]
+    assert 2 * plans[0].spec.training.batch_size == plans[1].spec.training.batch_size
+
+
 def test_the_guide_has_the_calculated_requirements() -> None:
     table = format_requirements({name: smallest_plan(name) for name in TOKENS})
     assert table in GUIDE.read_text(), f"the table is now:\n{table}"

@@ -75,4 +75,4 @@ def test_the_default_batch_outlasts_the_copies() -> None:
         planned = workload if streams else replace(workload, streaming=None)
         return workload.compute_seconds(choose_batch_size(planned, request.shape, request.options, upload_seconds=0))
 
-    assert step_seconds(streams=False) < workload.streaming.disk_seconds <= step_seconds(streams=True)
+    assert step_seconds(streams=False) < workload.streaming.loading_seconds <= step_seconds(streams=True)

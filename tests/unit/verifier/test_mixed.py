@@ -222,6 +222,18 @@ def test_a_lease_keeps_its_class_when_the_feed_is_lost(start_job: StartJob, rest
     assert job.findings == []
 
 
+def test_a_verifier_that_never_checked_a_qualifying_step_follows_the_feed(start_job: StartJob) -> None:
+    """The job is closed, so the verifier awaits no qualifying step after it has lost its disk."""
+    job = start_job(**MIXED)
+    job.verifiers[0].context.qualifying_steps.keep_only([])
+    job.chain.close_job(JOB)
+    job.restart_verifier()
+    finish_round(job)
+
+    assert job.paid_steps(PORTABLE) == 2
+    assert job.findings == []
+
+
 def test_verifiers_agree_on_a_worker_that_signs_the_other_class_after_a_lost_feed(start_job: StartJob) -> None:
     """The second verifier knows only the new feed, and the first sees the update before the qualifying step."""
     job = start_job(**MIXED, num_verifiers=2)
