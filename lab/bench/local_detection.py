@@ -27,6 +27,7 @@ from lab.bench.local_rounds import MODEL, ROUNDS, SPEEDS, Job
 from lab.bench.swarm_price import make_scaling_request
 from lab.harness.tables import print_table
 from sentinel_market.node.estimates.swarm import SwarmWorkload
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.train.compute.classes import class_settings
 from sentinel_market.train.engine.codecs.gradients import quantize_gradient
@@ -199,6 +200,31 @@ def print_time_shares() -> None:
             measured_share = seconds / workload.probing_seconds(spec)
         share = workload.count_rounds(spec) * seconds / workload.working_seconds(spec)
         print(f"{name} ({spec.model.name}): {share:.1%} of the time, for {measured_share:.0%} of the rounds")
+        covered = measured_share * simulate_spare_rounds(spec, workload)
+        print(f"  With the default draws, the metric has time in {covered:.0%} of the rounds.")
+
+
+def simulate_spare_rounds(spec: JobSpec, workload: SwarmWorkload, num_rounds: int = 20_000) -> float:
+    """Return the share of the rounds in which the open draws leave time for the metric, by `OpenDraws`' rule."""
+    job_rounds, replicas, lag = workload.count_rounds(spec), spec.parallelism.replicas, spec.verification.lag
+    num_draws = spec.verification.num_audits * replicas
+    replay_seconds = workload.drawn_seconds(spec) / num_draws
+    free_seconds = workload.stepping_seconds(spec) / job_rounds - workload.merge_seconds(replicas)
+    generator = random.Random(0)
+    open_draws: list[int] = []  # The round of each.
+    num_spare, replayed_seconds = 0, 0.0
+    for number in range(num_rounds):
+        open_draws += [number for _ in range(replicas) if generator.random() < num_draws / job_rounds / replicas]
+        is_spare = all(drawn + lag > number + place for place, drawn in enumerate(open_draws, start=1))
+        num_spare += is_spare
+        replayed_seconds += free_seconds - is_spare * workload.probing_seconds(spec)
+        # The vote waits for a draw that has reached the lag.
+        while open_draws and (replayed_seconds >= replay_seconds or open_draws[0] + lag <= number + 1):
+            replayed_seconds = max(0.0, replayed_seconds - replay_seconds)
+            del open_draws[0]
+        if not open_draws:
+            replayed_seconds = 0.0
+    return num_spare / num_rounds
 
 
 def main() -> None:
