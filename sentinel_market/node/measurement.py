@@ -54,12 +54,12 @@ def measure_machine(
     """Measure this machine. For the upload test, the account needs the minimum stake.
 
     A program that has work to resume must start at once. So it gets its last measurement, unless its native compute
-    class has changed.
+    class has changed. Only the disk is always measured, so that a higher limit takes effect at once.
 
     Args:
         reuse: Keep the speeds that this account last listed for the same device. A verifier's price for a job follows
             from its speeds, and must not rise between a quote and the job's end.
-        max_disk_bytes: The owner's limit for downloaded base models.
+        max_disk_bytes: The owner's limit for downloaded base models, and for a swarm's files.
 
     Raises:
         ConfigError: The device cannot train.
@@ -70,8 +70,9 @@ def measure_machine(
     last = None
     with suppress(OSError, MalformedError):
         last = Machine.from_bytes(path.read_bytes())
+    disk_bytes = min(usable_disk_bytes(), max_disk_bytes)
     if last is not None and _has_work(participant) and native_class(devices) in last.classes:
-        return last.model_copy(update={"disk_bytes": min(last.disk_bytes, max_disk_bytes)})
+        return last.model_copy(update={"disk_bytes": disk_bytes})
 
     hardware = measure_devices(devices, participant.stopping)
     if reuse and last is not None and last.device == hardware.device:
@@ -84,7 +85,7 @@ def measure_machine(
         uplink = _measure_uplink(participant.coordinator)
     machine = Machine(
         **hardware.model_dump(),
-        disk_bytes=min(usable_disk_bytes(), max_disk_bytes),
+        disk_bytes=disk_bytes,
         uplink=uplink,
         round_trip_ms=min(MAX_ROUND_TRIP_MS, round(1000 * round_trip)),
         classes=list_classes(devices, participant.stopping),
