@@ -320,6 +320,12 @@ class SwarmTracker(ReplicaTracker):
             context, snapshot, plan, spec=spec, weights=weights, inbox=self.inbox, weights_digests=weights_digests
         )
 
+    def result(self) -> ReplicaResult:
+        """Limit the plan's steps to those of the replica's class, so that the round does not wait for any more."""
+        result = super().result()
+        most_steps = min(result.plan.steps, self.spec.training.local_steps)
+        return replace(result, plan=replace(result.plan, steps=most_steps))
+
     def run_trial_step(self, weights: Sequence[Tensor]) -> None:
         """Compute the replica's first step of this round from these weights, in the main class and without rewards.
 

@@ -382,3 +382,14 @@ def test_a_restarted_worker_keeps_the_class_of_its_lease(start_job: StartJob) ->
     worker = make_worker(job.workers[PORTABLE], machine=machine)
 
     assert worker._choose_class(job.chain.get_job(), job.chain.get_lease(JOB, PORTABLE)).classes == [portable_class()]
+
+
+@pytest.mark.parametrize(("native_steps", "is_recorded"), [(4, True), (2, False)])
+def test_a_round_ends_once_each_worker_has_done_all_steps_of_its_class(
+    start_job: StartJob, native_steps: int, is_recorded: bool
+) -> None:
+    job = start_job(**MIXED)
+    job.train(replica=0, local_steps=native_steps)
+    job.train(replica=1)
+
+    assert job.paid_steps(PORTABLE) == (2 if is_recorded else 0)
