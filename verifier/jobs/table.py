@@ -334,6 +334,7 @@ class JobTable:
                 session.outbox.add("job", blobs=[data], job_file=spec.to_bytes())
                 del data
                 log.info("Job %d: verifying %s (compute class %s).", job.number, spec.name, spec.describe_classes())
+                self._set_status(entry, "accepted")  # If the last obstacle returns, it is logged again.
                 folder = participant.directory / job.id
                 qualifying_steps = QualifyingSteps(folder / "qualifying_steps", spec)
                 context = JobContext(
