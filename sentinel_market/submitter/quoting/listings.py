@@ -173,13 +173,15 @@ def _find_shortage(spec: JobSpec, listing: Listing, *, stages: int, disk_bytes: 
         return Obstacle(reason, "use built-in rewards and no tools, or train on this machine with --local")
     way_out = "use a smaller model, or LoRA with --quantization nf4"
     if disk_bytes:
-        way_out = f"use fewer --replicas or --bits, or ask a {listing.role}'s owner for a higher --max-disk-gb"
+        smaller = "fewer --replicas or --bits" if listing.role == "verifier" else "a smaller model"
+        way_out = f"use {smaller}, or ask a {listing.role}'s owner for a higher --max-disk-gb"
     if spec.model.is_on_hub:  # A model in a folder is never downloaded.
         disk_bytes += stored_base_bytes(spec.model, stages)
     if disk_bytes > listing.machine.disk_bytes:
         return Obstacle(f"less than {format_gigabytes(disk_bytes)} of disk", way_out)
     smallest = choose_memory_plan(machines.memory_plans(spec, listing.machine, listing.role))
     shortage = find_memory_shortage(spec, smallest, listing.machine)
-    if shortage and listing.role == "worker" and spec.training.sampling is None:
+    can_split = spec.training.sampling is None and spec.training.local_steps == 1
+    if shortage and listing.role == "worker" and can_split:
         return Obstacle(shortage.reason, f"split the model with more --stages, or {shortage.way_out}")
     return shortage

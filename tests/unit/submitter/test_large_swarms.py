@@ -25,6 +25,7 @@ from sentinel_market.node.estimates.deterrence import list_able_judges, relies_o
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.costs.storage import find_storage_excess, judge_disk_bytes, worker_disk_bytes
 from sentinel_market.protocol.limits import StorageCaps
+from sentinel_market.submitter.quoting.listings import find_worker_misfit
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms
 from sentinel_market.submitter.quoting.request import JobPlan
@@ -109,8 +110,17 @@ def test_a_network_with_short_periods_refuses_4b_and_names_its_option(periods: d
 def test_workers_without_the_disk_are_left_out() -> None:
     machine = SMALLEST_MACHINES["1.1B"].model_copy(update={"disk_bytes": 10**9})
     request = make_large_request("1.1B", machine, compute_class="native", local_steps=200, batch_size=32)
-    with pytest.raises(ConfigError, match=r"GB of disk.* a worker's owner"):
+    with pytest.raises(ConfigError, match=r"GB of disk.*smaller model.* a worker's owner"):
         plan_job(request)
+
+
+def test_workers_without_the_memory_for_local_steps_are_not_advised_to_use_stages() -> None:
+    plan = smallest_plan("1.1B")
+    small = plan.workers[0].model_copy(update={"machine": plan.workers[0].machine.model_copy(update={"host_bytes": 1})})
+    obstacle = find_worker_misfit(plan.spec, small, make_smallest_request("1.1B").market)
+
+    assert obstacle is not None
+    assert "--stages" not in obstacle.way_out
 
 
 def test_a_verifier_without_the_disk_does_not_count_as_a_judge() -> None:
