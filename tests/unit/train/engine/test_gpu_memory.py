@@ -199,10 +199,10 @@ def test_a_streamed_layer_decodes_each_matrix_whole_and_offloads_without_waiting
         run_step(make_spec("llama", "bf16", quantization="nf4", seq_len=128), group=1)
     decoded = {launch.outputs[0].shape for launch in launches if launch.name == "index_select"}
     assert (4096 * 14_336 // 2,) in decoded  # A byte of codes gives one pair of weights.
-    copies = [
-        launch.name for launch in launches if launch.name.startswith("to_") and launch.inputs[0].shape == (1, 128, 4096)
-    ]
-    assert copies == ["to_host_async"] * 2 + ["to_device_async"] * 2
+    # A layer's input passes through a pinned buffer, as bytes. No copy of it makes Python wait.
+    copies = [(launch.name, launch.inputs[0].shape) for launch in launches if launch.name.startswith("to_")]
+    assert copies.count(("to_host_async", (4 * 128 * 4096,))) == 2
+    assert not [name for name, shape in copies if shape == (1, 128, 4096)]
 
 
 @pytest.mark.parametrize(("spare_gb", "expected"), [(0, 0), (5, 4), (100, 32)])

@@ -36,9 +36,10 @@ def run_step(job: TinyJob, device: str = "cpu", *, with_secret: bool = True) -> 
 def test_the_published_update_does_not_yield_the_secret(
     lora: ModelSection, bits: int, settings: dict[str, int]
 ) -> None:
-    with patch("sentinel_market.train.engine.step.quantize_gradient", wraps=quantize_gradient) as quantize:
+    with patch("sentinel_market.train.engine.step.digest_block_sums", wraps=digest_block_sums) as digest:
         update = run_step(make_tiny_job(lora, portable=False, bits=bits, **settings))
-    true, published = quantize.call_args.args[0], update.gradient.dequantize()
+    true, published = digest.call_args.args[0], update.gradient.dequantize()
+    assert torch.equal(published, quantize_gradient(true, bits).dequantize())
     assert update.secret == digest_block_sums(true)
 
     # Nor can the sums be guessed: many are off by more than 2^8 units in the last place, even in this tiny adapter.

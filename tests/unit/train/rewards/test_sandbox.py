@@ -56,7 +56,7 @@ HOSTILE = {
     "backtracking": ("import re\nwhile True: re.match(r'(a|aa)+(?=b)\\1c', 'a' * 99)", f"{TIME}|PatternError"),
     "modular power": ("return [pow(3, 7**50000, 11**50000 + 2)]", TIME),
     "huge power": ("return [9**9**9**9]", f"{TIME}|{MEMORY}"),
-    "long division": ("return [((1 << 30_000_000) - 1) // ((1 << 15_000_000) - 3)]", TIME),
+    "long division": ("while True: x = ((1 << 30_000_000) - 1) // ((1 << 15_000_000) - 3)", TIME),
     "exponential comparison": (DOUBLED + "y = x\n" + DOUBLED.replace("(1,)", "(1.0,)") + "return [x == y]", TIME),
     "endless output": ("while True: print('x' * 1000)", TIME),
     "endless requests": ("while True:\n  try: open('x')\n  except OSError: pass", f"{TIME}|suspension"),
