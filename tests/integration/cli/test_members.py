@@ -207,6 +207,7 @@ def test_a_machine_that_cannot_work_deposits_nothing(
 def test_a_restart_waits_for_the_network_and_resumes_before_any_benchmark(
     market: SharedMarket, member: Member, served: list[JobPolicy], monkeypatch: pytest.MonkeyPatch, role: str
 ) -> None:
+    monkeypatch.setattr(measurement, "usable_disk_bytes", lambda: 10**10)  # Every start measures the free disk.
     join = ("join", market.line(), "--yes", "--as", role)
     member(*join)
     account = member.status(role)["account"]
