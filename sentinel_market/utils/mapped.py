@@ -87,10 +87,10 @@ def find_file(blob: Blob) -> tuple[int, int] | None:
 def write_or_link(path: Path, blob: Blob) -> None:
     """Create a file. If the blob is the map of a whole file on the same disk, that file only gets another name."""
     path.unlink(missing_ok=True)  # An existing file may be another name of a mapped one.
-    found = find_file(blob)
-    if found and os.fstat(found[0]).st_size == len(blob):
+    descriptor, _ = find_file(blob) or (None, 0)
+    if descriptor is not None and os.fstat(descriptor).st_size == len(blob):
         with suppress(OSError):  # Only with a `dir_fd` does Python follow the link in /proc.
-            os.link(f"/proc/self/fd/{found[0]}", path, src_dir_fd=found[0])
+            os.link(f"/proc/self/fd/{descriptor}", path, src_dir_fd=descriptor)
             return
     path.write_bytes(blob)
 

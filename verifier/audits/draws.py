@@ -211,11 +211,8 @@ class OpenDraws:
 
     def list_stored_steps(self) -> list[StoredStep]:
         """Return the steps whose checkpoints, blobs and qualifying steps must stay on the disk."""
-        return [
-            draw.inputs
-            for draw in self._draws + self._flags + self._flag_candidates
-            if isinstance(draw.inputs, StoredStep)
-        ]
+        draws = self._draws + self._flags + self._flag_candidates
+        return [draw.inputs for draw in draws if isinstance(draw.inputs, StoredStep)]
 
     def _list_open(self, snapshot: JobSnapshot) -> list[Draw]:
         """Return the open draws in the order of their replays. The peers' findings go first. Flags are left out."""

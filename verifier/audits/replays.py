@@ -100,7 +100,7 @@ def find_false_claim(
     def offer_device(_loss: float) -> None:
         if cancelled.is_set():
             raise StoppedError("the replay is cancelled")
-        # The state moves to the host only if the loop takes the device now.
+        # The state moves to the disk only if the loop takes the device now, and needs the state's memory.
         model.pause_local_steps()
         checker.device.yield_turn()
         model.resume_local_steps()

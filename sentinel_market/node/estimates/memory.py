@@ -63,7 +63,7 @@ def list_memory_plans(spec: TrainSpec, *, on_gpu: bool, is_verifier: bool) -> tu
 
 
 def _with_local_buffers(plan: MemoryPlan, spec: TrainSpec, *, is_verifier: bool) -> MemoryPlan:
-    """Add what a program with local steps holds beside its stage. A paused replay waits on the disk."""
+    """Add what a program with local steps holds beside its stage. The stage's own plan covers a paused replay."""
     temporary = _INITIAL_BYTES * max(parameter.size for parameter in get_parameter_specs(spec.model, 0, 1))
     if is_verifier:
         temporary = max(temporary, _PROBING_BYTES * spec.model.layer_trained)

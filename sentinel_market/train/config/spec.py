@@ -321,7 +321,7 @@ class Hyperparameters:
     eps: Annotated[float, Field(ge=1e-10, le=0.1)] = option(1e-8, "The optimizer's epsilon.", group=OPTIMIZER)
     max_grad_norm: Annotated[float, Field(gt=0, le=10**9)] = option(
         1.0,
-        "The gradient's L2 norm is clipped to this. Local steps clip each of n layers to this over the root of n.",
+        "The gradient's L2 norm is clipped to this. Local steps clip each of n layers to this divided by sqrt(n).",
         group=OPTIMIZER,
     )
     save_steps: Annotated[int, Field(ge=0, le=MAX_STEPS, exclude_if=operator.not_)] = option(

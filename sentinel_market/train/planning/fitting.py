@@ -67,7 +67,8 @@ def draft_specs(
 ) -> Iterator[TrainSpec]:
     """Yield specs with ever smaller microbatches, each with the largest waves that fit. Given sizes are kept.
 
-    Streamed local steps keep the activations of their whole batch. So the same specs follow with half the batch.
+    Local steps that train all weights may stream, and then keep the activations of their whole batch.
+    So after those specs, the same search runs once more with half the default batch.
 
     Args:
         machines: Each of them must hold a wave.
