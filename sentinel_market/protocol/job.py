@@ -41,6 +41,7 @@ NumAudits = Annotated[int, Field(ge=0, le=1_000_000)]
 RoundSteps = Annotated[int, Field(ge=1, le=100_000)]
 RoundSeconds = Annotated[int, Field(ge=1, le=MAX_LOCAL_ROUND_SECONDS)]
 Timeout = Annotated[int, Field(ge=1, le=86_400)]
+ReplySeconds = Annotated[int, Field(ge=0, le=1800)]
 
 
 @with_config(STRICT)
@@ -77,6 +78,7 @@ class RoundsSection:
         timeout_seconds: A worker is dropped when its delays beyond `step_seconds` add up to this time.
         audit_seconds: The planned time of one audit. Workers price their waits by it, and time limits grow with it.
         record_seconds: A swarm's planned time from its last update to the next round, without the audits.
+        reply_seconds: The time that a step of GRPO may wait for the submitter's answers. Workers are paid for it.
         checkpoint_steps: The checkpoint of the first record after each multiple of this many steps is uploaded.
             See also `JobSpec.checkpoint_rounds`.
         keep_history: Whether the coordinator keeps the earlier checkpoints and updates once it has that checkpoint.
@@ -88,6 +90,7 @@ class RoundsSection:
     timeout_seconds: Timeout = 120
     audit_seconds: Annotated[int, Field(ge=0, exclude_if=operator.not_)] = 0
     record_seconds: Annotated[int, Field(ge=0, exclude_if=operator.not_)] = 0
+    reply_seconds: Annotated[ReplySeconds, Field(exclude_if=operator.not_)] = 0
     checkpoint_steps: Steps = 100
     keep_history: bool = False
 
@@ -113,6 +116,7 @@ class JobSpec(TrainSpec):
     Attributes:
         sandbox: The version of the sandbox for its Python rewards. It is empty if the job has none.
         portable: The second class of a mixed job. The loss check and the evaluations use `compute_class`.
+        answering_key: In GRPO, the address of the key that signs the submitter's answers. The key controls no money.
     """
 
     version: int = PROTOCOL_VERSION
@@ -120,6 +124,7 @@ class JobSpec(TrainSpec):
     verification: VerificationSection = field(default_factory=VerificationSection)
     sandbox: Annotated[SandboxVersion, Field(exclude_if=operator.not_)] = ""
     portable: Annotated[PortableSection | None, Field(exclude_if=operator.not_)] = None
+    answering_key: Annotated[str, Field(pattern=r"^(0x[0-9a-fA-F]{40})?$", exclude_if=operator.not_)] = ""
 
     @classmethod
     def from_train_spec(cls, spec: TrainSpec, *, rounds: RoundsSection, verification: VerificationSection) -> JobSpec:
