@@ -148,6 +148,13 @@ class Options(TrainOptions):
         group=_ROUNDS,
         inherit="given",
     )
+    reply_seconds: job.ReplySeconds | None = option(
+        None,
+        "Time that a step of GRPO may wait for your rewards and tools. Workers are paid for it. "
+        "Default: from timing your code on a few rows.",
+        group=_ROUNDS,
+        inherit="given",
+    )
     timeout_seconds: job.Timeout | None = option(
         None,
         "Total delay after which a worker is dropped. Default: 120, plus twice the time to catch up with the job.",
@@ -173,6 +180,8 @@ class Options(TrainOptions):
             raise ConfigError("--compile changes the bits of a step, which verifiers replay; remove it, or add --local")
         if self.bits == 32:
             raise ConfigError("--bits is 32, with which verifiers cannot prove their audits; use --bits 8, or --local")
+        if self.reply_seconds and self.objective != "grpo":
+            raise ConfigError(f"--reply-seconds is {self.reply_seconds}, but only GRPO waits for answers; remove it")
         if self.round_steps is not None and self.replicas > 1:
             raise ConfigError(
                 f"--round-steps is {self.round_steps}, but a round of {self.replicas} replicas has one update of each; "

@@ -74,7 +74,7 @@ def workload_on(spec: JobSpec, machine: Machine) -> JobWorkload:
 
 
 def worker_seconds(spec: JobSpec, machine: Machine) -> float:
-    """Return how long a step keeps a worker busy, with its waits for the verifiers.
+    """Return how long a step keeps a worker busy, with its waits for the verifiers and the submitter's answers.
 
     The verifiers are assumed to compute as fast as this worker, unless the job plans longer audits and records.
     """
@@ -155,7 +155,8 @@ def _can_keep_up(workload: JobWorkload, spec: JobSpec) -> bool:
     """Return whether the audits behind a swarm's records leave its rounds about as long as the lag assumes."""
     if not isinstance(workload, SwarmWorkload) or spec.audits_every_step:
         return True
-    planned = workload.count_rounds(spec) * (spec.rounds.seconds + spec.rounds.record_seconds)
+    rounds = spec.rounds
+    planned = workload.count_rounds(spec) * (rounds.seconds + rounds.reply_seconds + rounds.record_seconds)
     return workload.drawn_seconds(spec) <= VERIFIER_TOLERANCE * planned
 
 

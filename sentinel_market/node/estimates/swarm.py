@@ -163,7 +163,7 @@ class SwarmWorkload(JobWorkload):
         if spec.usual_update_steps == self.local_steps:  # The round ends once the slowest has done all its steps.
             delivering = min(delivering, self.update_seconds(batch_size, bits, self.local_steps / min(self.paces)))
         recording = max(self.record_seconds(batch_size, bits), spec.rounds.record_seconds)
-        return self.count_rounds(spec) * (delivering + recording)
+        return self.count_rounds(spec) * (delivering + spec.rounds.reply_seconds + recording)
 
     def drawn_seconds(self, spec: JobSpec) -> float:
         """Return how long the verifier replays the random draws of the whole job."""
@@ -192,9 +192,9 @@ class SwarmWorkload(JobWorkload):
         draws_in_lag = spec.verification.lag * free / num_rounds / self._draw_seconds(spec)
         # Draws come in bursts, which a long queue evens out. The order of this norm is fitted to the simulation.
         waiting = _smooth_max(free, queued, order=1 + draws_in_lag) - free
-        if self.local_steps == 1:  # Flagged steps are audited, and Python rewards run, before the record.
+        if self.local_steps == 1:  # Flagged steps are audited before the record.
             num_flagged = _FALSE_ALARMS_PER_ROUND * num_rounds * spec.parallelism.stages
-            waiting += num_flagged * self._draw_seconds(spec) + training.steps * self.code_seconds(training.batch_size)
+            waiting += num_flagged * self._draw_seconds(spec)
         return waiting
 
     def working_seconds(self, spec: JobSpec) -> float:

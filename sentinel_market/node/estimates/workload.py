@@ -19,7 +19,7 @@ from sentinel_market.protocol.limits import STALL_TIMEOUT_SECONDS
 from sentinel_market.protocol.listing import Listing, Machine
 from sentinel_market.protocol.rounds import audited_share, max_round_steps
 from sentinel_market.train.config.boundaries import ActivationBits, boundary_bytes
-from sentinel_market.train.config.hardware import MAX_RATE, Hardware
+from sentinel_market.train.config.hardware import MAX_RATE
 from sentinel_market.train.config.spec import (
     MAX_BATCH_SIZE,
     ComputeClass,
@@ -30,8 +30,6 @@ from sentinel_market.train.config.spec import (
     shard_rows,
 )
 from sentinel_market.train.estimates.workload import Streaming, Workload, count_evaluations, loading_seconds
-from sentinel_market.train.rewards.replies import tokenizer_seconds
-from sentinel_market.train.rewards.sandbox import environment_seconds, time_limit_seconds
 
 _DOWNLINK_PER_UPLINK: Final = 5
 _FLAGGED_SHARE: Final = 0.03
@@ -76,19 +74,6 @@ class JobWorkload(Workload):
     def checkpoint_bytes(self) -> int:
         """The size of the largest stage's checkpoint."""
         return checkpoint_bytes_per_parameter(self.local_steps) * self.num_trained
-
-    def code_seconds(self, num_completions: int) -> float:
-        """Return the time limits of the rewards, the environment and the tokenizer. A job may use them up."""
-        if self.sampling is None:
-            return 0.0
-        seconds = sum(reward.is_python for reward in self.sampling.rewards) * time_limit_seconds(num_completions)
-        if self.sampling.environment:
-            seconds += environment_seconds(num_completions)
-            seconds += tokenizer_seconds(num_completions * self.sampling.max_tokens)
-        return seconds
-
-    def sampling_seconds(self, num_prompts: int, num_completions: int, machine: Hardware) -> float:
-        return super().sampling_seconds(num_prompts, num_completions, machine) + self.code_seconds(num_completions)
 
     def audit_seconds(self, batch_size: int) -> float:
         """Return how long the verifier replays one step of one stage. An audit replays all local steps."""
@@ -200,9 +185,10 @@ class JobWorkload(Workload):
     # The whole job.
 
     def stepping_seconds(self, spec: JobSpec) -> float:
-        """Return how long the workers need for all steps and records, if they never wait for an audit."""
+        """Return how long the workers need for all steps, answers and records, if they never wait for an audit."""
         training = spec.training
-        return training.steps * (self.step_seconds(training.batch_size, training.bits) + spec.rounds.record_seconds)
+        waiting = spec.rounds.reply_seconds + spec.rounds.record_seconds
+        return training.steps * (self.step_seconds(training.batch_size, training.bits) + waiting)
 
     def count_worker_steps(self, spec: JobSpec) -> float:
         """Return how many steps the worker does in the whole job."""
@@ -235,19 +221,15 @@ class JobWorkload(Workload):
     def _replay_seconds(self, batch_size: int) -> float:
         if self.sampling and self.has_forced_pass:
             num_passes = self.num_passes + self.sampling.max_turns
-            return num_passes * self.pass_seconds(batch_size, self.verifier) + self.code_seconds(batch_size)
+            return num_passes * self.pass_seconds(batch_size, self.verifier)
         return self.compute_seconds(batch_size, self.verifier)
 
     def _step_checking_seconds(self, spec: JobSpec) -> float:
         return self._step_auditing_seconds(spec) + spec.parallelism.stages * self.optimizer_seconds()
 
     def _step_auditing_seconds(self, spec: JobSpec) -> float:
-        batch_size = spec.training.batch_size
         share = self.count_audits(spec) / spec.training.steps
-        # The verifier grades every step again. For an audited step, the audit's time includes the grading.
-        checking = max(share * self.audit_seconds(batch_size), self.grading_seconds(batch_size))
-        checking += (1 - share) * self.code_seconds(batch_size)
-        return spec.parallelism.stages * checking
+        return spec.parallelism.stages * share * self.audit_seconds(spec.training.batch_size)
 
     def _stage_seconds(self, batch_size: int) -> float:
         """Return the time of a step's passes. A stage computes, reads layers and sends tensors at the same time."""

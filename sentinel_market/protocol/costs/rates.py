@@ -22,8 +22,10 @@ _LOWEST_PRICE: Final = "0.10"
 
 
 def planned_step_seconds(spec: JobSpec) -> float:
-    """Return the time of a worker's step that the job's timeout implies, with a swarm's wait for its record."""
-    return spec.rounds.step_seconds / STEP_TIMEOUT_FACTOR + spec.rounds.record_seconds / spec.usual_update_steps
+    """Return the time of a worker's step that the job's timeout implies, with the waits for answers and a record."""
+    rounds = spec.rounds
+    waiting = rounds.reply_seconds + rounds.record_seconds / spec.usual_update_steps
+    return rounds.step_seconds / STEP_TIMEOUT_FACTOR + waiting
 
 
 def step_price(hourly: int, step_seconds: float) -> int:

@@ -231,7 +231,7 @@ def _draft_plans(
     machines = [item.machine for item in workers + verifiers]
     for draft in draft_specs(first, request.options, machines, write=write_spec, fit=fit):
         add_rounds = swarm.add_rounds if first.is_swarm else solo.add_rounds
-        spec = add_rounds(fit(draft), draft, request.options)
+        spec = add_rounds(fit(draft), draft, replace(request.options, reply_seconds=request.reply_seconds))
         if len(classes) > 1:
             spec = _add_portable_class(spec, classes[1], verifier)
         spec = spec.checked()

@@ -96,11 +96,13 @@ class JobRequest(TrainRequest):
 
     Attributes:
         absent_verifiers: The verifiers that have failed the earlier job. They are chosen only if no other can serve.
+        reply_seconds: See `RoundsSection`. It comes from the option, or from timing the user's code.
     """
 
     options: Options
     market: MarketState
     absent_verifiers: tuple[str, ...] = ()
+    reply_seconds: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)

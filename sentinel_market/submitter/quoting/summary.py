@@ -80,7 +80,8 @@ def _name_longest_wait(plan: JobPlan) -> str:
         "the optimizer or other stages (see --batch-size)": with_optimizer - with_streaming,
         "their links (see --bits)": with_link - with_optimizer,
         "the merge and the record of each round (see --local-steps)": with_records - with_link,
-        "the verifiers' audits, evaluations and transfers": with_checks - with_records,
+        "your rewards and tools (see --reply-seconds)": spec.rounds.reply_seconds,
+        "the verifiers' audits, evaluations and transfers": with_checks - with_records - spec.rounds.reply_seconds,
     }
     return max(waits, key=lambda cause: waits[cause])
 

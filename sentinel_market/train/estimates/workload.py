@@ -12,7 +12,6 @@ from typing import Final
 
 from sentinel_market.train.config.hardware import Hardware
 from sentinel_market.train.config.objectives import ObjectiveName
-from sentinel_market.train.config.rewards import MAX_REFERENCE_BYTES, MEAN_TOKEN_BYTES
 from sentinel_market.train.config.spec import (
     MAX_BATCH_SIZE,
     ModelSection,
@@ -55,8 +54,6 @@ _MUON_FLOPS: Final = 25
 """Muon needs 20 to 30 FLOPs, times a matrix's elements, times its shorter side. A square matrix needs the most."""
 _MUON_LAUNCH_PASSES: Final = 4
 """Python is assumed to need as long to start Muon's kernels as to start this many passes."""
-_GRADER_SECONDS_PER_BYTE: Final = 5e-7
-"""The time to grade one byte of text, measured with the slowest built-in reward on its worst-case input."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -210,15 +207,7 @@ class Workload:
         num_prefills = num_prompts + num_waves - 1  # A group that spans two waves is prefilled in both.
         prefill = num_prefills * forward_flops(self.model, self.model.seq_len - self.sampling.max_tokens) / flops
         prefill += later_turns * num_completions * forward_flops(self.model, self.model.seq_len) / flops
-        # Grading time matters only if a hostile job makes it exceed the sampling time.
-        return max(prefill + full_waves * self.sampling.max_tokens * one_pass, self.grading_seconds(num_completions))
-
-    def grading_seconds(self, num_completions: int) -> float:
-        """Return how long the built-in rewards need for completions and reference answers of the greatest length."""
-        if self.sampling is None:
-            return 0.0
-        num_bytes = num_completions * (MAX_REFERENCE_BYTES + MEAN_TOKEN_BYTES * self.sampling.max_tokens)
-        return len(self.sampling.rewards) * num_bytes * _GRADER_SECONDS_PER_BYTE
+        return prefill + full_waves * self.sampling.max_tokens * one_pass
 
     def compute_seconds(self, batch_size: int, machine: Hardware | None = None) -> float:
         """Return how long the largest stage computes a step, by default on `hardware`."""
