@@ -268,6 +268,7 @@ class Client:
             spec=spec,
             source=source,
             data=data or None,
+            reward_data=self._store.read(spec.data.reward_digest),
             start=start,
             blobs=blobs,
             job=job,
@@ -334,7 +335,9 @@ class Client:
             job, spec = unfinished
         else:
             self._close_earlier_job(quote)
-            self._store.save_job(spec, quote.source, quote.data, fingerprint=quote.fingerprint)
+            self._store.save_job(
+                spec, quote.source, quote.data, fingerprint=quote.fingerprint, reward_data=quote.reward_data
+            )
             job = self._post(quote, spec)
         self._start_blobs[job.id] = quote.start_blobs
         self._upload(job, [quote.data, *quote.start_blobs], spec)

@@ -22,7 +22,7 @@ from sentinel_market.submitter.pull import download_completions
 from sentinel_market.train.engine.inputs import read_corpus, train_batch
 from sentinel_market.train.evaluation.groups import SampledGroup, is_sample_due, take_sample
 from sentinel_market.train.evaluation.progress import TrainProgress, add_metrics
-from sentinel_market.utils.errors import MalformedError, RecoverableError, RewardError
+from sentinel_market.utils.errors import MalformedError, RecoverableError
 from sentinel_market.utils.text import short_address
 
 _PACE_POLL_SECONDS: Final = 10
@@ -166,17 +166,19 @@ class SampleReader:
         if not is_sample_due(spec, step, self._tried_step):
             return self._sample
         self._tried_step = step
-        with suppress(RecoverableError, MalformedError, RewardError):  # A sample is not worth an interruption.
+        with suppress(RecoverableError, MalformedError):  # A sample is not worth an interruption.
             signed = history.coordinator.get_message(history.job.id, record.work[0].newest_update)
             update = None if signed is None else signed.message
             if not isinstance(update, UpdateMessage) or update.replica >= spec.parallelism.replicas:
                 return self._sample
-            data = self._read_data(spec.data.digest)
-            if data is None:
+            data, reward_data = map(self._read_data, (spec.data.digest, spec.data.reward_digest))
+            if data is None or reward_data is None:
                 return self._sample
             completions = download_completions(history, update)
             if completions:
-                prompts = train_batch(spec, read_corpus(spec, data), update.replica, update.cursor).prompts
+                prompts = train_batch(
+                    spec, read_corpus(spec, data).with_reward_data(reward_data), update.replica, update.cursor
+                ).prompts
                 assert prompts is not None
                 self._sample = take_sample(
                     prompts, completions, spec.training.sampling, step=spec.start.steps + step, folder=self._folder

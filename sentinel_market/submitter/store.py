@@ -20,9 +20,11 @@ class JobStore(RunStore):
     The folder `JOB_ID.rollouts` has the episodes that were downloaded while a job was followed.
     """
 
-    def save_job(self, spec: JobSpec, source: RunSources, data: bytes, *, fingerprint: str) -> None:
+    def save_job(
+        self, spec: JobSpec, source: RunSources, data: bytes, *, fingerprint: str, reward_data: bytes = b""
+    ) -> None:
         """Keep a job that is about to be posted."""
-        self.save(spec.train_spec, source, data)
+        self.save(spec.train_spec, source, data, reward_data=reward_data)
         write_atomically(self.folder / spec.digest(), spec.to_bytes())
         write_atomically(self.folder / f"{fingerprint}.{spec.digest()}.request", b"")
 

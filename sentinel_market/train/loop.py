@@ -25,7 +25,7 @@ from sentinel_market.train.config.spec import Precision, TrainSpec
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.completions import Completions, Prompts
 from sentinel_market.train.engine.episodes import EnvironmentResponder
-from sentinel_market.train.engine.inputs import read_corpus, train_batch, training_config, validation_batch
+from sentinel_market.train.engine.inputs import train_batch, training_config, validation_batch
 from sentinel_market.train.engine.layer_runner import LayerRunner
 from sentinel_market.train.engine.metrics import step_metrics
 from sentinel_market.train.engine.model import StageModel
@@ -173,7 +173,7 @@ class LocalRun:
             self._config = training_config(spec)
             self._round_steps = spec.parallelism.replicas * spec.training.local_steps
             self._make_responder = partial(EnvironmentResponder, graders=plan.graders, environment=plan.environment)
-            self._corpus = read_corpus(spec, plan.data)
+            self._corpus = plan.read_corpus()
             require_base_model(spec.model)
             self._stages, memory, self._layer_runner = _build_stages(spec, plan)
             self._trained = self._restore(plan.start_blobs)
@@ -532,7 +532,7 @@ def _find_saved_run(plan: LocalPlan, runs_folder: Path) -> SavedRun:
     spec = plan.spec
 
     def locate(precision: Precision) -> SavedRun:
-        request = [asdict(spec.model), spec.data.digest, spec.start.checkpoint, precision]
+        request = [asdict(spec.model), spec.data.digest, spec.data.reward_digest, spec.start.checkpoint, precision]
         if plan.environment:  # Only its names count, so that the run resumes after a correction.
             request.append(str(plan.environment.spec))
         key = digest_blob(json.dumps([*request, plan.request.options.result_values()], sort_keys=True).encode())

@@ -165,7 +165,7 @@ def train(
         closing(CurveReporter(report_to, plan.spec, run_name=folder.name)) as curves,
         closing(LocalRun(plan, settings.runs_dir, printer.show)) as run,
     ):
-        RunStore(settings.data_dir).save(run.spec, plan.source, plan.data)
+        RunStore(settings.data_dir).save(run.spec, plan.source, plan.data, reward_data=plan.reward_data)
         if run.spec.training.eval_sequences and not run.steps:
             terminal.print("Evaluating the model on the validation data ...")
         try:

@@ -19,7 +19,7 @@ from typing import Final
 from sentinel_market.protocol.job import MAX_JOB_FILE_BYTES, JobSpec
 from sentinel_market.protocol.market import Report
 from sentinel_market.train.config.boundaries import boundary_bytes
-from sentinel_market.train.config.spec import Digest, ModelSection, TrainingSection, max_text_bytes
+from sentinel_market.train.config.spec import Digest, ModelSection, TrainingSection
 from sentinel_market.utils.blobs import JsonModel, digest_blob
 from sentinel_market.utils.errors import ConfigError, MalformedError
 from sentinel_market.utils.mapped import Blob, read_mapped
@@ -77,7 +77,7 @@ def max_payload_bytes(model: ModelSection, training: TrainingSection, num_parame
     bytes_per_parameter = 4 + 4 + 4  # These are for a weight, its gradient, and a reference adapter's weight.
     # A sequence has four tensors of codes, and for each token an id and a target in int64, and a loss.
     sequence_bytes = 4 * boundary_bytes(training, (1, model.seq_len, model.dim), "forward") + 20 * model.seq_len
-    batch_bytes = training.batch_size * sequence_bytes + max_text_bytes(model, training)
+    batch_bytes = training.batch_size * sequence_bytes
     if training.local_steps > 1:  # Each step has its ids and targets in int32, and a loss.
         batch_bytes += training.local_steps * (8 * training.batch_size * model.seq_len + 4)
     return num_parameters * bytes_per_parameter + batch_bytes + 16  # The batch has two numbers in int64.

@@ -21,7 +21,7 @@ from sentinel_market.cli.main import cli
 from sentinel_market.train.config.fields import read_config
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.engine.inputs import read_corpus, train_batch, training_config
+from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.models.initialization import make_initial_weights
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.output.weights import ADAPTER_FILE, flatten_tensors, read_tensors
@@ -78,7 +78,7 @@ def assert_equals_peft_loop(folder: Path, plan: LocalPlan) -> None:
     spec, record = plan.spec, read_record(folder)
     first_weights = to_state_dict(spec.model, [make_initial_weights(spec.model, 0, 1, spec.seed)])
     loop = PeftLoop(Path("base"), spec.model, first_weights, config=training_config(spec))
-    corpus = read_corpus(spec, plan.data)
+    corpus = plan.read_corpus()
     losses = [loop.train_step(train_batch(spec, corpus, 0, step), step) for step in range(spec.training.steps)]
     assert record.last_loss == pytest.approx(losses[-1], abs=1e-4)
     weights = to_state_dict(spec.model, [flatten_tensors(spec.model, read_tensors(folder, ADAPTER_FILE))])
@@ -188,7 +188,7 @@ def test_a_python_reward_on_a_network(tmp_path: Path, monkeypatch: pytest.Monkey
 
         options = TrainOptions(objective="grpo", rewards=["good.py:f"], max_tokens=4, batch_size=8)
         plan = plan_run("base", "rows.jsonl", options, load_settings())
-        prompts = train_batch(plan.spec, read_corpus(plan.spec, plan.data), 0, 2).prompts
+        prompts = train_batch(plan.spec, plan.read_corpus(), 0, 2).prompts
         assert prompts is not None
         row = RewardRow.from_bytes(*prompts.reward_rows.take([0]))
         Path("bad.py").write_text(source.format(f"assert {row.prompt!r} not in kwargs['prompts']"))

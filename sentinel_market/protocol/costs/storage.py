@@ -16,7 +16,7 @@ from sentinel_market.protocol.limits import StorageCaps
 from sentinel_market.protocol.messages import MAX_MESSAGE_BYTES
 from sentinel_market.protocol.rounds import audit_rate, max_round_steps, max_unrecorded_steps
 from sentinel_market.train.config.boundaries import boundary_bytes
-from sentinel_market.train.config.spec import ParallelismSection, max_text_bytes, shard_bytes
+from sentinel_market.train.config.spec import ParallelismSection, shard_bytes
 from sentinel_market.utils.errors import Obstacle
 
 MIN_BLOB_BYTES: Final = 4096
@@ -344,4 +344,4 @@ def _step_evidence_bytes(spec: JobSpec) -> int:
     num_vectors = 2 if training.uses_reference_model else 1
     vectors = _tensor_bytes(spec, stages=spec.parallelism.stages, bits=32 * num_vectors + training.bits + 1)
     rows = training.batch_size * (training.local_steps * _TOKEN_BYTES * spec.model.seq_len + MIN_BLOB_BYTES)
-    return vectors + rows + max_text_bytes(spec.model, training) + 2 * _sent_tensor_bytes(spec)
+    return vectors + rows + 2 * _sent_tensor_bytes(spec)

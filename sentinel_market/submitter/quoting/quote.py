@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Final
 
 from sentinel_market.node.estimates.workload import JobWorkload
@@ -154,7 +154,7 @@ def _fingerprint(run: PreparedRun, earlier_job: Job | None) -> str:
     sources = [grader.reward.source for grader in run.graders]
     if run.environment:
         sources += [source.text for source in run.environment.spec.sources]
-    content = [model.name, model.revision, model.architecture, request.data.digest, origin, settings, sources]
+    content = [model.name, model.revision, model.architecture, asdict(request.data), origin, settings, sources]
     return digest_blob(json.dumps(content, sort_keys=True).encode())
 
 

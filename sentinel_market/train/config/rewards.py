@@ -21,8 +21,6 @@ MAX_SOURCE_BYTES: Final = 32 * 1024
 """The longest source of a Python function that a spec holds."""
 MAX_ROW_BYTES: Final = 128 * 1024
 """The largest row of the data that rewards can read, as JSON."""
-MAX_STEP_ROW_BYTES: Final = 32 << 20
-"""The most bytes of untrusted rows in a step, counted once per completion. Parsed rows can be 25 times as large."""
 MAX_REFERENCES: Final = 64
 """The most reference answers of a prompt. A built-in reward compares each completion with all of them."""
 MAX_REFERENCE_BYTES: Final = 4096

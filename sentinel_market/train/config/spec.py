@@ -27,7 +27,7 @@ from sentinel_market.train.config.objectives import (
     check_args,
     with_default_args,
 )
-from sentinel_market.train.config.rewards import MAX_REWARDS, MAX_ROW_BYTES, MEAN_TOKEN_BYTES, Reward
+from sentinel_market.train.config.rewards import MAX_REWARDS, Reward
 from sentinel_market.train.config.tool_format import ToolFormat
 from sentinel_market.utils.errors import SpecError
 from sentinel_market.utils.text import escape_controls
@@ -217,6 +217,7 @@ class DataSection:
             every sequence counts as full.
         validation_length: The same for the evaluations.
         shards: The number of shards with further training rows. The file begins with their digests.
+        reward_digest: In GRPO, the digest of `Corpus.reward_data`, which only the user has.
     """
 
     digest: Digest
@@ -224,6 +225,7 @@ class DataSection:
     mean_length: Annotated[int, Field(ge=0, le=131_072)] = 0
     validation_length: Annotated[int, Field(ge=0, le=131_072, exclude_if=operator.not_)] = 0
     shards: Annotated[int, Field(ge=0, le=MAX_SHARDS, exclude_if=operator.not_)] = 0
+    reward_digest: Annotated[Digest | Literal[""], Field(exclude_if=operator.not_)] = ""
 
 
 def loss_check_rows(seq_len: int) -> int:
@@ -684,13 +686,6 @@ def describe_errors(error: ValidationError) -> list[str]:
 def merged_bits(bits: GradientBits) -> GradientBits:
     """Return the bit width of a merged update. A mean has more distinct values than its terms, so it gets 4 or more."""
     return 4 if bits == 2 else bits
-
-
-def max_text_bytes(model: ModelSection, training: TrainingSection) -> int:
-    """Return the most bytes of the vocabulary and the rows in a step's batch, with their offsets."""
-    if training.sampling is None:
-        return 0
-    return (model.vocab_size + 1) * (MEAN_TOKEN_BYTES + 8) + (training.rows_per_step + 1) * (MAX_ROW_BYTES + 8)
 
 
 def layers_per_stage(num_layers: int, stages: int) -> tuple[int, ...]:

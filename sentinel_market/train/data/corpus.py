@@ -8,12 +8,13 @@ of each further document has a *document mark*: it is stored as `~id`, which is 
 marks, and `token_ids` removes them.
 
 For an objective that samples, each sequence is one prompt, and its only target marks the prompt's last token.
+What only rewards and environments read is in a second file, the *reward data*, which never leaves the user's machine.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import groupby
 from typing import Final
@@ -22,10 +23,11 @@ import blake3
 import safetensors
 import safetensors.torch
 import torch
+from pydantic import ConfigDict, TypeAdapter
 from torch import Tensor
 
 from sentinel_market.train.config.spec import shard_rows
-from sentinel_market.train.data.texts import Texts
+from sentinel_market.train.data.texts import NO_TEXTS, Texts
 from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.utils.blobs import DIGEST_BYTES, split_digests
 from sentinel_market.utils.errors import ConfigError
@@ -33,6 +35,9 @@ from sentinel_market.utils.errors import ConfigError
 IGNORED: Final = -100
 """The target of a position that has no loss: prompts and padding. The same value as in torch and transformers."""
 _PARTS = ("train", "validation")
+_REWARD_DATA: Final = TypeAdapter(
+    tuple[Texts, Texts, Texts, bytes], config=ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
+)
 
 
 @dataclass(frozen=True)
@@ -47,7 +52,7 @@ class Sequences:
 
     tokens: Tensor
     targets: Tensor
-    reward_rows: Texts | None = None
+    reward_rows: Texts = NO_TEXTS
 
     def __len__(self) -> int:
         return len(self.tokens)
@@ -90,12 +95,12 @@ class Corpus:
         reference_adapter: The trained weights of the reference model (fp32, shape [N]), if it is not the base model.
         shards: The digests of the shards.
         read_shard: Returns the rows of the shard with a digest. `engine.inputs.read_corpus` sets it.
-        tokenizer: If the run has an environment, the `tokenizer.json` that encodes its replies. It is untrusted.
+        tokenizer: If the run has an environment, the `tokenizer.json` that encodes its replies.
     """
 
     train: Sequences
     validation: Sequences
-    vocabulary: Texts | None = None
+    vocabulary: Texts = NO_TEXTS
     reference_adapter: Tensor | None = None
     shards: tuple[str, ...] = ()
     read_shard: Callable[[str], Sequences] | None = None
@@ -133,7 +138,7 @@ class Corpus:
         return str(blake3.blake3(self.to_bytes()).hexdigest())
 
     def to_bytes(self) -> bytes:
-        """Return the file: the digests of the shards, followed by the other fields as safetensors."""
+        """Return the public file: the digests of the shards, followed by the tensors as safetensors."""
         tensors = {
             "train.tokens": self.train.tokens,
             "train.targets": self.train.targets,
@@ -141,20 +146,29 @@ class Corpus:
             "validation.targets": self.validation.targets,
         }
         tensors = {name: rows.int() for name, rows in tensors.items()}
-        for name, texts in (
-            ("train.reward_rows", self.train.reward_rows),
-            ("validation.reward_rows", self.validation.reward_rows),
-            ("vocabulary", self.vocabulary),
-        ):
-            if texts is not None:
-                tensors |= texts.to_tensors(name)
         if self.reference_adapter is not None:
             tensors["reference_adapter"] = self.reference_adapter
-        if self.tokenizer:
-            tensors["tokenizer"] = torch.frombuffer(bytearray(self.tokenizer), dtype=torch.uint8)
         # The library refuses tensors that share memory, so each is cloned.
         content = safetensors.torch.save({name: tensor.contiguous().clone() for name, tensor in tensors.items()})
         return bytes.fromhex("".join(self.shards)) + bytes(content)
+
+    @cached_property
+    def reward_data(self) -> bytes:
+        """The private file with the reward rows, the vocabulary and the tokenizer. Only prompts have one."""
+        if not self.vocabulary:
+            return b""
+        return _REWARD_DATA.dump_json(
+            (self.train.reward_rows, self.validation.reward_rows, self.vocabulary, self.tokenizer)
+        )
+
+    def with_reward_data(self, reward_data: bytes) -> Corpus:
+        """Return the corpus with the content of its private file, which is trusted and may be empty."""
+        if not reward_data:
+            return self
+        train_rows, validation_rows, vocabulary, tokenizer = _REWARD_DATA.validate_json(reward_data)
+        train = replace(self.train, reward_rows=train_rows)
+        validation = replace(self.validation, reward_rows=validation_rows)
+        return replace(self, train=train, validation=validation, vocabulary=vocabulary, tokenizer=tokenizer)
 
     @classmethod
     def from_bytes(cls, data: bytes, *, seq_len: int, vocab_size: int, num_shards: int = 0) -> Corpus:
@@ -166,13 +180,7 @@ class Corpus:
         start = DIGEST_BYTES * num_shards
         try:
             named = safetensors.torch.load(data[start:])
-            train, validation = (
-                Sequences(
-                    named[f"{part}.tokens"], named[f"{part}.targets"], Texts.from_tensors(named, f"{part}.reward_rows")
-                )
-                for part in _PARTS
-            )
-            tokenizer = named["tokenizer"].numpy().tobytes() if "tokenizer" in named else b""
+            train, validation = (Sequences(named[f"{part}.tokens"], named[f"{part}.targets"]) for part in _PARTS)
         except (safetensors.SafetensorError, KeyError, TypeError, ValueError, RuntimeError) as error:
             raise ConfigError(f"the run's data cannot be read ({error!r:.100}); prepare it again") from None
         for name, part in zip(_PARTS, (train, validation), strict=True):
@@ -183,12 +191,7 @@ class Corpus:
             if problem:
                 raise ConfigError(f"the {name} part of the run's data {problem}; prepare it again")
         return cls(
-            train,
-            validation,
-            Texts.from_tensors(named, "vocabulary"),
-            reference_adapter=named.get("reference_adapter"),
-            shards=split_digests(data[:start]),
-            tokenizer=tokenizer,
+            train, validation, reference_adapter=named.get("reference_adapter"), shards=split_digests(data[:start])
         )
 
 

@@ -47,6 +47,7 @@ from sentinel_market.train.data.splitting import (
     remove_overlap,
     split_off_validation,
 )
+from sentinel_market.train.data.texts import NO_TEXTS
 from sentinel_market.train.data.tokenization.chat_template import TemplateSource
 from sentinel_market.train.data.tokenization.documents import Document, DocumentGroup
 from sentinel_market.train.data.tokenization.encoder import Encoder
@@ -327,7 +328,7 @@ def prepare(
         raise ConfigError(
             f"no row of {get_data_name(data)} has a column {min(missing)} that fits this role; correct --map"
         )
-    corpus = Corpus(sequences, pack_part(validation_groups), task.vocabulary if task else None, shards=shards)
+    corpus = Corpus(sequences, pack_part(validation_groups), task.vocabulary if task else NO_TEXTS, shards=shards)
     if task and task.sampling.environment:
         corpus = replace(corpus, tokenizer=tokenizer.backend_tokenizer.to_str().encode())
     save_trained(corpus.digest, trained_blocks)

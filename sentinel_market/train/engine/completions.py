@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from sentinel_market.train.config.spec import ModelSection, SamplingSection, TrainingSection
-from sentinel_market.train.data.texts import Texts
+from sentinel_market.train.data.texts import NO_TEXTS, Texts
 from sentinel_market.train.engine.tensors import require_tensor
 from sentinel_market.train.rewards.grading import sum_scores
 from sentinel_market.train.rewards.inputs import FIRST_STEP, TrainerState
@@ -39,15 +39,16 @@ LiveEpisodes = Mapping[int, Episode]
 
 @dataclass(frozen=True)
 class Prompts:
-    """The inputs of generation and grading. They include the vocabulary, so that a step replays without the corpus.
+    """The inputs of generation and grading.
 
-    No blob holds the fields from `claimed` on, because a replay does not need them.
+    A replay needs only `tokens` and `index`, so no blob holds more. The rows, the vocabulary and the tokenizer are
+    empty on workers and verifiers, which lack `Corpus.reward_data`.
 
     Attributes:
         tokens: int32, shape [P, T], with `PADDING`.
+        index: The index of the batch in the run's order. With the run's seed it decides the random numbers.
         reward_rows: The `RewardRow` of each prompt as JSON.
         vocabulary: The bytes of each token id.
-        index: The index of the batch in the run's order. With the run's seed it decides the random numbers.
         claimed: The worker's completions, which an audit adds to save time (see `sample_tokens`).
         tokenizer: `Corpus.tokenizer`.
         seeds: The seed of each prompt's environments. A group shares it, and so its task.
@@ -55,9 +56,9 @@ class Prompts:
     """
 
     tokens: Tensor
-    reward_rows: Texts
-    vocabulary: Texts
     index: int
+    reward_rows: Texts = NO_TEXTS
+    vocabulary: Texts = NO_TEXTS
     claimed: Completions | None = None
     tokenizer: bytes = b""
     seeds: Sequence[int] = ()
@@ -69,17 +70,15 @@ class Prompts:
 
     def to_tensors(self) -> dict[str, Tensor]:
         """Return the tensors by name."""
-        texts = self.reward_rows.to_tensors("reward_rows") | self.vocabulary.to_tensors("vocabulary")
-        return {"tokens": self.tokens, "index": torch.tensor(self.index), **texts}
+        return {"tokens": self.tokens, "index": torch.tensor(self.index)}
 
     @classmethod
     def from_tensors(cls, tensors: Mapping[str, Tensor]) -> Prompts:
         """Undo `to_tensors`. The caller must call `require_valid`. Raises MalformedError."""
-        reward_rows, vocabulary = Texts.from_tensors(tensors, "reward_rows"), Texts.from_tensors(tensors, "vocabulary")
-        if reward_rows is None or vocabulary is None or "tokens" not in tensors:
+        if "tokens" not in tensors:
             raise MalformedError("a part of the prompts is missing")
         index = require_tensor(tensors.get("index"), "the index of the batch", (), dtype=torch.int64)
-        return cls(tensors["tokens"], reward_rows, vocabulary, int(index))
+        return cls(tensors["tokens"], int(index))
 
     def require_valid(self, model: ModelSection, training: TrainingSection) -> None:
         """Raise MalformedError unless these are the prompts of one step."""
@@ -88,8 +87,6 @@ class Prompts:
         if self.tokens.ndim != 2 or not 1 <= self.tokens.shape[1] <= max_length:
             raise MalformedError(f"a prompt has 1 to {max_length} tokens")
         _require_rows(self.tokens, "the prompts", (training.rows_per_step, self.tokens.shape[1]), model)
-        if not (self.reward_rows.are_rows(len(self.tokens)) and self.vocabulary.is_vocabulary(model.vocab_size)):
-            raise MalformedError("the rows or the vocabulary do not fit the run")
 
 
 @dataclass(frozen=True)

@@ -22,7 +22,6 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from sentinel_market.train.config.rewards import MAX_STEP_ROW_BYTES
 from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.data.vocabulary import read_completion
@@ -126,10 +125,6 @@ class EnvironmentResponder:
         graders: Sequence[Grader] = (),
         environment: LoadedEnvironment | None = None,
     ) -> None:
-        if not graders and group_size * len(prompts.reward_rows.content) > MAX_STEP_ROW_BYTES:
-            raise RewardError(
-                f"a step's rows exceed {MAX_STEP_ROW_BYTES >> 20} MiB; remove columns, or lower --batch-size"
-            )
         self._prompts = prompts
         self._sampling = sampling
         self._graders = graders

@@ -27,7 +27,7 @@ from sentinel_market.train.output.blobs import read_checkpoint_blobs
 from sentinel_market.train.output.folder import find_base
 from sentinel_market.train.output.record import BEST_FOLDER, RunSources, read_record
 from sentinel_market.train.output.store import RunStore
-from sentinel_market.train.planning.data import prepare_again, rebuild_data
+from sentinel_market.train.planning.data import absolute_name, prepare_again, rebuild_data, validation_name
 from sentinel_market.train.planning.plan import PreparedRun
 from sentinel_market.train.planning.prepare import get_inheritable, make_request, prepare_run
 from sentinel_market.train.planning.sampling import load_rewards
@@ -52,6 +52,7 @@ class EarlierRun:
     Attributes:
         source: The local names of its model and its data.
         data: Its tokenized data, or None if no copy is left.
+        reward_data: In GRPO, the private part of that data, or None if this machine has no copy.
         start: The digest of the checkpoint, and the steps and sequences that led to it.
         blobs: The weights and the optimizer state of each stage, followed by the checkpoint's manifest.
     """
@@ -59,6 +60,7 @@ class EarlierRun:
     spec: TrainSpec
     source: RunSources
     data: bytes | None = field(repr=False)
+    reward_data: bytes | None = field(default=None, repr=False)
     start: StartSection
     blobs: tuple[Blob, ...] = field(repr=False)
 
@@ -80,8 +82,14 @@ def read_earlier_run(folder: Path, store: RunStore, *, best: bool = False) -> Ea
     if not source.vocabulary_digest:  # The job was posted from another machine.
         source = replace(source, vocabulary_digest=digest_vocabulary(load_tokenizer(folder)))
     require_unchanged_base(record.spec.model, source)
-    data = store.read(record.spec.data.digest)
-    return EarlierRun(spec=record.spec, source=source, data=data, start=record.end, blobs=tuple(blobs))
+    return EarlierRun(
+        spec=record.spec,
+        source=source,
+        data=store.read(record.spec.data.digest),
+        reward_data=store.read(record.spec.data.reward_digest),
+        start=record.end,
+        blobs=tuple(blobs),
+    )
 
 
 def require_unchanged_base(model: ModelSection, source: RunSources) -> None:
@@ -109,6 +117,11 @@ def prepare_continuation(
     changes = {name: value for name, value in changes.items() if value is not None or name not in _SCHEDULE_OPTIONS}
     data = changes.pop("data", None)
     changes = validate_values(options_class, changes)
+    if spec.training.sampling and data is not None:  # GRPO has no second stage, so this is a copy of the same data.
+        given = {name: changes.pop(name) for name in _SOURCE_OPTIONS if name in changes}
+        given["validation"] = validation_name(given.get("validation", earlier.source.validation))
+        earlier = replace(earlier, source=replace(earlier.source, data=absolute_name(data), **given), reward_data=None)
+        data = None
     inherited = _inherit_values(earlier, options_class)
     is_second_stage = data is not None or changes.get("seq_len") not in (None, spec.model.seq_len)
     for name, value in changes.items():
@@ -163,8 +176,11 @@ def _prepare_second_stage(earlier: EarlierRun, data: Data, options: TrainOptions
 def _prepare_same_data(earlier: EarlierRun, options: TrainOptions) -> PreparedRun:
     """Take over the earlier run's data and rewards. If no copy of the data is left, it is tokenized again."""
     spec, sampling = earlier.spec, earlier.spec.training.sampling
-    data = earlier.data or rebuild_data(spec, earlier.source)
-    corpus = read_corpus(spec, data)
+    corpus = read_corpus(spec, earlier.data) if earlier.data else rebuild_data(spec, earlier.source)
+    corpus = corpus.with_reward_data(earlier.reward_data or b"")
+    if sampling and not corpus.vocabulary:
+        corpus = prepare_again(spec, earlier.source, reference_adapter=corpus.reference_adapter).corpus
+    data = earlier.data or corpus.to_bytes()
     # The data holds the starting adapter only if the first run needed it as its reference model.
     if earlier.source.adapter and options.uses_reference_model != spec.training.uses_reference_model:
         raise ConfigError(
@@ -186,6 +202,7 @@ def _prepare_same_data(earlier: EarlierRun, options: TrainOptions) -> PreparedRu
         request=make_request(spec.model, corpus, data, options=options, sampling=sampling),
         source=replace(earlier.source, options=get_inheritable(options) | _fixed_values(earlier, type(options))),
         data=data,
+        reward_data=corpus.reward_data,
         samples=tuple(samples),
         graders=graders,
         environment=environment,

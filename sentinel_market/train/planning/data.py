@@ -28,6 +28,7 @@ from sentinel_market.train.output.adapter import read_adapter
 from sentinel_market.train.output.record import RunSources
 from sentinel_market.train.output.weights import flatten_tensors
 from sentinel_market.train.planning.plan import DataShape
+from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
 
@@ -106,8 +107,8 @@ def prepare_data(
     return prepared
 
 
-def rebuild_data(spec: TrainSpec, source: RunSources) -> bytes:
-    """Return the file of tokens of an earlier run from its sources. Raises ConfigError if they have changed."""
+def rebuild_data(spec: TrainSpec, source: RunSources) -> Corpus:
+    """Return the corpus of an earlier run from its sources. Raises ConfigError if they have changed."""
     reference = None
     if source.adapter and spec.training.uses_reference_model:
         try:
@@ -117,7 +118,7 @@ def rebuild_data(spec: TrainSpec, source: RunSources) -> bytes:
                 f"the earlier run's reference model, the adapter of {escape_controls(source.adapter)}, is not on this "
                 "machine; continue where the run was started"
             ) from None
-    return prepare_again(spec, source, reference_adapter=reference).corpus.to_bytes()
+    return prepare_again(spec, source, reference_adapter=reference).corpus
 
 
 def prepare_again(spec: TrainSpec, source: RunSources, *, reference_adapter: Tensor | None) -> PreparedData:
@@ -143,13 +144,14 @@ def prepare_again(spec: TrainSpec, source: RunSources, *, reference_adapter: Ten
         inputs = get_data_name(source.data)
         if reference_adapter is not None:
             inputs += f" or {source.adapter}"
-        problem = "" if prepared.corpus.digest == spec.data.digest else f"{inputs} has changed"
+        has_same_rows = spec.data.reward_digest in ("", digest_blob(prepared.corpus.reward_data))
+        problem = "" if has_same_rows and prepared.corpus.digest == spec.data.digest else f"{inputs} has changed"
     except ConfigError as error:
         problem = str(error)
     if problem:
         raise ConfigError(
             f"the data of the earlier run is not on this machine ({escape_controls(problem)}); "
-            "put it back, or continue where the run was started"
+            "put it back, name it with --data, or continue where the run was started"
         )
     return prepared
 

@@ -20,8 +20,10 @@ from sentinel_market.train.config.spec import (
     TrainingSection,
     TrainSpec,
 )
+from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.data.prepare import Sample
 from sentinel_market.train.data.report import DataReport
+from sentinel_market.train.engine.inputs import read_corpus
 from sentinel_market.train.output.adapter import Adapter
 from sentinel_market.train.output.record import RunSources
 from sentinel_market.train.planning.lengths import measure_lengths
@@ -103,6 +105,7 @@ class PreparedRun:
     Attributes:
         source: The local names of the model and the data, which a spec leaves out.
         data: The tokenized data, as a `Corpus` file.
+        reward_data: In GRPO, the private `Corpus.reward_data`.
         start_blobs: The checkpoint from which the run starts, with its manifest last.
         adapter: The adapter from which the run starts, if any.
         report: The report on the data. It is None if the data comes from an earlier run.
@@ -114,6 +117,7 @@ class PreparedRun:
     request: TrainRequest
     source: RunSources
     data: bytes = field(repr=False)
+    reward_data: bytes = field(default=b"", repr=False)
     start_blobs: tuple[Blob, ...] = field(default=(), repr=False)
     adapter: Adapter | None = field(default=None, repr=False)
     report: DataReport | None = field(default=None, repr=False)
@@ -136,3 +140,7 @@ class TrainPlan(PreparedRun):
     spec: TrainSpec
     answer_bytes: int = 0
     is_resumed: bool = False
+
+    def read_corpus(self) -> Corpus:
+        """Return the tokenized data with its private part."""
+        return read_corpus(self.spec, self.data).with_reward_data(self.reward_data)

@@ -136,6 +136,7 @@ def prepare_run(
         request=make_request(model, corpus, data_file, options=options, sampling=sampling),
         source=source,
         data=data_file,
+        reward_data=corpus.reward_data,
         adapter=adapter,
         report=prepared.report,
         samples=tuple(prepared.samples),
@@ -155,6 +156,8 @@ def make_request(
         if (corpus.train.targets[:, 0] != IGNORED).any():  # Plain text has a loss from its first token on.
             shape = replace(shape, default_epochs=1)
     data = DataSection(digest=digest_blob(data_file), size=len(data_file), shards=len(corpus.shards))
+    if sampling:
+        data = replace(data, reward_digest=digest_blob(corpus.reward_data))
     lengths = corpus.train.lengths(), corpus.validation.lengths()
     return TrainRequest(model=model, data=data, shape=shape, options=options, sampling=sampling, lengths=lengths)
 
@@ -237,8 +240,8 @@ def _require_callable_rewards(run: PreparedRun, spec: TrainSpec) -> None:
     functions = [grader.function for grader in graders if grader.function is not None]
     if not functions:
         return
-    rows = read_corpus(spec, run.data).train.reward_rows
-    if rows is not None:
+    rows = read_corpus(spec, run.data).with_reward_data(run.reward_data).train.reward_rows
+    if rows:
         row = RewardRow.from_bytes(*rows.take([0]))  # Each row has all columns.
         if run.environment and run.environment.factory:
             row = row.with_columns(["environments"])

@@ -6,11 +6,8 @@ from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from pydantic import JsonValue, TypeAdapter, ValidationError
+from pydantic import JsonValue, TypeAdapter
 from pydantic_core import to_json
-
-from sentinel_market.train.config.rewards import MAX_REFERENCE_BYTES, MAX_REFERENCES
-from sentinel_market.utils.errors import RewardError
 
 Message = dict[str, Any]
 """A message of a chat, as TRL has it: `role` and `content`, and maybe `tool_calls`, reasoning, or a tool's `name`."""
@@ -42,14 +39,8 @@ class RewardRow:
 
     @classmethod
     def from_bytes(cls, data: bytes) -> RewardRow:
-        """Undo `to_bytes` on untrusted bytes. Raises RewardError."""
-        try:
-            row = _ROW.validate_json(data)
-        except ValidationError:
-            raise RewardError("a row of the data is malformed, so no reward can read it") from None
-        if row.reference_bytes > MAX_REFERENCE_BYTES or len(row.references) > MAX_REFERENCES:
-            raise RewardError("a row of the data has too many or too long reference answers")
-        return row
+        """Undo `to_bytes`."""
+        return _ROW.validate_json(data)
 
     @property
     def reference_bytes(self) -> int:

@@ -124,7 +124,9 @@ def test_the_submitter_reads_sample_completions(market: Market, model: ModelSect
     job_id = market.post(make_spec(model, corpus, **SETTINGS), [market.start_verifier().party], corpus=corpus)
     market.start_worker()
     history = JobHistory(market.chain, market.client, job_id)
-    reader = SampleReader(lambda _: corpus.to_bytes(), tmp_path / "saved")
+    reader = SampleReader(
+        lambda digest: corpus.to_bytes() if digest == corpus.digest else corpus.reward_data, tmp_path / "saved"
+    )
     market.wait_for_end(job_id)
     history.refresh()
 

@@ -64,7 +64,7 @@ def test_the_data_is_rebuilt_with_its_share_and_its_template_which_the_result_ke
     assert first.data != quote(rows=rows, validation=0.25).data
     text = template.read_text()
     template.unlink()
-    assert rebuild_data(first.spec, first.source) == first.data
+    assert rebuild_data(first.spec, first.source).to_bytes() == first.data
     assert continue_from(continue_from(first), chat_template=str(template), validation=0.25).data == first.data
     (tmp_path / "result").mkdir()
     write_tokenizer(tmp_path / "result", Path(tiny_model()), chat=True, chat_template=first.source.saved_template)

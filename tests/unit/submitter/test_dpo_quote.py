@@ -56,7 +56,7 @@ def test_what_has_no_reference_is_refused(base: Path, options: dict[str, Any], w
 
 def test_a_continued_job_keeps_the_objective(base: Path, tmp_path: Path) -> None:
     first = quote(base, write_rows(tmp_path / "pairs.jsonl", ROWS), objective_args={"beta": 0.2})
-    assert rebuild_data(first.spec, first.source) == first.data
+    assert rebuild_data(first.spec, first.source).to_bytes() == first.data
     training = continue_from(first).spec.training
     assert training.objective == "dpo"
     assert training.objective_args == {"beta": 0.2}

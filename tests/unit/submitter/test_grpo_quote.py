@@ -17,7 +17,6 @@ from sentinel_market.submitter.quoting.quote import make_quote
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.tokenization.encoder import prompt_tokens
 from sentinel_market.train.data.vocabulary import make_vocabulary
-from sentinel_market.train.engine.inputs import read_corpus
 from sentinel_market.train.planning.data import rebuild_data
 from sentinel_market.train.planning.fitting import fit_workload
 from sentinel_market.train.planning.prepare import prepare_run
@@ -50,7 +49,7 @@ def test_the_quote_shows_a_tenth_of_the_rate_of_sft(base: Path) -> None:
 
 def test_the_data_has_each_prompt_with_its_reference_answer(base: Path) -> None:
     quoted = quote(base, epochs=2, group_size=4)
-    corpus, tokenizer = read_corpus(quoted.spec, quoted.data), byte_tokenizer()
+    corpus, tokenizer = quoted.read_corpus(), byte_tokenizer()
     found = {
         tuple(part.prompt(row)): RewardRow.from_bytes(*part.reward_rows.take([row])).references[0]
         for part in (corpus.train, corpus.validation)
@@ -78,7 +77,7 @@ def test_the_data_has_each_prompt_with_its_reference_answer(base: Path) -> None:
 )
 def test_formats(base: Path, row: dict[str, Any], options: dict[str, Any], reference: str) -> None:
     quoted = quote(base, [row], validation=0, **options)
-    train = read_corpus(quoted.spec, quoted.data).train
+    train = quoted.read_corpus().train
     assert train.reward_rows is not None
     assert train.prompt(0) == prompt_tokens(byte_tokenizer(), "Q", chat=True)
     assert "".join(RewardRow.from_bytes(*train.reward_rows.take([0])).references) == reference
@@ -136,7 +135,7 @@ def test_short_prompts_do_not_hide_the_cost_of_sampling_beside_a_long_one(base: 
 
 def test_a_continued_job_keeps_its_rewards(base: Path, tmp_path: Path) -> None:
     first = quote(base, write_rows(tmp_path / "sums.jsonl", ROWS), group_size=4, temperature=0.7)
-    assert rebuild_data(first.spec, first.source) == first.data
+    assert rebuild_data(first.spec, first.source).to_bytes() == first.data
     second = continue_from(first, metrics=["number"])
     assert second.spec.training.sampling == first.spec.training.sampling
     assert second.samples == first.samples

@@ -78,11 +78,7 @@ class Grpo(TrainingObjective):
     def find_data_problem(self, corpus: Corpus, spec: TrainSpec) -> str:
         assert spec.training.sampling is not None
         max_length = spec.model.seq_len - spec.training.sampling.max_tokens
-        if corpus.vocabulary is None or not corpus.vocabulary.is_vocabulary(spec.model.vocab_size):
-            return "lacks a valid table of the bytes of each token"
         for part in (corpus.train, corpus.validation):
-            if part.reward_rows is None or not part.reward_rows.are_rows(len(part)):
-                return "lacks a valid row for each prompt"
             if (part.tokens < 0).any() or (part.targets[:, max_length:] != IGNORED).any():
                 return f"is not prompts of at most {max_length} tokens"
         return ""
@@ -90,11 +86,9 @@ class Grpo(TrainingObjective):
     def make_batch(
         self, corpus: Corpus, part: Sequences, rows: list[int], *, index: int, config: TrainingConfig
     ) -> Batch:
-        assert part.reward_rows is not None
-        assert corpus.vocabulary is not None
         prompts = Prompts(
             tokens=pad_rows([part.prompt(row) for row in rows]),
-            reward_rows=Texts.from_list(part.reward_rows.take(rows)),
+            reward_rows=Texts.from_list(part.reward_rows.take(rows) if part.reward_rows else ()),
             vocabulary=corpus.vocabulary,
             index=index,
             tokenizer=corpus.tokenizer,
@@ -184,7 +178,7 @@ def compute_greedy_rewards(
     rewards = []
     for start in range(0, num_prompts, config.batch_size):
         rows = slice(start, start + config.batch_size)
-        reward_rows = Texts.from_list(prompts.reward_rows.take(range(num_prompts)[rows]))
+        reward_rows = Texts(prompts.reward_rows.strings[rows])
         part = replace(prompts, tokens=prompts.tokens[rows], reward_rows=reward_rows, seeds=prompts.seeds[rows])
         completions = model.compute_completions(part, config, make_responder=make_responder, greedy=True)
         rewards += completions.rewards(config.sampling)

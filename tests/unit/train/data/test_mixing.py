@@ -223,7 +223,7 @@ def test_a_mixture_is_rebuilt_from_its_sources() -> None:
     spec = replace(make_job_spec(prepared.request.model).train_spec, data=prepared.request.data)
 
     assert prepared.report.sources == [("a.jsonl", 1920), ("b.jsonl", 640)]
-    assert rebuild_data(spec, prepared.source) == prepared.data
+    assert rebuild_data(spec, prepared.source).to_bytes() == prepared.data
 
 
 def test_a_full_disk_gets_a_sentence(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from sentinel_market.train.config.spec import ModelSection, StartSection
 from sentinel_market.train.engine.completions import GIVEN, PADDING, Completions, Prompts, join_parts, unpad_rows
 from sentinel_market.train.engine.decoder import Decoder
 from sentinel_market.train.engine.episodes import EnvironmentResponder, ScriptedResponder, decode_episode, play_episodes
-from sentinel_market.train.engine.inputs import read_corpus, train_batch, training_config, validation_batch
+from sentinel_market.train.engine.inputs import train_batch, training_config, validation_batch
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.step import compute_update, measure_batch
 from sentinel_market.train.estimates import memory
@@ -61,7 +61,7 @@ def read_prompts(spec: JobSpec, replica: int = 0, cursor: int = 0, **options: An
 
 
 def make_claim(model: StageModel, spec: JobSpec, **options: Any) -> StepClaim:
-    batch = train_batch(spec, read_corpus(spec, guess_corpus().to_bytes()), 0, 0)
+    batch = train_batch(spec, guess_corpus(), 0, 0)
     weights = model.initial_weights(0)
     return StepClaim(weights, batch, compute_update(model, weights, batch, config=training_config(spec), **options))
 

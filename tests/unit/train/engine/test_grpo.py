@@ -135,15 +135,6 @@ def test_an_audit_runs_no_reward_and_grading_again_finds_a_false_one(lora: Model
         find_false_scores(claim, failing)
 
 
-@pytest.mark.parametrize(
-    "row", [b"", b"[" * 9999, b'{"prompt": 1}', RewardRow(references=("7" * 4097,)).to_bytes()], ids=len
-)
-def test_a_malformed_row_is_a_failure_of_the_reward(row: bytes) -> None:
-    tokens = torch.ones((1, 1), dtype=torch.int32)
-    with pytest.raises(RewardError):
-        grade_completions(Prompts(tokens, Texts.from_list([row]), CORPUS.vocabulary, 0), tokens, DIGITS_SAMPLING)
-
-
 @pytest.mark.slow
 def test_the_portable_class_learns_the_same_from_the_same_completions(lora: ModelSection) -> None:
     """Its own completions may differ, because its rounding can move a draw to the next token."""
@@ -167,7 +158,7 @@ def test_each_step_of_each_replica_has_its_own_prompts_and_seed(lora: ModelSecti
 
 def test_a_completion_is_graded_without_its_stop_token_against_its_own_reference() -> None:
     assert CORPUS.vocabulary is not None
-    prompts = Prompts(torch.ones((2, 1), dtype=torch.int32), reference_rows("7", "5"), CORPUS.vocabulary, 0)
+    prompts = Prompts(torch.ones((2, 1), dtype=torch.int32), 0, reference_rows("7", "5"), CORPUS.vocabulary)
     tokens = torch.tensor([[17, 5], [15, 7], [17, 5], [15, 7]], dtype=torch.int32)
     assert grade_completions(prompts, tokens, DIGITS_SAMPLING).tolist() == [[1, 1], [0, 0], [0, 0], [1, 1]]
 
@@ -175,7 +166,7 @@ def test_a_completion_is_graded_without_its_stop_token_against_its_own_reference
 def test_rewards_see_only_the_start_of_a_completion_of_long_tokens() -> None:
     sampling = replace(DIGITS_SAMPLING, max_tokens=2, stop_tokens=(2,), rewards=(Reward(kind="contains", text="x"),))
     vocabulary = Texts.from_list([b"a" * 256, b" x ", b""])
-    prompts = Prompts(torch.ones((1, 1), dtype=torch.int32), reference_rows(""), vocabulary, 0)
+    prompts = Prompts(torch.ones((1, 1), dtype=torch.int32), 0, reference_rows(""), vocabulary)
     tokens = torch.tensor([[1, 0], [0, 1]], dtype=torch.int32)
     assert grade_completions(prompts, tokens, sampling).tolist() == [[1], [0]]
 
@@ -407,13 +398,8 @@ def test_the_memory_estimate_counts_the_cache_and_offers_no_streaming(lora: Mode
     "make_corpus",
     [
         chats,
-        lambda: replace(CORPUS, vocabulary=Texts.from_list([b"a"] * 271)),
-        lambda: replace(CORPUS, vocabulary=Texts.from_list([b"a" * 257] + [b""] * 271)),
-        lambda: replace(CORPUS, vocabulary=Texts.from_list([b"a" * 33] * 272)),
         lambda: replace(CORPUS, validation=pack_prompts([[1] * 11], [SEVEN], 16)),
         lambda: replace(CORPUS, validation=pack_prompts([[1, ~2]], [SEVEN], 16)),
-        lambda: replace(CORPUS, train=pack_prompts([[1]], [RewardRow(prompt="7" * 200_000)], 16)),
-        lambda: replace(CORPUS, train=replace(CORPUS.train, reward_rows=None)),
     ],
 )
 def test_data_that_is_not_bounded_prompts_is_refused(job: Job, make_corpus: Callable[[], Corpus]) -> None:
@@ -425,7 +411,7 @@ def test_data_that_is_not_bounded_prompts_is_refused(job: Job, make_corpus: Call
 def test_prompts_may_have_no_reference_answers(job: Job) -> None:
     corpus = replace(CORPUS, train=pack_prompts([[1], [2]], [RewardRow()] * 2, 16))
     spec = with_corpus(job.spec, corpus)
-    batch = train_batch(spec, read_corpus(spec, corpus.to_bytes()), 0, 0)
+    batch = train_batch(spec, corpus, 0, 0)
     claim = StepClaim(job.weights, batch, compute_update(job.model, job.weights, batch, config=job.config))
     evidence = decode_evidence(encode_evidence(claim), job.model, job.config)
     digest = partial(digest_claim, job.model, config=job.config, class_id=job.spec.compute_class.id)
@@ -437,3 +423,21 @@ def test_a_tiny_model_with_the_slowest_rewards_pays_for_their_time(lora: ModelSe
     spec = grpo_spec(lora, sampling=sampling, batch_size=4096, microbatch_size=4096, eval_sequences=0)
     # With reference answers of 4,096 bytes, a CPU grades such a step for about a minute.
     assert min(seconds(spec, MACHINES["24gb"]) for seconds in (worker_seconds, verifier_seconds)) > 60
+
+
+def test_only_the_reward_data_has_the_rows_and_the_vocabulary(job: Job) -> None:
+    corpus = replace(CORPUS, tokenizer=b"\xff{}")
+    public = read_corpus(job.spec, corpus.to_bytes())
+    own, seen, restored = (
+        train_batch(job.spec, source, 0, 0).prompts
+        for source in (corpus, public, public.with_reward_data(corpus.reward_data))
+    )
+    assert own and seen and restored
+    assert (seen.rows(), seen.index, seen.seeds) == (own.rows(), own.index, own.seeds)
+    assert not (seen.reward_rows or seen.vocabulary or seen.tokenizer)
+    assert own.to_tensors().keys() == {"tokens", "index"}
+    assert (restored.reward_rows, restored.vocabulary, restored.tokenizer) == (
+        own.reward_rows,
+        own.vocabulary,
+        own.tokenizer,
+    )

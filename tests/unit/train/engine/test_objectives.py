@@ -40,7 +40,7 @@ def test_an_objective_learns_and_can_be_audited(lora: ModelSection, objective: s
     assert spec.training.describe_objective()
     config = training_config(spec)
     model = StageModel(spec.model)
-    batch = train_batch(spec, read_corpus(spec, corpus.to_bytes()), 0, 0)
+    batch = train_batch(spec, read_corpus(spec, corpus.to_bytes()).with_reward_data(corpus.reward_data), 0, 0)
 
     state = Checkpoint.initial(model, seed=0)
     before = evaluate([model], [state.weights], batch, config=config)

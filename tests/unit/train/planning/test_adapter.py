@@ -122,7 +122,7 @@ def test_the_data_of_dpo_has_the_adapter_as_its_reference(base: Path, tmp_path: 
     for batch in (train_batch(spec, corpus, 0, 3), validation_batch(spec, corpus)):
         assert batch.reference_adapter is not None
         assert torch.equal(batch.reference_adapter, weights)
-    assert rebuild_data(spec, quoted.source) == quoted.data
+    assert rebuild_data(spec, quoted.source).to_bytes() == quoted.data
 
     for wrong in (weights[:-256], weights.double(), weights / 0):
         with pytest.raises(ConfigError):

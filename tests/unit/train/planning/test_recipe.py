@@ -230,7 +230,7 @@ def test_three_stages_validate_only_on_text_that_none_has_trained_on() -> None:
     third = plan_after(second, 1, data="b.txt", validation=0.3, seq_len=64, steps=2)
 
     assert third.report.validation_tokens == first.report.validation_tokens > 0
-    assert rebuild_data(third.spec, third.source) == third.data
+    assert rebuild_data(third.spec, third.source).to_bytes() == third.data
     assert plan_after(third, 1, validation=0.5, seq_len=16).report.validation_tokens == first.report.validation_tokens
     assert plan_after(plan_first(), 1, validation=0.1, seq_len=16).spec.training.eval_sequences == 0
 
