@@ -13,7 +13,6 @@ import signal
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from types import CodeType, FunctionType
-from unittest import mock
 
 import pytest
 from _pytest.runner import runtestprotocol
@@ -50,18 +49,12 @@ def locate(code: CodeType) -> tuple[str, str, int]:
     return code.co_filename, code.co_qualname, code.co_firstlineno
 
 
-def find_failure(items: Sequence[pytest.Item], skipped: list[pytest.Item] | None = None) -> pytest.TestReport | None:
-    """Run tests until one does not pass, and return its report. Only the session's fixtures outlive the last test.
-
-    Args:
-        skipped: If given, it collects the tests that skip, and those are no failures.
-    """
+def find_failure(items: Sequence[pytest.Item]) -> pytest.TestReport | None:
+    """Run tests until one does not pass, and return its report. Only the session's fixtures outlive the last test."""
     for index, item in enumerate(items, 1):
         next_item = items[index] if index < len(items) else item.session
         for report in runtestprotocol(item, log=False, nextitem=next_item):
-            if report.skipped and skipped is not None:
-                skipped.append(item)
-            elif not report.passed:
+            if not report.passed:
                 return report
     return None
 
@@ -104,13 +97,8 @@ class MutantPlugin:
     def pytest_runtestloop(self, session: pytest.Session) -> bool:
         if session.testsfailed:
             pytest.exit("The tests cannot be collected.")
-        # Monty's threads do not survive a fork, so only children may start the sandbox.
-        postponed: list[pytest.Item] = []
-        with mock.patch("pydantic_monty.Monty", side_effect=pytest.skip.Exception("it needs the sandbox")):
-            if (report := find_failure(session.items, postponed)) is not None:
-                pytest.exit(f"{report.nodeid} does not pass without any mutant:\n{report.longreprtext}")
-        if try_mutant({}, postponed) != SURVIVED:
-            pytest.exit(f"One of these does not pass without any mutant: {[item.nodeid for item in postponed]}")
+        if (report := find_failure(session.items)) is not None:
+            pytest.exit(f"{report.nodeid} does not pass without any mutant:\n{report.longreprtext}")
         for mutant in self._mutants:
             items = [item for item in session.items if item.nodeid.partition("[")[0] == mutant.test]
             self.verdicts[mutant] = try_mutant(self._functions[mutant], items)

@@ -278,7 +278,6 @@ class Worker:
         if ready is not None and (self._trainer_job_id, ready.stage, ready.process.spec) == (job.id, stage, spec):
             return ready
         participant, policy = self._participant, self._policy
-        policy.require_sandbox(spec)
         policy.require_model_access(spec.model, job.submitter)
         self.close()
         log.info("Job %d: loading %s.", job.number, escape_controls(spec.model.name))

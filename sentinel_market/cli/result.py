@@ -52,19 +52,14 @@ def _parse_row(text: str) -> dict[str, Any]:
     help="Sampling temperature, or 0 for greedy decoding. Default: 0 for chat models, otherwise 0.7.",
 )
 @click.option("--row", type=_parse_row, default="{}", metavar="JSON", help="Columns for the environment's reset.")
-@click.option(
-    "--environment", "environment_factory", metavar="FILE.py:CLASS", help="Environment to use instead of the saved one."
-)
-@click.option(
-    "--tool", "tools", multiple=True, metavar="FILE.py:FUNCTION", help="Tool to use instead of the saved ones."
-)
+@click.option("--environment", "environment_factory", metavar="FILE.py:CLASS", help="An agent's environment.")
+@click.option("--tool", "tools", multiple=True, metavar="FILE.py:FUNCTION", help="An agent's tool; repeatable.")
 @click.option("--device", help=DEFAULT_DEVICE_HELP)
 def generate(context: CommandContext, folder: Path, prompt: str, **flags: Any) -> None:
     """Generate text with a trained model.
 
     A chat model answers PROMPT, and a model that was trained on plain text continues it. Reasoning goes to stderr.
-    An agent plays one episode. Its saved code runs in a sandbox. Files that you name run as ordinary Python, and
-    replace all of that code, so name both the class and the tools if it has both.
+    An agent plays one episode. A result holds no code, so name the environment and the tools again.
     """
     from sentinel_market.train.evaluation.inference import generate_text
 

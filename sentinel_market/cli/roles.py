@@ -50,9 +50,6 @@ def shared_options(function: Function) -> Function:
             help="Allow this submitter to use local, gated and private models; repeatable. '*' allows everyone.",
         ),
         click.option(
-            "--no-code", is_flag=True, help="Refuse jobs with Python rewards or environments, which run in a sandbox."
-        ),
-        click.option(
             "--max-disk-gb",
             type=click.IntRange(1, 1_000_000),
             metavar="GB",

@@ -39,7 +39,7 @@ class RunFlags:
         names = [name for name, item in get_options(type(options)).items() if item.inherit == "never"]
         names = [name for name in names if name not in _NOT_REPEATED]
         names.append("max_tokens")  # The task metrics are not inherited, and they depend on this option.
-        # An inherited reward function runs in the sandbox, so repeat the rewards that the user has typed, which are
+        # A reward function is not inherited, so repeat the rewards that the user has typed, which are
         # strings. Never repeat a reward that this run has inherited itself, because it may name a stranger's file.
         if all(isinstance(entry, str) for entry in options.rewards):
             names.append("rewards")

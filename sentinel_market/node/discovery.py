@@ -98,7 +98,6 @@ class ListingHeartbeat:
             hourly_price=self._policy.hourly_price,
             max_stake=self._max_stake(),
             private_submitters=self._policy.private_submitters,
-            sandbox=self._policy.sandbox,
             is_busy=self._is_busy,
         )
 

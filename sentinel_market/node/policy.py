@@ -22,7 +22,6 @@ from sentinel_market.train.models.architecture import normalize_architecture
 from sentinel_market.train.models.base_model import with_config
 from sentinel_market.train.models.hub import HubUnreachableError, download_small_files, is_served_without_token
 from sentinel_market.train.models.store import is_public_model
-from sentinel_market.train.rewards.sandbox import SANDBOX_VERSION, require_working_sandbox
 from sentinel_market.utils.errors import ConfigError, JobUnavailableError
 from sentinel_market.utils.files import cache_folder
 from sentinel_market.utils.text import describe_shortage
@@ -50,7 +49,6 @@ class JobPolicy:
         hourly_price: The minimum pay for an hour of work.
         max_stake: The maximum stake that a worker reserves for a slot. None means no limit.
         private_submitters: The accounts whose jobs may use added folders, and gated or private models.
-        no_code: Whether to refuse jobs with Python rewards or environments.
         max_disk_bytes: The disk quota of downloaded base models, and of a swarm's files.
         max_bandwidth: The limit on blobs and model downloads in each direction, in bits per second.
         hours: The schedule in which a worker takes jobs.
@@ -61,7 +59,6 @@ class JobPolicy:
     hourly_price: int = 0
     max_stake: int | None = None
     private_submitters: tuple[str, ...] = ()
-    no_code: bool = False
     max_disk_bytes: int = DEFAULT_MAX_DISK_BYTES
     max_bandwidth: int | None = None
     hours: WorkingHours = field(default_factory=WorkingHours)
@@ -144,21 +141,6 @@ class JobPolicy:
                 raise JobUnavailableError(describe_shortage("free disk", size, free))
         if spec.is_swarm and needed > self.max_disk_bytes:
             raise JobUnavailableError(f"{describe_shortage('disk', needed, self.max_disk_bytes)}; raise --max-disk-gb")
-
-    @property
-    def sandbox(self) -> str:
-        """The version of the sandbox that the program advertises, or "" if it runs no code."""
-        return "" if self.no_code else SANDBOX_VERSION
-
-    def require_sandbox(self, spec: JobSpec) -> None:
-        """Raise ConfigError if a job has Python code, and this machine may not or cannot run it."""
-        if not spec.has_code:
-            return
-        if self.no_code:
-            raise ConfigError("it has Python rewards or an environment, and this machine runs with --no-code")
-        if spec.sandbox != self.sandbox:
-            raise ConfigError(f"it needs the sandbox {spec.sandbox!r}, and this machine has {self.sandbox!r}")
-        require_working_sandbox()
 
 
 def require_public_model(model: ModelSection) -> None:

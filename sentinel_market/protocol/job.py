@@ -33,7 +33,6 @@ from sentinel_market.utils.version import PROTOCOL_VERSION
 MAX_JOB_FILE_BYTES: Final = 128 * 1024
 MAX_SLOWDOWN: Final = 10
 """A swarm's worker that adds this many times fewer steps than the median worker is a laggard."""
-SandboxVersion = Annotated[str, Field(pattern=r"^[ -~]{0,40}$")]
 
 # The submitter's options share these ranges with the job file.
 AuditMode = Literal["all", "sample"]
@@ -114,7 +113,6 @@ class JobSpec(TrainSpec):
     """The content of a job file. Its `digest` is stored on the chain with the job's terms.
 
     Attributes:
-        sandbox: The version of the sandbox for its Python rewards. It is empty if the job has none.
         portable: The second class of a mixed job. The loss check and the evaluations use `compute_class`.
         answering_key: In GRPO, the address of the key that signs the submitter's answers. The key controls no money.
     """
@@ -122,7 +120,6 @@ class JobSpec(TrainSpec):
     version: int = PROTOCOL_VERSION
     rounds: RoundsSection
     verification: VerificationSection = field(default_factory=VerificationSection)
-    sandbox: Annotated[SandboxVersion, Field(exclude_if=operator.not_)] = ""
     portable: Annotated[PortableSection | None, Field(exclude_if=operator.not_)] = None
     answering_key: Annotated[str, Field(pattern=r"^(0x[0-9a-fA-F]{40})?$", exclude_if=operator.not_)] = ""
 

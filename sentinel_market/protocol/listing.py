@@ -11,7 +11,7 @@ from typing import Annotated, Final, Literal
 
 from pydantic import AfterValidator, Field, ValidationInfo, field_validator
 
-from sentinel_market.protocol.job import JobSpec, SandboxVersion
+from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Address
 from sentinel_market.train.config.hardware import MIN_RATE, Bytes, Hardware, Rate
 from sentinel_market.train.config.spec import ComputeClass, Digest
@@ -94,7 +94,6 @@ class Listing(JsonModel):
         hourly_price: The minimum pay for an hour of its work.
         max_stake: The most that a worker can and will reserve for one slot.
         private_submitters: The accounts whose jobs may use a model that is not public.
-        sandbox: The version of its sandbox for Python rewards, or "" if it takes no job with code.
         is_busy: Whether it has no room for another job now.
     """
 
@@ -105,7 +104,6 @@ class Listing(JsonModel):
     hourly_price: _Amount
     max_stake: _Amount = 0
     private_submitters: Annotated[tuple[_Submitter, ...], Field(max_length=MAX_PRIVATE_SUBMITTERS)] = ()
-    sandbox: SandboxVersion = ""
     is_busy: bool = False
 
     def serves_private_model(self, submitter: str) -> bool:

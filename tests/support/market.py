@@ -29,7 +29,6 @@ from sentinel_market.train.config.spec import (
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.rewards.sandbox import SANDBOX_VERSION
 from sentinel_market.verification.cases import Case, collect_cases
 from tests.support.coordinator import RunningCoordinator
 from tests.support.localnet import UNIT, LocalNet, Party, TestNetwork
@@ -85,7 +84,7 @@ def make_spec(
         rounds=rounds or RoundsSection(steps=2),
         compute_class=compute_class or cpu_class(),
     )
-    return replace(spec, sandbox=SANDBOX_VERSION if spec.has_code else "").checked()
+    return spec.checked()
 
 
 @dataclass

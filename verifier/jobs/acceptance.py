@@ -95,7 +95,6 @@ def inspect_job(participant: Participant, job: Job, spec: JobSpec, policy: JobPo
     """
     for compute_class in spec.classes:
         policy.require_class(compute_class)
-    policy.require_sandbox(spec)
     policy.require_model_access(spec.model, job.submitter)
     policy.require_named_workers(spec.model, job.terms.allowed_workers)
     data = None if job.is_accepted else _download_inputs(participant.coordinator, job, spec)

@@ -81,8 +81,6 @@ def describe_terms(
     if options.private_submitters:
         accounts = ", ".join(options.private_submitters)
         terms["Private"] = f"Jobs of {accounts} may use this machine's private models, which reveals their weights."
-    if not options.no_code:
-        terms["Code"] = "Jobs may run Python rewards and environments here, in a sandbox. --no-code refuses those jobs."
     terms |= options.describe()
     return terms | {"Disk": f"Up to {options.max_disk_gb} GB of base models, and the files of the running jobs."}
 

@@ -31,7 +31,6 @@ class RoleOptions:
     Attributes:
         min_pay: The least pay for an hour. With None it is the usual price for the machine's speed.
         private_submitters: The accounts whose jobs may use added folders, and gated or private models.
-        no_code: Whether to refuse jobs with Python rewards or environments.
         max_disk_gb: The disk space for base models, and for a swarm's files.
         num_devices, tensor_parallel: See `train.compute.device.Devices`.
         display_name: The name on the network's page, or "".
@@ -50,7 +49,6 @@ class RoleOptions:
     min_pay: int | None
     max_disk_gb: int
     private_submitters: tuple[str, ...] = ()
-    no_code: bool = False
     num_devices: int = 1
     tensor_parallel: bool = False
     display_name: str = ""
@@ -114,8 +112,6 @@ class RoleOptions:
         options = [f"{option}={value}" for option, value in values.items() if value is not None]
         if self.tensor_parallel:
             options.append("--tensor-parallel")
-        if self.no_code:
-            options.append("--no-code")
         options += [f"--private-for={account}" for account in self.private_submitters]
         options += [f"--hours={window}" for window in self.hours]
         return ["run", self.role, name, *options]
@@ -135,7 +131,6 @@ def measure_job_policy(participant: Participant, options: RoleOptions) -> JobPol
         hourly_price=usual_hourly_price(flops=machine.half_flops) if options.min_pay is None else options.min_pay,
         max_stake=options.max_stake,
         private_submitters=options.private_submitters,
-        no_code=options.no_code,
         max_disk_bytes=max_disk_bytes,
         max_bandwidth=None if options.max_mbps is None else options.max_mbps * 10**6,
         hours=options.working_hours,

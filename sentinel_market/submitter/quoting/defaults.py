@@ -19,7 +19,6 @@ from sentinel_market.train.config.boundaries import ActivationBits
 from sentinel_market.train.config.options import given_or
 from sentinel_market.train.config.spec import GradientBits, TrainingSection, TrainSpec
 from sentinel_market.train.planning.hyperparameters import OVERHEAD_SHARE, plan_training
-from sentinel_market.train.rewards.sandbox import SANDBOX_VERSION
 
 _MIN_STEP_TIMEOUT_SECONDS: Final = 30
 _MAX_STEP_TIMEOUT_SECONDS: Final = 86_400
@@ -85,7 +84,7 @@ def make_job(
     if options.eval_sequences is None:
         while job.training.eval_sequences > 1 and not workload.can_evaluate_in_time(job):
             job = replace(job, training=replace(job.training, eval_sequences=job.training.eval_sequences // 2))
-    return replace(job, sandbox=SANDBOX_VERSION if job.has_code else "")
+    return job
 
 
 def plan_rounds(

@@ -167,10 +167,7 @@ def find_verifier_obstacle(request: JobRequest, plan: JobPlan, listing: Listing)
 
 
 def _find_shortage(spec: JobSpec, listing: Listing, *, stages: int, disk_bytes: int = 0) -> Obstacle | None:
-    """Check the sandbox, the disk and the memory. The disk holds `disk_bytes`, and 1 / `stages` of the model."""
-    if spec.has_code and listing.sandbox != spec.sandbox:
-        reason = f"not running Python rewards or environments in the sandbox {spec.sandbox}"
-        return Obstacle(reason, "use built-in rewards and no tools, or train on this machine with --local")
+    """Check the disk and the memory. The disk holds `disk_bytes`, and 1 / `stages` of the model."""
     way_out = "use a smaller model, or LoRA with --quantization nf4"
     if disk_bytes:
         smaller = "fewer --replicas or --bits" if listing.role == "verifier" else "a smaller model"

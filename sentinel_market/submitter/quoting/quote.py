@@ -17,7 +17,6 @@ from sentinel_market.submitter.quoting.defaults import NEGLIGIBLE_SECONDS
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import estimate_cost, plan_terms, total_cost
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, MarketState
-from sentinel_market.submitter.quoting.rewards import require_room_for_code, require_same_scores
 from sentinel_market.submitter.quoting.summary import describe_job
 from sentinel_market.train.engine.tensors import digest_tensors
 from sentinel_market.train.estimates.workload import download_bytes
@@ -108,15 +107,13 @@ def make_quote(run: PreparedRun, market: MarketState, earlier: EarlierJob | None
         earlier: The checkpoint that the run continues, if any.
 
     Raises:
-        UserError: No machines that are online can take the job, an option is outside the network's bounds, or a
-            Python reward does not work in the sandbox.
+        UserError: No machines that are online can take the job, or an option is outside the network's bounds.
     """
     model = run.request.model
     restriction = hub_restriction(model)
     is_private = bool(restriction) or (model.is_pretrained and not model.is_on_hub)
     market = replace(market, is_model_private=is_private)
     request = JobRequest(**vars(run.request), market=market, absent_verifiers=earlier.absent if earlier else ())
-    require_room_for_code(request.sampling)
     plan = plan_job(request)
     terms = plan_terms(plan, request.options, market)
 
@@ -126,7 +123,6 @@ def make_quote(run: PreparedRun, market: MarketState, earlier: EarlierJob | None
         warnings.append(f"If you start, job {job.number} is closed, and the rest of its budget is refunded.")
     run = replace(run, request=request, warnings=(*run.warnings, *warnings, *check_precision(plan.workload)))
     completed = complete_plan(run, plan.spec)
-    require_same_scores(completed)
     return Quote(**vars(completed), terms=terms, plan=plan, fingerprint=_fingerprint(run, job), earlier_job=job)
 
 
@@ -151,10 +147,7 @@ def _fingerprint(run: PreparedRun, earlier_job: Job | None) -> str:
         origin = digest_tensors(run.adapter.tensors)
     options = request.options
     settings = options.result_values() | {name: getattr(options, name) for name in _IN_FINGERPRINT}
-    sources = [grader.reward.source for grader in run.graders]
-    if run.environment:
-        sources += [source.text for source in run.environment.spec.sources]
-    content = [model.name, model.revision, model.architecture, asdict(request.data), origin, settings, sources]
+    content = [model.name, model.revision, model.architecture, asdict(request.data), origin, settings]
     return digest_blob(json.dumps(content, sort_keys=True).encode())
 
 

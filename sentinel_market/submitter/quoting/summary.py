@@ -46,10 +46,6 @@ def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: i
         topics["Workers"].append("Each takes the faster class that it has, and no local run has the bits of a mix.")
     if spec.model.is_pretrained and not spec.model.is_on_hub:
         topics["Model"].append("Each worker and verifier needs a copy of it (`sentinel model add`).")
-    if spec.has_code:
-        topics["Data"].append(
-            "They get all of its columns. The source of your rewards, tools and environment is public."
-        )
     if spec.data.shards:
         topics["Data"].append("Its shards are uploaded while the job trains, so keep this command running.")
     if spec.is_swarm:

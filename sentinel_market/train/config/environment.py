@@ -1,4 +1,4 @@
-"""The description of an agent's environment and tools in a spec. `train.rewards.environments` runs them."""
+"""The names of an agent's environment and tools in a spec. `train.rewards.environments` loads the code."""
 
 from __future__ import annotations
 
@@ -7,63 +7,33 @@ from typing import Annotated, Any, Final
 
 from pydantic import ConfigDict, Field, TypeAdapter, with_config
 
-from sentinel_market.train.config.rewards import MAX_SOURCE_BYTES, Source
-
-_Name = Annotated[str, Field(max_length=100)]
-_Names = Annotated[tuple[_Name, ...], Field(max_length=128)]
-_JSON_OBJECT: Final = TypeAdapter(dict[str, Any])
-
-
-@with_config(ConfigDict(extra="forbid", strict=True))
-@dataclass(frozen=True, kw_only=True, slots=True)
-class Tool:
-    """A function that the model can call.
-
-    Attributes:
-        parameters: The names of its arguments.
-        required: The names of the arguments without a default.
-        definition: Its JSON schema. It is kept as text, because a chat template shows the keys in their order.
-        source: Its code, or None if it is a method of the environment.
-    """
-
-    name: _Name
-    parameters: _Names = ()
-    required: _Names = ()
-    definition: Annotated[str, Field(max_length=MAX_SOURCE_BYTES)] = field(default="{}", repr=False)
-    source: Source | None = None
-
-    def __post_init__(self) -> None:
-        _JSON_OBJECT.validate_json(self.definition)
+_Name = Annotated[str, Field(max_length=400)]
+_SCHEMAS: Final = TypeAdapter(tuple[dict[str, Any], ...])
 
 
 @with_config(ConfigDict(extra="forbid", strict=True))
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Environment:
-    """The code that answers a model's tool calls.
+    """The names of the code that answers a model's turns. The names are only shown, and never imported.
 
     Attributes:
-        factory: The class or function that makes an instance for each episode, or None if there are only plain tools.
-        tools: The plain tools, and then the public methods of an instance.
+        factory: The class or function that makes an instance, as `FILE.py:NAME`, or "" if there are only plain tools.
+        functions: The plain tools, as `FILE.py:NAME`.
+        definitions: The tools' schemas, which each prompt shows. As JSON text, the keys keep their order.
     """
 
-    factory: Source | None = None
-    tools: Annotated[tuple[Tool, ...], Field(max_length=128)] = ()
+    factory: _Name = ""
+    functions: tuple[_Name, ...] = ()
+    definitions: str = field(default="[]", repr=False)
 
     def __post_init__(self) -> None:
-        if not self.sources:
-            raise ValueError("an environment needs a factory or a plain tool")
+        _SCHEMAS.validate_json(self.definitions)
 
     def __str__(self) -> str:
         """Return the factory and the plain tools as they are written on the command line."""
-        return ", ".join(f"{source.file}:{source.function}" for source in self.sources)
+        return ", ".join(filter(None, (self.factory, *self.functions)))
 
     @property
     def schemas(self) -> tuple[dict[str, Any], ...]:
         """The JSON schema of each tool, for the chat template."""
-        return tuple(_JSON_OBJECT.validate_json(tool.definition) for tool in self.tools)
-
-    @property
-    def sources(self) -> list[Source]:
-        """The code of the factory, and then that of each plain tool."""
-        sources = [self.factory, *(tool.source for tool in self.tools)]
-        return [source for source in sources if source]
+        return _SCHEMAS.validate_json(self.definitions)

@@ -8,23 +8,16 @@ from __future__ import annotations
 import json
 import re
 import shlex
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Annotated, Any, Final, Literal, get_args
 
 from pydantic import ConfigDict, Field, TypeAdapter, ValidationError, with_config
 
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.utils.text import shorten
 
 MAX_REWARDS: Final = 8
-MAX_SOURCE_BYTES: Final = 32 * 1024
-"""The longest source of a Python function that a spec holds."""
 MAX_ROW_BYTES: Final = 128 * 1024
 """The largest row of the data that rewards can read, as JSON."""
-MAX_REFERENCES: Final = 64
-"""The most reference answers of a prompt. A built-in reward compares each completion with all of them."""
-MAX_REFERENCE_BYTES: Final = 4096
-"""The most bytes of a prompt's reference answers, in UTF-8."""
 MAX_TOKEN_BYTES: Final = 256
 """The longest text of one token, in a run that samples."""
 MEAN_TOKEN_BYTES: Final = 32
@@ -50,7 +43,6 @@ class Reward:
             0 there is no such limit.
         file: For `python`, the function's file. A spec has only its base name.
         function: For `python`, the function's name.
-        source: For `python`, the code that defines the function, or "" if it is unavailable or too long.
     """
 
     kind: BuiltinKind | Literal["python"]
@@ -61,7 +53,6 @@ class Reward:
     max_chars: Annotated[int, Field(ge=0, le=1_000_000)] = 0
     file: Annotated[str, Field(max_length=1024)] = ""
     function: _Text = ""
-    source: Annotated[str, Field(max_length=MAX_SOURCE_BYTES)] = field(default="", repr=False)
 
     def __post_init__(self) -> None:
         for setting, kind in (("text", "contains"), ("max_chars", "length")):
@@ -95,44 +86,13 @@ class Reward:
 
     @property
     def is_get_reward(self) -> bool:
-        """Whether it is the method `get_reward` of the run's environment, which holds its source."""
+        """Whether it is the method `get_reward` of the run's environment."""
         return self.function.endswith(".get_reward")
 
     @property
     def needs_reference(self) -> bool:
         """Whether it is a built-in rule whose score depends on a reference answer."""
         return self.kind in ("exact", "number", "math", "contains", "json") and not self.text
-
-
-@with_config(ConfigDict(extra="forbid", strict=True))
-@dataclass(frozen=True)
-class Source:
-    """The source of a function or a class, as it goes into a job.
-
-    Attributes:
-        file: The base name of its file.
-        function: Its name in `text`.
-        text: The statements that it needs, on their original lines. It is empty if they are unknown or too long.
-    """
-
-    file: Annotated[str, Field(max_length=1024)]
-    function: _Text
-    text: Annotated[str, Field(max_length=MAX_SOURCE_BYTES)]
-
-    @classmethod
-    def from_reward(cls, reward: Reward) -> Source:
-        """Return the source that a Python reward of a spec holds."""
-        return cls(reward.file, reward.function, reward.source)
-
-    def describe(self, line: int | None = None, *, role: str = "reward function") -> str:
-        """Name the function for an error message. `line` defaults to its definition. All fields may be hostile."""
-        if line is None:
-            name = re.escape(self.function[:200])
-            definition = re.search(rf"(?m)^[ \t]*(?:(?:async )?def {name}\(|class {name}\b|{name} =)", self.text)
-            if definition:
-                line = self.text.count("\n", 0, definition.start()) + 1
-        place = f", line {line}" if line else ""
-        return f"the {role} {shorten(self.function)} ({shorten(self.file)}{place})"
 
 
 _REWARD: Final = TypeAdapter(Reward)

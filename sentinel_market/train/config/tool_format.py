@@ -10,17 +10,18 @@ from pydantic import ConfigDict, Field, with_config
 TOOL_NAME: Final = "__tool_name__"
 """In the text before a reply, this stands for the name of the tool."""
 
-FormatName = Literal["qwen_json", "qwen_xml", "llama", "harmony"]
+FormatName = Literal["qwen_json", "qwen_xml", "llama", "harmony", "none"]
 _Text = Annotated[str, Field(max_length=512)]
 
 
 @with_config(ConfigDict(extra="forbid", strict=True))
 @dataclass(frozen=True, kw_only=True, slots=True)
 class ToolFormat:
-    """All that an episode needs of a chat template, so that no other machine runs the template itself.
+    """All that an episode needs of a chat template.
 
     Attributes:
-        name: The syntax of the model's calls.
+        name: The syntax of the model's calls, or `none` in a conversation without tools.
+        before_user: The text from the stop token of a turn to the user's next message.
         after_user: The text from the end of the user's message to the model's first token.
         before_replies: The text from the stop token of a turn to its first reply.
         between_replies: The text between two replies. Llama and Harmony make only one call in a turn.
@@ -32,10 +33,11 @@ class ToolFormat:
     """
 
     name: FormatName
+    before_user: _Text = ""
     after_user: _Text
-    before_replies: _Text
-    between_replies: _Text
-    after_replies: _Text
+    before_replies: _Text = ""
+    between_replies: _Text = ""
+    after_replies: _Text = ""
     trims_user: bool = False
     trims_replies: bool = False
     quotes_replies: bool = False

@@ -12,7 +12,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from sentinel_market.train.config.rewards import MAX_REFERENCE_BYTES, MAX_REFERENCES, MAX_ROW_BYTES, Reward
+from sentinel_market.train.config.rewards import MAX_ROW_BYTES, Reward
 from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.data.corpus import Sequences, pack_prompts
 from sentinel_market.train.data.report import DataReport
@@ -86,10 +86,6 @@ class PromptTask:
 
     def _check_row(self, row: RewardRow, encoder: Encoder) -> str:
         """Return the reason, with a fix, if a row cannot be stored or a built-in reward must be 0, and otherwise ""."""
-        if row.reference_bytes > MAX_REFERENCE_BYTES:
-            return f"the reference answer has over {MAX_REFERENCE_BYTES:,} bytes; give only the final answer"
-        if len(row.references) > MAX_REFERENCES:
-            return f"it has over {MAX_REFERENCES} reference answers; keep fewer, or write the reward in Python"
         if len(row.to_bytes()) > MAX_ROW_BYTES:
             return f"its columns have over {MAX_ROW_BYTES:,} bytes; leave out large ones with --map ignore=COLUMN"
         for reward in self.sampling.rewards:

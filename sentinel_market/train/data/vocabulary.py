@@ -61,7 +61,7 @@ def read_completion(
     Args:
         decode: A vocabulary's `Texts.decode`, or `Encoder.decode_answer`.
     """
-    finished = tokens[-1] in sampling.stop_tokens
+    finished = bool(tokens) and tokens[-1] in sampling.stop_tokens
     ids = tokens[:-1] if finished else tokens
     max_length = MEAN_TOKEN_BYTES * sampling.max_tokens
     with_markers = decode(ids, keep_special=True)[:max_length]

@@ -15,8 +15,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass, replace
-from itertools import chain
 from typing import Protocol
 
 import torch
@@ -26,10 +26,11 @@ from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.data.vocabulary import read_completion
 from sentinel_market.train.engine.completions import Episode, LiveEpisodes, Prompts, join_parts, repeat_each
+from sentinel_market.train.rewards.batches import EpisodeEnvironment
 from sentinel_market.train.rewards.environments import LoadedEnvironment
 from sentinel_market.train.rewards.grading import Grader
 from sentinel_market.train.rewards.inputs import Completion, Message, RewardRow
-from sentinel_market.train.rewards.replies import get_reply_encoder
+from sentinel_market.train.rewards.replies import ReplyEncoder
 from sentinel_market.utils.errors import RewardError
 
 NextParts = Mapping[int, list[int]]
@@ -102,18 +103,19 @@ def read_next_parts(script: Sequence[Episode], live: LiveEpisodes) -> NextParts:
 
 
 class EnvironmentResponder:
-    """Runs the tool calls of a batch in the run's environment, if it has one, and grades the episodes.
+    """Answers the turns of a batch in the run's environment, if it has one, and grades the episodes.
 
     Args:
         group_size: The episodes of each prompt.
-        graders: The user's own graders for `sampling.rewards`. Without them, Python functions run in the sandbox.
-        environment: The user's own environment. Without it, `sampling.environment` runs in the sandbox.
+        graders: The graders of `sampling.rewards`. Built-in rewards and `get_reward` need none.
+        environment: The code of `sampling.environment`.
 
     Attributes:
         environments: The environments of all episodes, or None if the run has none.
+        metrics: After `score`, why the episodes ended, and how often tools were called and failed.
 
     Raises:
-        RewardError: The rows are malformed or too large. In any method: the job's code or tokenizer has failed.
+        RewardError: In any method, the user's code has failed or is missing.
     """
 
     def __init__(
@@ -128,17 +130,21 @@ class EnvironmentResponder:
         self._prompts = prompts
         self._sampling = sampling
         self._graders = graders
+        self._group_size = group_size
         rows = map(RewardRow.from_bytes, prompts.reward_rows.take(range(len(prompts.tokens))))
         self._rows = repeat_each(rows, group_size)
         self._prompt_ids = repeat_each(prompts.rows(), group_size)
-        # An exchange is a turn's message and its replies. The last one of an episode may have been left out of it.
-        self._exchanges: list[list[list[Message]]] = [[] for _ in self._rows]
+        # The keys are a row and its number of parts. An episode's last replies may have been left out of it.
+        self._replies: dict[tuple[int, int], list[Message]] = {}
+        self.metrics: dict[str, float] = {}
         self.environments = None
         if sampling.environment and sampling.tool_format:
-            self._encoder = get_reply_encoder(
+            self._encoder = ReplyEncoder(
                 prompts.tokenizer, sampling.tool_format, len(prompts.vocabulary), max_tokens=sampling.max_tokens
             )
-            environment = environment or LoadedEnvironment(sampling.environment)
+            if environment is None:
+                raise RewardError("the code of the environment is missing; name it with --environment and --tool")
+            self._task_check = environment.task_check
             self.environments = environment.start(self._rows, repeat_each(prompts.seeds, group_size))
 
     def reset(self) -> list[list[int]]:
@@ -151,16 +157,17 @@ class EnvironmentResponder:
                     f"the text of the environment's reset for {row.location:.200} leaves no room for an answer in "
                     f"{self._sampling.max_tokens} tokens; shorten it, or raise --max-tokens"
                 )
+        for start in range(0, len(openings), self._group_size):
+            self._task_check.add_group(self.environments.episodes[start : start + self._group_size])
         return openings
 
     def reply(self, live: LiveEpisodes) -> NextParts:
         if self.environments is None:
             return {}
-        messages = {row: self._read(row, episode).messages[-1] for row, episode in live.items()}
-        calls = {row: message["tool_calls"] for row, message in messages.items() if "tool_calls" in message}
-        replies = self.environments.call(calls)
-        for row in replies:
-            self._exchanges[row].append([messages[row], *replies[row]])
+        turns = {row: self._read_turn(row, episode) for row, episode in live.items()}
+        replies = self.environments.answer({row: turn.messages[0] for row, turn in turns.items() if turn.finished})
+        for row, messages in replies.items():
+            self._replies[row, len(live[row])] = messages
         return dict(zip(replies, self._encoder.encode_replies(list(replies.values())), strict=True))
 
     def read(self, episodes: Sequence[Episode]) -> list[Completion]:
@@ -170,23 +177,61 @@ class EnvironmentResponder:
     def score(self, episodes: Sequence[Episode]) -> Tensor:
         completions = self.read(episodes)
         state = self._prompts.trainer_state
-        columns = [
-            grader.score(self._rows, completions, environments=self.environments, trainer_state=state)
-            for grader in self._graders or map(Grader, self._sampling.rewards)
-        ]
+        with closing(self):
+            columns = [
+                grader.score(self._rows, completions, environments=self.environments, trainer_state=state)
+                for grader in self._graders or map(Grader, self._sampling.rewards)
+            ]
+            self.metrics = self.measure(episodes)
         scores = []
         for row_scores in zip(*columns, strict=True):
             scores.append([math.nan if score is None else score for score in row_scores])
         return torch.tensor(scores, dtype=torch.float32)
 
+    def measure(self, episodes: Sequence[Episode]) -> dict[str, float]:
+        """Return the `metrics` of the finished episodes. Without an environment there are none."""
+        if self.environments is None:
+            return {}
+        environments = self.environments.episodes
+        ends = dict.fromkeys(("answered", "done", "token_limit", "long_reply", "turn_limit"), 0)
+        for row, episode in enumerate(episodes):
+            ends[self._explain_end(row, episode, environments[row])] += 1
+        num_calls = sum(environment.num_calls for environment in environments)
+        num_failures = sum(environment.num_failures for environment in environments)
+        return {
+            **{f"episodes/{end}_ratio": count / len(episodes) for end, count in ends.items()},
+            "tools/call_frequency": num_calls / len(episodes),
+            "tools/failure_frequency": num_failures / max(num_calls, 1),
+        }
+
+    def close(self) -> None:
+        """Close the environments. `score` does so too, and a second call does nothing."""
+        if self.environments:
+            self.environments.close()
+
+    def _explain_end(self, row: int, episode: Episode, environment: EpisodeEnvironment) -> str:
+        turn = self._read_turn(row, episode)
+        if environment.is_done:
+            return "done"
+        if not turn.finished:
+            return "token_limit"
+        if (row, len(episode)) in self._replies:
+            return "long_reply"
+        if len(episode) == 2 * self._sampling.max_turns and environment.can_answer(turn.messages[0]):
+            return "turn_limit"
+        return "answered"
+
     def _read(self, row: int, episode: Episode) -> Completion:
-        *earlier_parts, given, turn = episode
+        messages: list[Message] = []
+        for end in range(2, len(episode), 2):
+            messages += [*self._read_turn(row, episode[:end]).messages, *self._replies.get((row, end), ())]
+        last = self._read_turn(row, episode)
+        return replace(last, messages=(*messages, *last.messages), tokens=tuple(join_parts(episode[1:])))
+
+    def _read_turn(self, row: int, episode: Episode) -> Completion:
+        *_, given, turn = episode
         # The generation prompt tells whether the turn begins inside a thought. With tools it ends the given tokens.
-        last = read_completion(self._prompts.vocabulary.decode, given or self._prompt_ids[row], turn, self._sampling)
-        num_answered_turns = len(earlier_parts) // 2
-        exchanges = self._exchanges[row][:num_answered_turns]
-        messages = tuple(chain(*exchanges, last.messages))
-        return replace(last, messages=messages, tokens=tuple(join_parts(episode[1:])))
+        return read_completion(self._prompts.vocabulary.decode, given or self._prompt_ids[row], turn, self._sampling)
 
 
 def decode_episode(vocabulary: Texts, episode: Episode) -> list[tuple[bool, str]]:

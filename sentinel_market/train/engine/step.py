@@ -99,7 +99,7 @@ def compute_update(
     Args:
         weights: fp32, shape [N].
         link: The source of a pipeline stage's incoming tensors. Without one, the batch must hold their codes.
-        make_responder: The source of a sampling step's replies and scores. By default, code runs in the sandbox.
+        make_responder: The source of a sampling step's replies and scores.
         after_local_step: If it ends the update after n steps, the result has the bits of `batch.take_steps(n)`.
         with_secret: Whether to compute `Update.secret`, which takes one more pass over the gradient on the host.
 

@@ -29,7 +29,7 @@ from sentinel_market.train.evaluation.task_metrics import name_graders, score_an
 from sentinel_market.train.models.base_model import identify_weights, require_base_model, resolve_model
 from sentinel_market.train.models.initialization import make_initial_weights
 from sentinel_market.train.output.record import RECORD_FILE, RunSources
-from sentinel_market.train.rewards.environments import LoadedEnvironment, load_environment
+from sentinel_market.train.rewards.environments import load_environment
 from sentinel_market.train.rewards.grading import load_graders
 from sentinel_market.train.rewards.inputs import Completion
 from sentinel_market.utils.errors import ConfigError
@@ -80,7 +80,6 @@ def generate_text(
         temperature = 0.0 if generator.source.chat else 0.7
     trained = generator.sampling
     if trained and trained.environment:
-        environment = environment or LoadedEnvironment(trained.environment)
         max_tokens = max_tokens or trained.max_tokens
     max_tokens = max_tokens or 200
     if environment:

@@ -102,10 +102,6 @@ def _open_wandb(spec: TrainSpec, run_name: str) -> _Tracker:
     # By default wandb uploads the terminal's output, which shows samples of the data.
     settings = wandb.Settings(console="off", x_disable_stats=True, x_disable_meta=True)
     config: dict[str, Any] = {"model": spec.model.name, **asdict(spec.training)}
-    sampling = spec.training.sampling
-    if sampling:  # A function's source can hold a secret.
-        config["sampling"]["rewards"] = list(map(str, sampling.rewards))
-        config["sampling"]["environment"] = str(sampling.environment)
     run = wandb.init(name=run_name, config=config, settings=settings)
     run.define_metric("*", step_metric="step")  # Validation losses arrive late, and wandb's own step cannot go back.
     return _Tracker(lambda curve, value, step: run.log({curve: value, "step": step}), run.finish)

@@ -29,6 +29,7 @@ def make_transcript(vocabulary: Texts, prompt: list[int], episode: Episode, samp
 
         (message,) = read_completion(vocabulary.decode, given or prompt, turn, sampling).messages
         lines.append(message["content"])
+        prefix, suffix = tool_format.before_user, tool_format.after_user
         for call in message.get("tool_calls", ()):
             name, arguments = call["function"]["name"], call["function"]["arguments"]
             if isinstance(arguments, dict):

@@ -32,17 +32,12 @@ from sentinel_market.train.planning.plan import PreparedRun
 from sentinel_market.train.planning.prepare import get_inheritable, make_request, prepare_run
 from sentinel_market.train.planning.sampling import load_rewards
 from sentinel_market.train.rewards.environments import LoadedEnvironment, load_environment
-from sentinel_market.train.rewards.grading import load_graders
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.text import escape_controls
 
 _SCHEDULE_OPTIONS: Final = (*LENGTH_OPTIONS, "schedule", "decay_steps", "learning_rate", "min_learning_rate")
 _SOURCE_OPTIONS: Final = ("data_weights", "map", "prompt", "completion", "validation")
-_SAVED_CODE: Final = (
-    "The run uses saved copies of the earlier run's Python code. They have none of your later edits, and run in the "
-    "sandbox, which lacks most libraries. To use your files, repeat each --reward, --environment and --tool."
-)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -195,9 +190,6 @@ def _prepare_same_data(earlier: EarlierRun, options: TrainOptions) -> PreparedRu
     samples = []
     if options.metrics or not has_local_shards(corpus):
         samples = prepare_again(spec, earlier.source, reference_adapter=corpus.reference_adapter).samples
-    uses_saved_code = any(grader.reward.source and not grader.function for grader in graders)
-    if environment and environment.functions is None:
-        uses_saved_code = True
     return PreparedRun(
         request=make_request(spec.model, corpus, data, options=options, sampling=sampling),
         source=replace(earlier.source, options=get_inheritable(options) | _fixed_values(earlier, type(options))),
@@ -206,17 +198,17 @@ def _prepare_same_data(earlier: EarlierRun, options: TrainOptions) -> PreparedRu
         samples=tuple(samples),
         graders=graders,
         environment=environment,
-        warnings=(_SAVED_CODE,) if uses_saved_code else (),
     )
 
 
 def _choose_environment(sampling: SamplingSection, options: TrainOptions) -> LoadedEnvironment | None:
-    """Return the environment that the user has named again, or else the saved one, which runs in the sandbox."""
+    """Return the environment that the user has named again, because a result holds no code."""
     saved = sampling.environment
     given = load_environment(options.environment_factory, options.tools)
     if given is None:
-        graders = load_graders(reward for reward in sampling.rewards if reward.is_get_reward)
-        return LoadedEnvironment(saved, graders=graders) if saved else None
+        if saved:
+            raise ConfigError(escape_controls(f"the run needs {saved}; name the code with --environment and --tool"))
+        return None
     if saved is None or given.spec.schemas != saved.schemas:
         raise ConfigError(
             f"the tools of {given.spec} differ from those in the earlier run's prompts; pass all of those, with the "

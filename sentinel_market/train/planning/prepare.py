@@ -31,7 +31,7 @@ from sentinel_market.train.planning.sampling import load_rewards, plan_sampling
 from sentinel_market.train.planning.tokens import choose_trainable_tokens
 from sentinel_market.train.rewards.calls import require_parameters
 from sentinel_market.train.rewards.environments import load_environment
-from sentinel_market.train.rewards.functions import read_source
+from sentinel_market.train.rewards.functions import describe_function
 from sentinel_market.train.rewards.grading import load_graders
 from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.utils.blobs import digest_blob
@@ -246,4 +246,4 @@ def _require_callable_rewards(run: PreparedRun, spec: TrainSpec) -> None:
         if run.environment and run.environment.factory:
             row = row.with_columns(["environments"])
         for function in functions:
-            require_parameters(function, row, description=read_source(function).describe())
+            require_parameters(function, row, description=describe_function(function))

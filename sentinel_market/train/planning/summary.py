@@ -102,7 +102,7 @@ def _describe_training(spec: TrainSpec, shape: DataShape) -> list[str]:
     if sampling:
         sentences.append(f"Rewards: {'; '.join(map(str, sampling.rewards))}.")
         if sampling.environment:
-            tools = ", ".join(tool.name for tool in sampling.environment.tools) or "none"
+            tools = ", ".join(schema["function"]["name"] for schema in sampling.environment.schemas) or "none"
             sentences.append(f"Episodes of up to {sampling.max_turns} turns in {sampling.environment}. Tools: {tools}.")
         if sampling.tool_format:
             sentences.append(f"Tool calls have the format {sampling.tool_format.name}.")

@@ -1,4 +1,4 @@
-"""TRL's calling convention and the messages of failures, which are the same natively and in the sandbox."""
+"""TRL's calling convention and the messages of failures."""
 
 from __future__ import annotations
 

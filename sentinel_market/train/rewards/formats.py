@@ -48,7 +48,7 @@ def parse_turn(text: str, tool_format: ToolFormat, prompt: str = "") -> Message:
             if start:
                 calls = [_as_call(_load_json(content[start.start() :]), "parameters")]
                 content = content[: start.start()]
-        else:
+        elif tool_format.name != "none":
             content, calls = _split_tagged_calls(content, tool_format)
     except ValueError:
         return {"role": "assistant", "content": text}

@@ -1,44 +1,47 @@
-"""A user's Python reward function: importing it, reading its source, and calling it natively."""
+"""A user's Python reward function: importing it, calling it, and describing its failures."""
 
 from __future__ import annotations
 
-import ast
 import asyncio
 import inspect
-import linecache
 import logging
 import signal
 import sys
 import threading
 import traceback
 from collections import UserList
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from copy import deepcopy
-from functools import cache, partial
+from functools import partial
 from itertools import takewhile
 from pathlib import Path
 from types import FrameType, ModuleType
 from typing import Any, Final
 
-from sentinel_market.train.config.rewards import MAX_SOURCE_BYTES, Source
 from sentinel_market.train.rewards.calls import LOGGERS, CallError, Keywords, collect_scores, wrong_arguments
-from sentinel_market.train.rewards.extraction import extract_definition
+from sentinel_market.train.rewards.concurrency import run_coroutine
 from sentinel_market.train.rewards.inputs import FIRST_STEP, Completion, RewardRow, TrainerState
+from sentinel_market.train.rewards.retries import call_with_retries, is_transient
 from sentinel_market.utils.errors import RewardError
 from sentinel_market.utils.text import shorten
 
 logger = logging.getLogger(__name__)
 
+USER_ERRORS: Final = (Exception, SystemExit, asyncio.CancelledError)
+THREAD_ADVICE: Final = (
+    "Episodes run in parallel threads, and async code in another one. Set `max_concurrency = 1` on the class or the "
+    "tool to use only the calling thread, or open SQLite with check_same_thread=False"
+)
 _SLOW_SECONDS: Final = 60.0
-"""The duration of a native call after which the user is warned. It may rightly be slow, so it is not stopped."""
+"""The duration of a call after which the user is warned. It may rightly be slow, so it is not stopped."""
 
 _modules: dict[tuple[Path, bytes], ModuleType] = {}
 """The imported files by their paths and contents."""
 
 
 def load_function(path: Path, name: str) -> Callable[..., Any]:
-    """Import a file natively, once, and return one of its functions. It can import the files beside it.
+    """Import a file, once, and return one of its functions. It can import the files beside it.
 
     Raises:
         RewardError: The file cannot be read or imported, or has no such function.
@@ -87,39 +90,14 @@ def _import_file(path: Path, content: bytes) -> ModuleType:
     return module
 
 
-def read_source(function: Callable[..., Any]) -> Source:
-    """Return the statements of a function's file or notebook that the function needs.
-
-    The text is empty for a lambda, a closure or another callable that no top-level name refers to.
-    """
-    namespace, name = _find_global(function)
-    file, text = _read_text(namespace)
-    nested_line = None
-    if name is None:
-        name = getattr(function, "__name__", type(function).__name__).strip("<>")
-        if not inspect.isfunction(function) or function.__closure__ or "__file__" not in namespace:
-            return Source(file, name[:100], "")
-        nested_line = function.__code__.co_firstlineno
-    # A script that is still running may define the same names again further down.
-    running = (line for frame, line in traceback.walk_stack(sys._getframe()) if _is_top_level(frame, namespace))
-    try:
-        text = extract_definition(
-            text,
-            name,
-            is_main=namespace.get("__name__") == "__main__",
-            last_line=next(running, None),
-            nested_line=nested_line,
-        )
-    except (SyntaxError, ValueError, RecursionError):
-        text = ""
-    return Source(file, name[:100], text if len(text.encode()) <= MAX_SOURCE_BYTES else "")
+def name_function(function: Callable[..., Any]) -> tuple[str, str]:
+    """Return the base name of a function's file, and the function's name there."""
+    namespace, name = find_global(function)
+    name = name or str(getattr(function, "__name__", type(function).__name__)).strip("<>")
+    return Path(namespace.get("__file__") or "input").name, name[:100]
 
 
-def _is_top_level(frame: FrameType, namespace: dict[str, Any]) -> bool:
-    return frame.f_code.co_name == "<module>" and frame.f_code.co_filename == namespace.get("__file__")
-
-
-def _find_global(function: Callable[..., Any]) -> tuple[dict[str, Any], str | None]:
+def find_global(function: Callable[..., Any]) -> tuple[dict[str, Any], str | None]:
     """Return the globals that hold a function, and its name there. If none do, return its own globals and None."""
     inner = inspect.unwrap(function.func if isinstance(function, partial) else function)
     own = getattr(inner, "__globals__", None) or getattr(inspect.getmodule(inner), "__dict__", {})
@@ -130,20 +108,6 @@ def _find_global(function: Callable[..., Any]) -> tuple[dict[str, Any], str | No
     return own, None
 
 
-def _read_text(namespace: dict[str, Any]) -> tuple[str, str]:
-    """Return the base name and the text of a module's file. For IPython, join the cells that have run."""
-    path = namespace.get("__file__")
-    if path:
-        linecache.checkcache(path)
-        return Path(path).name, "".join(linecache.getlines(path, namespace))
-    cells = []
-    for cell in namespace.get("_ih", ()):
-        with suppress(SyntaxError):
-            ast.parse(cell)
-            cells.append(cell)
-    return "notebook" if cells else "input", "\n".join(cells)
-
-
 def call_function(
     function: Callable[..., Any],
     rows: Sequence[RewardRow],
@@ -152,7 +116,7 @@ def call_function(
     instances: list[Any] | None = None,
     trainer_state: TrainerState = FIRST_STEP,
 ) -> list[float | None]:
-    """Call a function natively with TRL's keywords, and return its scores.
+    """Call a function with TRL's keywords, and return its scores.
 
     There is one row for each completion, and one of the `instances` if the run has an environment.
 
@@ -161,10 +125,7 @@ def call_function(
     """
     environments = _WatchedList()
 
-    def call(keywords: Keywords) -> object:
-        # The search for a failing row must not run an environment again, so its calls succeed without running.
-        if environments.was_read:
-            return [None]
+    def attempt(keywords: Keywords) -> object:
         shared: dict[str, object] = dict.fromkeys(LOGGERS, lambda *_, **__: None)
         if instances:
             environments.data = keywords["environments"]
@@ -172,15 +133,27 @@ def call_function(
         copies = {name: list(map(deepcopy, cells)) for name, cells in keywords.items() if name not in shared}
         try:
             result = function(**copies, **shared, trainer_state=trainer_state)
-            if inspect.iscoroutine(result):
-                result = run_coroutine(result)
-            if isinstance(result, Iterator):  # A generator's code runs only now.
-                return list(result)
-            return result.tolist() if hasattr(result, "tolist") else result
-        except (Exception, SystemExit) as error:
-            # A single frame means that the call failed before it entered the function.
-            if isinstance(error, TypeError) and len(traceback.extract_tb(error.__traceback__)) == 1:
+        except TypeError as error:
+            if len(traceback.extract_tb(error.__traceback__)) == 1:  # The call has not entered the function.
                 raise wrong_arguments(_describe_error(error), keywords) from None
+            raise
+        if inspect.iscoroutine(result):
+            result = run_coroutine(result)
+        if isinstance(result, Iterator):  # A generator's code runs only now.
+            return list(result)
+        return result.tolist() if hasattr(result, "tolist") else result
+
+    def call(keywords: Keywords) -> object:
+        # The search for a failing row must not run an environment again, so its calls succeed without running.
+        if environments.was_read:
+            return [None]
+        try:
+            if len(keywords["prompts"]) < len(rows):  # Neither does the search wait for a service.
+                return attempt(keywords)
+            return call_with_retries(partial(attempt, keywords), is_transient)
+        except CallError:
+            raise
+        except USER_ERRORS as error:
             raise explain_exception(function, error, environments.position) from error
 
     describe = partial(describe_function, function)
@@ -202,18 +175,19 @@ class _WatchedList(UserList[Any]):
 
 def describe_function(function: Callable[..., Any], line: int | None = None, *, role: str = "reward function") -> str:
     """Name a function and its file for an error message. `line` defaults to its definition."""
-    source = read_source(function)
-    code = None if source.text else getattr(function, "__code__", None)
-    if code and not line:
-        line = code.co_firstlineno
-    return source.describe(line, role=role)
+    file, name = name_function(function)
+    with suppress(AttributeError):  # A class or a callable object has no code of its own.
+        line = line or inspect.unwrap(getattr(function, "func", function)).__code__.co_firstlineno
+    place = f", line {line}" if line else ""
+    return f"the {role} {shorten(name)} ({shorten(file)}{place})"
 
 
 def explain_exception(function: Callable[..., Any], error: BaseException, index: int | None = None) -> CallError:
     """Return the failure of a function that has raised an exception, with the last line that has run in its file."""
-    namespace, _ = _find_global(function)
+    namespace, _ = find_global(function)
     line = _last_line(traceback.walk_tb(error.__traceback__), namespace)
-    return CallError(f"raised {_describe_error(error)}", line, index=index)
+    advice = f". {THREAD_ADVICE}" if " thread" in str(error) else ""
+    return CallError(f"raised {_describe_error(error)}{advice}", line, index=index)
 
 
 def warn_when_slow(
@@ -222,36 +196,13 @@ def warn_when_slow(
     """Return a context that logs the function's current line and the rows if it takes long."""
 
     def warn(frame: FrameType | None) -> None:
-        namespace, _ = _find_global(function)
+        namespace, _ = find_global(function)
         line = _last_line(reversed(list(traceback.walk_stack(frame))), namespace)
         description = describe_function(function, line, role=role)
         places = shorten("; ".join(dict.fromkeys(row.location for row in rows)))
         logger.warning("%s is still running after %.0f s on %s. Ctrl-C stops it.", description, _SLOW_SECONDS, places)
 
     return _when_slow(warn)
-
-
-def run_coroutine(coroutine: Coroutine[Any, Any, Any]) -> Any:
-    """Run a coroutine in the shared event loop, and wait for its result."""
-    return asyncio.run_coroutine_threadsafe(coroutine, _event_loop()).result()
-
-
-@cache
-def _event_loop() -> asyncio.AbstractEventLoop:
-    """Return the event loop that runs async rewards and tools, in a background thread.
-
-    All calls share it, because an async HTTP client is tied to one loop. It needs its own thread, because a notebook
-    already runs a loop in the main thread.
-    """
-    loop = asyncio.new_event_loop()
-
-    def serve() -> None:
-        while True:
-            with suppress(SystemExit):  # Keep the loop alive. The caller gets the SystemExit from its future.
-                loop.run_forever()
-
-    threading.Thread(target=serve, name="rewards", daemon=True).start()
-    return loop
 
 
 @contextmanager

@@ -7,22 +7,22 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from sentinel_market.train.config.rewards import Reward, Source, as_reward
-from sentinel_market.train.rewards.batches import EnvironmentBatch, NativeBatch
+from sentinel_market.train.config.rewards import Reward, as_reward
+from sentinel_market.train.rewards.batches import EnvironmentBatch
 from sentinel_market.train.rewards.builtin import score_builtin
-from sentinel_market.train.rewards.functions import call_function, load_function, read_source
+from sentinel_market.train.rewards.functions import call_function, load_function, name_function
 from sentinel_market.train.rewards.inputs import FIRST_STEP, Completion, RewardRow, TrainerState
-from sentinel_market.train.rewards.sandbox import call_in_sandbox
+from sentinel_market.utils.errors import RewardError
 from sentinel_market.utils.files import expand_path
+from sentinel_market.utils.text import shorten
 
 
 @dataclass(frozen=True)
 class Grader:
-    """A reward, and the way in which this process computes it.
+    """A reward, with its code.
 
     Attributes:
-        function: The user's own function, which runs as ordinary Python. Without it, the source of a Python reward
-            is untrusted, and runs in the sandbox.
+        function: The user's function. A built-in reward and an environment's `get_reward` have none.
     """
 
     reward: Reward
@@ -48,27 +48,21 @@ class Grader:
         if not reward.is_python:
             pairs = zip(rows, completions, strict=True)
             return [score_builtin(reward, completion, row.references) for row, completion in pairs]
-        spec = instances = None
-        if environments and environments.spec.factory:
+        instances = None
+        if environments:
             if reward.is_get_reward:
                 return environments.get_rewards()
-            rows = environments.rows
-            # Instances cannot enter or leave the sandbox, so only a function on their side of it gets them.
-            if isinstance(environments, NativeBatch) == (self.function is not None):
-                spec = environments.spec
-                instances = environments.instances
-        if self.function is not None:
-            return call_function(self.function, rows, completions, instances=instances, trainer_state=trainer_state)
-        source = Source.from_reward(reward)
-        return call_in_sandbox(
-            source, rows, completions, environment=spec, instances=instances, trainer_state=trainer_state
-        )
+            rows = [episode.row for episode in environments.episodes]
+            instances = environments.instances
+        if self.function is None:
+            raise RewardError(f"the code of the reward {shorten(str(reward))} is missing; name it with --reward")
+        return call_function(self.function, rows, completions, instances=instances, trainer_state=trainer_state)
 
 
 def load_graders(entries: Iterable[object]) -> tuple[Grader, ...]:
     """Return the graders of the option `rewards` or `metrics`. It imports the files that the user has named.
 
-    An entry that is a `Reward` already comes from an earlier run's spec, so its source stays in the sandbox.
+    An entry that is a `Reward` already comes from an earlier run's spec, so its file is never imported.
 
     Raises:
         ConfigError: An entry is not valid, or its function cannot be imported.
@@ -82,8 +76,8 @@ def _load_grader(entry: object) -> Grader:
         return Grader(reward)
     given = entry[0] if isinstance(entry, tuple | list) else entry
     function = given if callable(given) else load_function(expand_path(reward.file), reward.function)
-    source = read_source(function)
-    return Grader(replace(reward, file=source.file, function=source.function, source=source.text), function)
+    file, name = name_function(function)
+    return Grader(replace(reward, file=file, function=name), function)
 
 
 def sum_scores(rewards: Sequence[Reward], scores: Sequence[float]) -> float | None:

@@ -42,11 +42,6 @@ class RewardRow:
         """Undo `to_bytes`."""
         return _ROW.validate_json(data)
 
-    @property
-    def reference_bytes(self) -> int:
-        """The size of all reference answers in UTF-8."""
-        return len("".join(self.references).encode(errors="replace"))
-
 
 _ROW = TypeAdapter(RewardRow)
 

@@ -1,39 +1,22 @@
-"""Turns what an environment says into the tokens that an episode appends, in the wording of the chat template.
-
-A job's `tokenizer.json` is untrusted, so only a child process reads it. That process runs `reply_tokenizer`.
-"""
+"""Turns what an environment says into the tokens that an episode appends, in the wording of the chat template."""
 
 from __future__ import annotations
 
 import json
-import pickle
-import signal
-import subprocess
-import sys
-import threading
-import weakref
-from collections.abc import Iterator, Sequence
-from contextlib import suppress
+import re
+from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
-from typing import Any, Final
+from itertools import islice
+from typing import Any
+
+from tokenizers import Tokenizer
+from tokenizers.pre_tokenizers import Metaspace
 
 from sentinel_market.train.config.rewards import MEAN_TOKEN_BYTES
 from sentinel_market.train.config.tool_format import TOOL_NAME, ToolFormat
 from sentinel_market.train.rewards.inputs import Message
-from sentinel_market.utils.errors import JobUnavailableError, RewardError
-from sentinel_market.utils.settings import environment_without_settings
+from sentinel_market.utils.errors import RewardError
 from sentinel_market.utils.text import shorten
-
-_LIMIT_SIGNALS: Final = (signal.SIGPROF, signal.SIGABRT, signal.SIGSEGV)
-"""These end a child that exceeds its time, its memory or its stack. Any other end is the machine's fault."""
-_BASE_SECONDS: Final = 2
-_SECONDS_PER_TOKEN: Final = 2e-4
-"""This is about twice what a real tokenizer needs for `MEAN_TOKEN_BYTES` characters of its slowest text."""
-
-
-def tokenizer_seconds(num_tokens: int) -> float:
-    """Return the CPU time that all openings and replies of a batch can take, if it has room for this many tokens."""
-    return _BASE_SECONDS + _SECONDS_PER_TOKEN * num_tokens
 
 
 def render_opening(reset_text: str, tool_format: ToolFormat) -> list[tuple[str, str]]:
@@ -43,6 +26,12 @@ def render_opening(reset_text: str, tool_format: ToolFormat) -> list[tuple[str, 
 
 def render_replies(replies: Sequence[Message], tool_format: ToolFormat) -> list[tuple[str, str]]:
     """Return all text between two turns of the model, in the pairs of `render_opening`."""
+    if replies[0].get("role") == "user":
+        text = replies[0]["content"]
+        return [
+            (tool_format.before_user, text.strip() if tool_format.trims_user else text),
+            (tool_format.after_user, ""),
+        ]
     pairs = []
     header = tool_format.before_replies
     for reply in replies:
@@ -62,8 +51,7 @@ def render_replies(replies: Sequence[Message], tool_format: ToolFormat) -> list[
 class ReplyEncoder:
     """Encodes the texts of an environment, which never make an added token. Any thread may use it.
 
-    Its process starts with the first call, and ends with `close`, with this object, or with the program.
-    Both methods raise RewardError if the tokenizer fails, and JobUnavailableError if this machine does.
+    Both methods raise RewardError if the tokenizer fails.
 
     Args:
         vocab_size: The model's. A higher token id is a failure.
@@ -71,82 +59,84 @@ class ReplyEncoder:
     """
 
     def __init__(self, tokenizer_json: bytes, tool_format: ToolFormat, vocab_size: int, *, max_tokens: int) -> None:
-        self._settings = (tokenizer_json, vocab_size, max_tokens)
+        self._tokenizer_json = tokenizer_json
+        self._vocab_size = vocab_size
         self._max_tokens = max_tokens
         self._format = tool_format
-        self._lock = threading.Lock()
-        self._process: Any = None
 
     def encode_openings(self, reset_texts: Sequence[str]) -> list[list[int]]:
-        """Return for each episode the text of `reset`, the end of the user's turn, and the generation prompt.
-
-        This starts the time limit of a batch. Its replies share that limit, so that a job's price can include it.
-        """
-        seconds = tokenizer_seconds(len(reset_texts) * self._max_tokens)
-        return self._encode([render_opening(text, self._format) for text in reset_texts], seconds)
+        """Return for each episode the text of `reset`, the end of the user's turn, and the generation prompt."""
+        return [self._encode(render_opening(text, self._format)) for text in reset_texts]
 
     def encode_replies(self, replies: Sequence[Sequence[Message]]) -> list[list[int]]:
         """Return for each episode the tokens between the stop token of its turn and its next turn."""
-        return self._encode([render_replies(messages, self._format) for messages in replies])
+        return [self._encode(render_replies(messages, self._format)) for messages in replies]
 
-    def close(self) -> None:
-        """End the process. A later call starts another."""
-        if self._process:
-            _kill(self._process)
-            self._process = None
-
-    def _encode(self, texts: list[list[tuple[str, str]]], seconds: float | None = None) -> list[list[int]]:
-        texts = [list(self._cut(pairs)) for pairs in texts]
-        with self._lock:
-            try:
-                return self._ask((texts, seconds))
-            except OSError as error:
-                self.close()
-                raise JobUnavailableError(f"this machine cannot run the tokenizer: {error}") from error
-            except BaseException:
-                self.close()  # Otherwise the next call could read the answer to this one.
-                raise
+    def _encode(self, pairs: list[tuple[str, str]]) -> list[int]:
+        try:
+            tokens = list(islice(_load_tokenizer(self._tokenizer_json).encode(self._cut(pairs)), self._max_tokens))
+            if max(tokens, default=0) >= self._vocab_size:
+                raise ValueError("it makes a token that the model lacks")
+        except Exception as error:  # noqa: BLE001 - The tokenizers library raises plain exceptions.
+            raise RewardError(
+                f"tokenizer.json cannot encode a reply ({shorten(str(error))}); use the model's original file"
+            ) from None
+        return tokens
 
     def _cut(self, pairs: list[tuple[str, str]]) -> Iterator[tuple[str, str]]:
-        """Cut off the text that cannot fit an episode, so that huge replies exceed no limit of the tokenizer."""
+        """Cut off the text that cannot fit an episode, so that huge replies take little time."""
         room = MEAN_TOKEN_BYTES * self._max_tokens
         for header, text in pairs:
             yield header, text[:room]
             room = max(0, room - len(text))
 
-    def _ask(self, request: object) -> list[list[int]]:
-        """Send a request to the process, and return its answer. OSError means that the machine has failed."""
-        if not self._process:
-            self._process = subprocess.Popen(
-                [sys.executable, "-P", "-m", "sentinel_market.train.rewards.reply_tokenizer"],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.DEVNULL,
-                env=environment_without_settings(),
-                start_new_session=True,  # After Ctrl-C, the program may still finish its step.
-            )
-            weakref.finalize(self, _kill, self._process)
-            pickle.dump(self._settings, self._process.stdin)
-        pickle.dump(request, self._process.stdin)
-        self._process.stdin.flush()
-        try:
-            # This needs no timeout, because the child limits its own CPU time.
-            answer: list[list[int]] | str = json.loads(self._process.stdout.readline())
-        except ValueError:
-            if -self._process.wait() not in _LIMIT_SIGNALS:
-                raise OSError("its process has ended") from None
-            answer = "it needs too much time or memory"
-        if isinstance(answer, str):
-            raise RewardError(
-                f"tokenizer.json cannot encode a reply ({shorten(answer)}); use the model's original file"
-            )
-        return answer
+
+class ReplyTokenizer:
+    """A tokenizer that makes added tokens, such as `<|im_end|>` and `<think>`, only from the template's text."""
+
+    def __init__(self, tokenizer_json: bytes) -> None:
+        original: Any = Tokenizer.from_buffer(tokenizer_json)
+        if getattr(original.model, "dropout", None):
+            raise ValueError("it has dropout, so its tokens are random")
+        self._added = {index: token.content for index, token in original.get_added_tokens_decoder().items()}
+        longest_first = sorted(self._added.values(), key=len, reverse=True)
+        self._added_pattern = re.compile(f"({'|'.join(map(re.escape, longest_first))})")
+        self._token_to_id = original.token_to_id
+        # This copy has no added tokens, no padding, no truncation and no post-processor.
+        self._plain: Any = Tokenizer(original.model)
+        self._plain.normalizer = original.normalizer
+        self._plain.pre_tokenizer = original.pre_tokenizer
+        # SentencePiece puts a space before the first word of a chat, but these texts continue one.
+        if isinstance(self._plain.pre_tokenizer, Metaspace) and self._plain.pre_tokenizer.prepend_scheme == "first":
+            self._plain.pre_tokenizer.prepend_scheme = "never"
+
+    def encode(self, pairs: Iterable[tuple[str, str]]) -> Iterator[int]:
+        """Yield the token ids of pairs of the template's text and an untrusted text."""
+        # All text between two added tokens is encoded together, as it would be in the whole chat.
+        pending = ""
+        for template_text, untrusted_text in pairs:
+            for index, part in enumerate(self._added_pattern.split(template_text)):
+                if index % 2 == 0:  # `split` puts its matches at the odd places.
+                    pending += part
+                    continue
+                yield from self._encode_plain(pending)
+                yield self._token_to_id(part)
+                pending = ""
+            pending += untrusted_text
+        yield from self._encode_plain(pending)
+
+    def _encode_plain(self, text: str) -> Iterator[int]:
+        without_surrogates = text.encode(errors="replace").decode()
+        for token in self._plain.encode(without_surrogates).ids:
+            if token not in self._added:
+                yield token
+                continue
+            # SentencePiece has its added tokens in the ordinary vocabulary too. Spell such a token byte by byte.
+            for byte in self._added[token].replace("\u2581", " ").encode():
+                spelled = self._token_to_id(f"<0x{byte:02X}>") or self._token_to_id(chr(byte))
+                if spelled is None or spelled in self._added:
+                    raise ValueError("it has only an added token for some text")
+                yield spelled
 
 
-def _kill(process: subprocess.Popen[bytes]) -> None:
-    with suppress(OSError), process:  # Leaving the block closes its pipes, and waits for it.
-        process.kill()
-
-
-get_reply_encoder = lru_cache(maxsize=4)(ReplyEncoder)
-"""Returns a shared `ReplyEncoder`, so that a job's tokenizer is not loaded again in each step."""
+_load_tokenizer = lru_cache(maxsize=4)(ReplyTokenizer)

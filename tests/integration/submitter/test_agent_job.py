@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-import httpx
 import pytest
 
 from sentinel_market.submitter import Client
@@ -49,7 +48,6 @@ def test_a_network_trains_the_same_agent_as_this_machine(sam: Submitter, monkeyp
 
     sentinel("model", "verify", "network")
     assert "agents.py:Guess" in Path("network/README.md").read_text()
-    assert "in a sandbox" in httpx.get(f"{sam.coordinator.url}/api/jobs/1", trust_env=False).text
     for name in (ADAPTER_FILE, "rollouts/step-3.jsonl"):
         assert Path("network", name).read_bytes() == Path("local", name).read_bytes()
     assert read_record(Path("network")).metrics == read_record(Path("local")).metrics

@@ -22,7 +22,6 @@ from sentinel_market.train.planning.local import LocalPlan, plan_locally
 from sentinel_market.train.planning.plan import TrainPlan
 from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.train.planning.tiny_model import tiny_model
-from sentinel_market.train.rewards.sandbox import SANDBOX_VERSION
 from tests.support.localnet import UNIT
 from tests.support.models import CONFIGS
 
@@ -73,7 +72,7 @@ def listing(number: int, cents: int = 10, role: ListedRole = "worker", kind: str
         account=to_checksum_address(bytes([number]) * 20),
         machine=machine.model_copy(update={"classes": (CLASSES[kind], PORTABLE)} | figures),
         hourly_price=cents * UNIT // 100,
-        **{"max_stake": 100 * UNIT, "sandbox": SANDBOX_VERSION} | changes,
+        **{"max_stake": 100 * UNIT} | changes,
     )
 
 

@@ -10,21 +10,17 @@ import pytest
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
-from sentinel_market.node.estimates.machines import verifier_seconds, worker_seconds
-from sentinel_market.node.policy import JobPolicy
 from sentinel_market.submitter import Options, Quote
 from sentinel_market.submitter.quoting.quote import make_quote
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.tokenization.encoder import prompt_tokens
 from sentinel_market.train.data.vocabulary import make_vocabulary
 from sentinel_market.train.planning.data import rebuild_data
-from sentinel_market.train.planning.fitting import fit_workload
 from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.train.rewards.inputs import RewardRow
-from sentinel_market.train.rewards.sandbox import time_limit_seconds
 from sentinel_market.utils.errors import ConfigError, UserError
 from tests.support.models import write_model
-from tests.unit.submitter.support import NETWORK, continue_from, network, sparse_model, summary_text, write_rows
+from tests.unit.submitter.support import NETWORK, continue_from, sparse_model, summary_text, write_rows
 
 pytestmark = pytest.mark.slow
 
@@ -173,61 +169,6 @@ def write_reward(folder: Path, body: str, name: str = "rewards.py") -> str:
 
 
 LENGTHS = "return [len(text) for text in completions]"
-
-
-@pytest.mark.parametrize(
-    ("body", "named"),
-    [
-        (f"import fractions; {LENGTHS}", r"rewards\.py, line 2.*fractions.*--local"),
-        ("import time; return [time.time() for _ in completions]", r"rewards\.py, line 1.*row \d.*--local"),
-        ("return [1 / len(text) for text in completions]", r"line 2.*row \d.*ZeroDivision"),
-        (f"'{'x' * 40_000}'; {LENGTHS}", "no source.*--local"),
-    ],
-    ids=["import", "clock", "empty completion", "long"],
-)
-def test_a_function_is_tried_before_the_payment(base: Path, tmp_path: Path, body: str, named: str) -> None:
-    with pytest.raises(UserError, match=named):
-        quote(base, rewards=[write_reward(tmp_path, body)])
-
-
-def test_functions_that_do_not_fit_into_the_job_file_are_refused(base: Path, tmp_path: Path) -> None:
-    with pytest.raises(UserError, match="--local"):
-        quote(base, rewards=[write_reward(tmp_path, f"'{'x' * 30_000}'; {LENGTHS}")] * 5)
-
-
-def test_a_job_with_code(base: Path, tmp_path: Path) -> None:
-    plain, first = quote(base, steps=9), quote(base, steps=9, rewards=[write_reward(tmp_path, LENGTHS)])
-    edited = quote(base, steps=9, rewards=[write_reward(tmp_path, f"pass; {LENGTHS}")])
-    assert edited.fingerprint != first.fingerprint
-    assert "source" in summary_text(first)
-    assert "source" not in summary_text(plain)
-
-    limit, machine = time_limit_seconds(first.spec.training.batch_size), first.workload.worker
-    for seconds in (worker_seconds, verifier_seconds):
-        assert seconds(first.spec, machine) > limit > seconds(plain.spec, machine)
-    assert first.spec.rounds.step_seconds > 10 * limit
-    assert fit_workload(first.spec.train_spec, machine, streaming=None).compute_seconds(32) < limit  # A local run's.
-
-    assert continue_from(first).spec.training.sampling == first.spec.training.sampling
-    with pytest.raises(UserError, match="fractions"):
-        continue_from(first, rewards=[write_reward(tmp_path, f"import fractions; {LENGTHS}")])
-
-
-@pytest.mark.parametrize("sandbox", ["", "monty 0.1"])
-def test_only_machines_with_the_same_sandbox_get_code(base: Path, tmp_path: Path, sandbox: str) -> None:
-    market = network(sandbox=sandbox)
-    options = Options(objective="grpo", rewards=[write_reward(tmp_path, LENGTHS)], max_tokens=8)
-    with pytest.raises(UserError, match="Python rewards"):
-        make_quote(prepare_run(str(base), ROWS, options), market)
-    plain = make_quote(prepare_run(str(base), ROWS, replace(options, rewards=["number"])), market).spec
-    with_code = make_quote(prepare_run(str(base), ROWS, options), NETWORK).spec
-
-    JobPolicy(no_code=True).require_sandbox(plain)
-    JobPolicy().require_sandbox(with_code)
-    with pytest.raises(ConfigError, match="--no-code"):
-        JobPolicy(no_code=True).require_sandbox(with_code)
-    with pytest.raises(ConfigError, match="sandbox"):
-        JobPolicy().require_sandbox(replace(with_code, sandbox=sandbox))
 
 
 def test_a_given_wave_size_is_shown_and_inherited(base: Path) -> None:

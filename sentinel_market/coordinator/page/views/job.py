@@ -279,7 +279,6 @@ def _list_training_settings(spec: JobSpec) -> list[tuple[str, str]]:
     return [
         ("Method", f"LoRA, rank {model.lora_rank}" if model.is_lora else "All weights"),
         ("Objective", OBJECTIVES[training.objective].title if model.is_pretrained else "Pretraining"),
-        ("Python code", "Rewards or an environment, in a sandbox" if spec.has_code else "None"),
         ("Batch size", f"{training.batch_size:,}"),
         ("Sequence length", f"{model.seq_len:,} tokens"),
         ("Learning rate", f"{training.learning_rate:.3g}"),

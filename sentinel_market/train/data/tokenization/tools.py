@@ -50,23 +50,41 @@ def detect_tool_format(
     Raises:
         ConfigError: No format fits the template.
     """
+    chat = ChatExample((), tuple(tools), template_kwargs)
     for name in get_args(FormatName):
         # The last two errors come from a malformed schema, which a stranger's result can hold.
         with suppress(DropRowError, RefuseDataError, ValueError, KeyError, TypeError):
-            return _probe(name, encoder, ChatExample((), tuple(tools), template_kwargs))
+            return _probe(name, encoder, chat) if tools else _probe_conversation(encoder, chat)
+    if not tools:
+        raise ConfigError("the chat template cannot continue a chat; use a chat model, or add --chat-template FILE")
     raise ConfigError(
         "the chat template does not write these tools, their calls and their replies as Qwen3, Qwen3.5, Llama 3.1 or "
         "gpt-oss does; use such a model, or add --chat-template FILE"
     )
 
 
+def _probe_conversation(encoder: Encoder, empty_chat: ChatExample) -> ToolFormat:
+    """Return a format without calls, which has the texts around a user's message. Raises ValueError."""
+
+    def render(text: str) -> str:
+        messages = (Message("user", "Hello"), Message("assistant", _PLACEHOLDER), Message("user", text))
+        return encoder.template.render_chat_prompt(replace(empty_chat, messages=messages))
+
+    chat = render(_PLACEHOLDER)
+    _, after_turn, after_user = chat.split(_PLACEHOLDER)
+    # The model samples the stop token itself. Harmony writes <|end|> in its place in an earlier turn.
+    *_, before_user = re.split(rf"{re.escape(encoder.template.end_of_answer)}|<\|end\|>", after_turn, maxsplit=1)
+    trims_user = render(_PLACEHOLDER + " ") == chat
+    return ToolFormat(name="none", before_user=before_user, after_user=after_user, trims_user=trims_user)
+
+
 def _probe(name: FormatName, encoder: Encoder, empty_chat: ChatExample) -> ToolFormat:
     """Cut the texts of a format out of rendered chats, and check them. Raises ValueError if it does not fit."""
     num_calls = 2 if name.startswith("qwen") else 1
 
-    def render(*replies: str, question: str = _PLACEHOLDER) -> str:
+    def render(*replies: str) -> str:
         """Render a question, and for each reply a turn whose calls all get that reply."""
-        messages = [Message("user", question)]
+        messages = [Message("user", _PLACEHOLDER)]
         for reply in replies:
             messages.append(Message("assistant", "", tool_calls=(ToolCall(TOOL_NAME, _ARGUMENTS),) * num_calls))
             messages += [Message("tool", reply, tool_name=TOOL_NAME)] * num_calls
@@ -79,13 +97,13 @@ def _probe(name: FormatName, encoder: Encoder, empty_chat: ChatExample) -> ToolF
     from_turn = _without_thoughts(until_replies).removeprefix(_without_thoughts(after_user))
     stop_pattern = "|".join(map(re.escape, [encoder.template.end_of_answer, *encoder.template.call_end_tokens]))
     turn, stop, before_replies = re.split(f"({stop_pattern})", from_turn, maxsplit=1)
-    tool_format = ToolFormat(
+    tool_format = replace(
+        _probe_conversation(encoder, empty_chat),
         name=name,
         after_user=after_user,
         before_replies=before_replies,
         between_replies="".join(between_replies),
         after_replies=after_replies,
-        trims_user=render(question=_PLACEHOLDER + " ") == prompt,
         trims_replies=render(_PLACEHOLDER + " ") == answered,
         quotes_replies=f'"{_PLACEHOLDER}"' in answered,
         string_parameters=tuple(_list_string_parameters(empty_chat.tools)) if name == "qwen_xml" else (),
