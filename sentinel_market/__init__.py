@@ -147,13 +147,14 @@ def generate(folder: str | Path, prompt: str, **options: Any) -> Completion:
 
 
 def evaluate(model: str | Path, data: Data = "", **options: Any) -> Evaluation:
-    """Measure a model's loss, perplexity and task metrics on a dataset, without training.
+    """Measure a model's loss and task metrics, or its rewards and episodes, on a dataset, without training.
 
     Args:
         model: The name of a model on the Hugging Face Hub, a model's folder, or a result.
         data: One source, as in `tune`. If it has several splits, its validation split is read, or else its test split.
         **options: Any of `tokens`, `seq_len`, `map`, `prompt`, `completion`, `metrics`, `metric_examples`,
-            `max_tokens` and `device`. `sentinel evaluate --help` describes them.
+            `max_tokens`, `chat_template` and `device`, and of GRPO's `rewards`, `environment_factory`, `tools`,
+            `max_tool_calling_iterations`, `group_size` and `temperature`. `sentinel evaluate --help` describes them.
 
     Returns:
         The measurements, with notes on the rows that were truncated or left out.

@@ -17,11 +17,16 @@ python "$here/make_data.py" "$OUT/data"
 sentinel tune "$MODEL" "$OUT/data/demonstrations.jsonl" --chat-template "$here/chat_template.jinja" --validation 0 \
   --batch-size 2 --learning-rate 1e-3 --steps "$STEPS" --out "$OUT/sft" --local --yes
 
-# The reward is also the metric. Its value before training is that of the SFT adapter.
+agent=(--environment "$here/directory.py:Directory" --reward "$here/directory.py:success"
+  --max-tool-calling-iterations 2 --max-tokens 144)
+
+sentinel evaluate "$OUT/sft" "$OUT/data/validation.jsonl" "${agent[@]}"
+
 sentinel tune "$MODEL" "$OUT/data/train.jsonl" --validation "$OUT/data/validation.jsonl" --adapter "$OUT/sft" \
-  --objective grpo --environment "$here/directory.py:Directory" \
-  --reward "$here/directory.py:success" --metric "$here/directory.py:success" --eval-sequences 4 \
-  --max-tool-calling-iterations 2 --max-tokens 144 --group-size 4 --batch-size 16 \
+  --objective grpo "${agent[@]}" --eval-sequences 4 --group-size 4 --batch-size 16 \
   --learning-rate 3e-4 --steps "$STEPS" --out "$OUT/grpo" --local --yes
 
-sentinel generate "$OUT/grpo" "Where is the boss of Anna?" --row '{"person": "Anna"}'
+sentinel evaluate "$OUT/grpo" "$OUT/data/validation.jsonl" "${agent[@]}"
+
+sentinel generate "$OUT/grpo" "Where is the boss of Anna?" --row '{"person": "Anna"}' \
+  --environment "$here/directory.py:Directory"

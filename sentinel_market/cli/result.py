@@ -82,16 +82,19 @@ def evaluate(context: CommandContext, model: str, data: str, **flags: Any) -> No
 
     MODEL is a result, a model on the Hugging Face Hub or a local directory. DATA is a file, a directory or a Hub
     dataset. If it has several splits, its validation split is read, or else its test split.
+
+    With --reward or --environment, and for a result of GRPO without --tokens, rewards are measured instead of the loss.
     """
     from sentinel_market.train.evaluation.inference import evaluate_model
 
     result = evaluate_model(model, data, collect_values(flags, None, TrainOptions))
-    lines = [
-        *result.notes,
-        f"Loss {result.loss:.4f}, perplexity {result.perplexity:.2f}, "
-        f"on {result.tokens:,} tokens in sequences of up to {result.seq_len}.",
-        *(f"Metric {name}: {score:.4g}" for name, score in result.metrics.items()),
-    ]
+    lines = list(result.notes)
+    if result.tokens:
+        lines.append(
+            f"Loss {result.loss:.4f}, perplexity {result.perplexity:.2f}, "
+            f"on {result.tokens:,} tokens in sequences of up to {result.seq_len}."
+        )
+    lines += [f"Metric {escape_controls(name)}: {score:.4g}" for name, score in result.metrics.items()]
     context.print_result(vars(result), "\n".join(lines))
 
 

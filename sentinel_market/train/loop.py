@@ -21,7 +21,7 @@ from sentinel_market.train.compute.classes import class_settings
 from sentinel_market.train.compute.device import is_cpu
 from sentinel_market.train.config.manifest import CheckpointManifest, with_manifest
 from sentinel_market.train.config.metrics import StepMetrics, ValidationPoint, average_metrics, find_best
-from sentinel_market.train.config.spec import Precision, TrainSpec
+from sentinel_market.train.config.spec import Precision, SamplingSection, TrainSpec
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.completions import Completions, Prompts
 from sentinel_market.train.engine.episodes import EnvironmentResponder
@@ -172,7 +172,9 @@ class LocalRun:
             self._source = plan.source
             self._config = training_config(spec)
             self._round_steps = spec.parallelism.replicas * spec.training.local_steps
-            self._make_responder = partial(EnvironmentResponder, graders=plan.graders, environment=plan.environment)
+            self._new_responder = partial(EnvironmentResponder, graders=plan.graders, environment=plan.environment)
+            self._responders: list[EnvironmentResponder] = []
+            cleanup.callback(self._close_responders)
             self._corpus = plan.read_corpus()
             require_base_model(spec.model)
             self._stages, memory, self._layer_runner = _build_stages(spec, plan)
@@ -276,6 +278,15 @@ class LocalRun:
         self._free_model()
         self._cleanup.close()
 
+    def _make_responder(self, prompts: Prompts, sampling: SamplingSection, group_size: int) -> EnvironmentResponder:
+        self._responders.append(self._new_responder(prompts, sampling, group_size))
+        return self._responders[-1]
+
+    def _close_responders(self) -> None:
+        """Forget the earlier responders. One is still open if the model has failed in mid-episode."""
+        while self._responders:
+            self._responders.pop().close()
+
     def _free_model(self) -> None:
         if self._stages:
             self._stages = []
@@ -349,6 +360,7 @@ class LocalRun:
     def _train_step(self) -> None:
         """Train one step, or one round of a swarm."""
         spec, config, trained = self.spec, self._config, self._trained
+        self._close_responders()
         cursor = self.steps // config.replicas
         # The last round may have too few steps left for all replicas.
         num_replicas = min(config.replicas, config.steps - self.steps)
@@ -379,7 +391,7 @@ class LocalRun:
         metrics = [step_metrics(update, config) | {"grad_norm": update.grad_norm} for update in updates]
         steps = min(self.steps + self._round_steps, config.steps)
         # The metrics come first, so that Ctrl-C cannot leave a step without them.
-        self.metrics[steps - 1] = average_metrics(metrics)
+        self.metrics[steps - 1] = average_metrics(metrics + [responder.metrics for responder in self._responders])
         self._trained = _Trained(checkpoints, steps, merged)
 
         self._update_sample(batches[0].prompts, updates[0].completions)

@@ -91,11 +91,11 @@ def test_extraction() -> None:
 
 
 def test_agent() -> None:
-    run_example(EXAMPLES / "agent" / "run.sh")
+    output = run_example(EXAMPLES / "agent" / "run.sh")
 
     record = read_record(Path("out/grpo"))
     assert record.steps == STEPS
-    assert [(metric.name, metric.examples) for metric in record.metrics] == [("success", 60)]
+    assert output.count("Metric success: ") == 2
 
 
 def test_swarm(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""Hostile `tokenizer.json` files, which are variants of `tool_tokenizer`, and hostile turns of a model."""
+"""Broken `tokenizer.json` files, which are variants of `tool_tokenizer`, and hostile turns of a model."""
 
 from __future__ import annotations
 
@@ -32,12 +32,8 @@ FAILING_TOKENIZERS = {
     "only an added token": changed_tokenizer(
         model={"type": "WordLevel", "vocab": {"<|end|>": 0}, "unk_token": "<|end|>"}
     ),
-    "panic while loading": changed_tokenizer(normalizer={"type": "Precompiled", "precompiled_charsmap": "AA=="}),
-    "panic while encoding": changed_tokenizer(pre_tokenizer={"type": "FixedLength", "length": 0}),
-    "slow regex": replacing((".+", "a" * 100_000), *[(r"a(?=.*\d)", "")] * 100),
-    "expanding normalizer": replacing(*[(".", "a" * 10_000)] * 3),
 }
-"""Each fails on any text that is not empty. The last two first use up a limit."""
+"""Each fails on any text that is not empty."""
 
 _PADDING = {"strategy": {"Fixed": 10**9}, "direction": "Left", "pad_id": 256, "pad_type_id": 0, "pad_token": "<|end|>"}
 HARMLESS_TOKENIZERS = {

@@ -21,6 +21,7 @@ TOOL_TEMPLATE = (
 """A template for `byte_tokenizer`. It shows only the names of the tools, so that prompts are short."""
 TOOL_FORMAT = ToolFormat(
     name="qwen_json",
+    before_user="<|user|>",
     after_user="<|end|><|assistant|>",
     before_replies="<|system|>",
     between_replies="<|end|><|system|>",

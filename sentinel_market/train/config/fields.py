@@ -152,6 +152,7 @@ class Option:
     def help(self) -> str:
         """The description, with the default if that is a constant."""
         has_default = self.default not in (None, "", (), {}) and self.default is not False
+        has_default &= "Default: " not in self.description
         return f"{self.description} Default: {self.default}." if has_default else self.description
 
     @property

@@ -6,9 +6,12 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean
+from typing import Final
 
 StepMetrics = Mapping[str, float]
 """The metrics of one step under TRL's names, such as `loss`, `reward` and `grad_norm`. Undefined metrics are absent."""
+EPISODE_ENDS: Final = ("answered", "done", "token_limit", "long_reply", "turn_limit")
+"""Why an episode can end. The metric `episodes/END_ratio` is the share of each. See docs/agents.md#episodes."""
 
 
 @dataclass(frozen=True)

@@ -49,12 +49,19 @@ EVALUATE_OPTIONS: Final = {
     "prompt": "",
     "completion": "",
     "metrics": "Task metric to compute on greedy answers: any reward, such as exact or FILE.py:FUNCTION.",
-    "metric_examples": "Number of rows, from the start of the data, on which the metrics are computed.",
+    "metric_examples": "Number of rows, from the start of the data, on which metrics and rewards are computed.",
     "max_tokens": "Maximum length of an answer. Default: as in a result's GRPO run, or based on the references.",
+    "rewards": "Reward to measure instead of the loss. Default: a GRPO result's built-in rewards.",
+    "environment_factory": "",
+    "tools": "",
+    "max_tool_calling_iterations": "Maximum number of answered turns in an episode. Default: a result's own, or 10.",
+    "group_size": "Samples for each row. Default: one.",
+    "temperature": "Sampling temperature. Default: greedy decoding, or 1 with --group-size.",
+    "chat_template": "",
     "device": "",
 }
 """The options of `sentinel evaluate`, each with its description if that differs from the one for training."""
-_ONLY_FOR_GRPO: Final = (
+ONLY_FOR_GRPO: Final = (
     "rewards",
     "environment_factory",
     "tools",
@@ -243,7 +250,8 @@ class TrainOptions(spec.Hyperparameters):
     )
     environment_factory: Any = option(
         None,
-        "Environment of an agent: a class whose public methods are the tools, with reset and optionally get_reward.",
+        "Environment of an agent: a class whose public methods are the tools, with reset and optionally get_reward, "
+        "respond and close.",
         group=GRPO,
         inherit="never",
         flag="--environment",
@@ -258,7 +266,7 @@ class TrainOptions(spec.Hyperparameters):
         metavar="FILE.py:FUNCTION",
     )
     max_tool_calling_iterations: Annotated[int, Field(ge=1, le=131_072)] = option(
-        10, "Maximum number of turns in an episode whose tool calls are answered.", group=GRPO, inherit="fixed"
+        10, "Maximum number of turns in an episode that tools or respond answer.", group=GRPO, inherit="fixed"
     )
     group_size: spec.GroupSize = option(8, "Completions per prompt.", group=GRPO, inherit="fixed")
     temperature: spec.Temperature = option(1, "Sampling temperature.", group=GRPO, inherit="fixed")
@@ -407,7 +415,7 @@ class TrainOptions(spec.Hyperparameters):
             raise ConfigError(
                 f"the objective {self.objective} needs a reward; add --reward FILE.py:FUNCTION, or e.g. --reward number"
             )
-        grpo_options = self.non_defaults().keys() & _ONLY_FOR_GRPO
+        grpo_options = self.non_defaults().keys() & ONLY_FOR_GRPO
         if grpo_options and not objective.uses_sampling:
             flag = get_options(type(self))[min(grpo_options)].flag
             raise ConfigError(

@@ -354,12 +354,12 @@ def prepare(
         report=report,
         samples=make_samples(samples, encoder, pairs=pairs),
         chat=bool(chats),
-        tool_format=_find_tool_format(train + validation_groups if task else validation_groups, encoder, column_map),
+        tool_format=find_tool_format(train + validation_groups if task else validation_groups, encoder, column_map),
         saved_template=make_saved_template(tokenizer, chats) if chats else tokenizer.chat_template or "",
     )
 
 
-def _find_tool_format(groups: list[DocumentGroup], encoder: Encoder, column_map: ColumnMap) -> ToolFormat | None:
+def find_tool_format(groups: list[DocumentGroup], encoder: Encoder, column_map: ColumnMap) -> ToolFormat | None:
     """Return the format of the calls that can answer these prompts, if they have tools. Raises ConfigError."""
     chats = [group.documents[0] for group in groups]
     tools = {tool["function"]["name"]: tool for chat in chats for tool in chat.tools}

@@ -22,6 +22,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
+from sentinel_market.train.config.metrics import EPISODE_ENDS
 from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.data.vocabulary import read_completion
@@ -166,8 +167,8 @@ class EnvironmentResponder:
             return {}
         turns = {row: self._read_turn(row, episode) for row, episode in live.items()}
         replies = self.environments.answer({row: turn.messages[0] for row, turn in turns.items() if turn.finished})
-        for row, messages in replies.items():
-            self._replies[row, len(live[row])] = messages
+        for row, episode in live.items():
+            self._replies[row, len(episode)] = replies.get(row, [])
         return dict(zip(replies, self._encoder.encode_replies(list(replies.values())), strict=True))
 
     def read(self, episodes: Sequence[Episode]) -> list[Completion]:
@@ -193,16 +194,16 @@ class EnvironmentResponder:
         if self.environments is None:
             return {}
         environments = self.environments.episodes
-        ends = dict.fromkeys(("answered", "done", "token_limit", "long_reply", "turn_limit"), 0)
+        ends = dict.fromkeys(EPISODE_ENDS, 0)
         for row, episode in enumerate(episodes):
             ends[self._explain_end(row, episode, environments[row])] += 1
         num_calls = sum(environment.num_calls for environment in environments)
         num_failures = sum(environment.num_failures for environment in environments)
-        return {
-            **{f"episodes/{end}_ratio": count / len(episodes) for end, count in ends.items()},
-            "tools/call_frequency": num_calls / len(episodes),
-            "tools/failure_frequency": num_failures / max(num_calls, 1),
-        }
+        metrics = {f"episodes/{end}_ratio": count / len(episodes) for end, count in ends.items()}
+        if environments[0].parameters:  # A conversation without tools gets no advice on calls.
+            metrics["tools/call_frequency"] = num_calls / len(episodes)
+            metrics["tools/failure_frequency"] = num_failures / max(num_calls, 1)
+        return metrics
 
     def close(self) -> None:
         """Close the environments. `score` does so too, and a second call does nothing."""
@@ -216,10 +217,10 @@ class EnvironmentResponder:
         if not turn.finished:
             return "token_limit"
         if (row, len(episode)) in self._replies:
-            return "long_reply"
-        if len(episode) == 2 * self._sampling.max_turns and environment.can_answer(turn.messages[0]):
-            return "turn_limit"
-        return "answered"
+            return "long_reply" if self._replies[row, len(episode)] else "answered"
+        if not environment.can_answer(turn.messages[0]):
+            return "answered"
+        return "turn_limit" if len(episode) == 2 * self._sampling.max_turns else "token_limit"
 
     def _read(self, row: int, episode: Episode) -> Completion:
         messages: list[Message] = []

@@ -5,7 +5,8 @@ from __future__ import annotations
 import gc
 import secrets
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field, replace
 from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -13,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import torch
 
 from sentinel_market.train.compute.device import find_backend, free_device_memory, is_cpu, require_device
+from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.config.spec import ModelSection, Precision, SamplingSection, TrainSpec
 from sentinel_market.train.data.packing import to_sequences
 from sentinel_market.train.data.parsing.examples import ChatExample
@@ -26,7 +28,7 @@ from sentinel_market.train.data.tokenization.tools import detect_tool_format, en
 from sentinel_market.train.data.tokenizer import generation_config, load_tokenizer, saved_stop_ids
 from sentinel_market.train.data.vocabulary import make_vocabulary, read_completion
 from sentinel_market.train.engine.batches import Microbatch
-from sentinel_market.train.engine.completions import Prompts, pad_rows, unpad_rows
+from sentinel_market.train.engine.completions import Episode, Prompts, pad_rows, unpad_rows
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.episodes import EnvironmentResponder
 from sentinel_market.train.engine.model import StageModel
@@ -108,6 +110,22 @@ def plan_generation(
     )
 
 
+@dataclass(frozen=True)
+class Answers:
+    """One completion for each sample. Episodes also have their environments, and `EnvironmentResponder.metrics`."""
+
+    completions: list[Completion]
+    environments: EnvironmentBatch | None = None
+    metrics: dict[str, float] = field(default_factory=dict)
+
+
+class _UnscoredResponder(EnvironmentResponder):
+    """Leaves the environments open, for the caller's metrics."""
+
+    def score(self, episodes: Sequence[Episode]) -> torch.Tensor:
+        return torch.zeros(len(episodes), 0)
+
+
 @dataclass
 class TextGenerator:
     """A model with its tokenizer. It is loaded like a stage, and takes the device's memory only while it computes.
@@ -132,7 +150,8 @@ class TextGenerator:
     def __post_init__(self) -> None:
         self.encoder = Encoder(self.tokenizer)
         self.max_length = max_seq_len(self.model)
-        self._tool_format = self.source.tool_format
+        self.tool_format = self.source.tool_format
+        self.max_tool_calling_iterations = (self.sampling or TrainOptions()).max_tool_calling_iterations
         ends = generation_config(self.tokenizer, self.stop_ids, chat=self.source.chat)["eos_token_id"]
         self._stop_tokens = tuple(token for token in ends + self.encoder.call_end_ids if token < self.model.vocab_size)
         self._strips_answers = self.source.chat and not self.encoder.template.is_raw
@@ -200,18 +219,27 @@ class TextGenerator:
         gc.collect()  # The model's modules form reference cycles, so only a collection frees its memory.
         return [answers[index] for index in range(len(prompts))]
 
-    def play(
-        self, samples: Sequence[Sample], environment: LoadedEnvironment, max_tokens: int, *, temperature: float = 0.0
-    ) -> tuple[list[Completion], EnvironmentBatch | None]:
-        """Play one episode for each sample with the turn loop of training, and return them with their environments.
+    @contextmanager
+    def answer(
+        self,
+        samples: Sequence[Sample],
+        environment: LoadedEnvironment | None,
+        max_tokens: int,
+        *,
+        temperature: float = 0.0,
+    ) -> Iterator[Answers]:
+        """Answer each sample, or play one episode for it as in training. The environments close with the context.
 
-        At temperature 0, a sample's position is the seed of its environment, so every model gets the same tasks.
+        A sample's position is the seed of its environment, so every model gets the same tasks.
 
         Raises:
             ConfigError: See `generate`.
             RewardError: The environment has failed.
         """
         tokens = [sample.prompt_tokens for sample in samples]
+        if environment is None:
+            yield Answers(self.generate(tokens, max_tokens, temperature))
+            return
         lengths = [len(prompt) + max_tokens for prompt in tokens]  # A later turn's prompt is the episode so far.
         if max(lengths) > self.max_length:
             raise ConfigError(
@@ -220,28 +248,27 @@ class TextGenerator:
         sampling = replace(
             self._plan_sampling(lengths, max_tokens, temperature),
             environment=environment.spec,
-            max_tool_calling_iterations=self.sampling.max_tool_calling_iterations if self.sampling else None,
+            max_tool_calling_iterations=self.max_tool_calling_iterations,
         )
-        seed = secrets.randbits(32) if temperature else 0
         prompts = Prompts(
             pad_rows(tokens),
-            Texts.from_list([sample.row.to_bytes() for sample in samples]),
-            make_vocabulary(self.tokenizer, self.model.vocab_size),
-            index=seed,
+            reward_rows=Texts.from_list([sample.row.to_bytes() for sample in samples]),
+            vocabulary=make_vocabulary(self.tokenizer, self.model.vocab_size),
+            index=secrets.randbits(32),
             tokenizer=self.tokenizer.backend_tokenizer.to_str().encode(),
-            seeds=range(seed, seed + len(samples)),
+            seeds=range(len(samples)),
         )
-        responder = EnvironmentResponder(prompts, sampling, 1, environment=environment)
-        sampled = self._load_model().compute_completions(
-            prompts, self._make_config(sampling), make_responder=lambda *_: responder, greedy=not temperature
-        )
-        gc.collect()  # This frees the model, as in `generate`.
-        episodes = sampled.episodes()
-        completions = [
-            replace(completion, transcript=make_transcript(prompts.vocabulary, [], episode, sampling))
-            for completion, episode in zip(responder.read(episodes), episodes, strict=True)
-        ]
-        return completions, responder.environments
+        with closing(_UnscoredResponder(prompts, sampling, 1, environment=environment)) as responder:
+            sampled = self._load_model().compute_completions(
+                prompts, self._make_config(sampling), make_responder=lambda *_: responder, greedy=not temperature
+            )
+            gc.collect()  # This frees the model, as in `generate`.
+            episodes = sampled.episodes()
+            completions = [
+                replace(completion, transcript=make_transcript(prompts.vocabulary, [], episode, sampling))
+                for completion, episode in zip(responder.read(episodes), episodes, strict=True)
+            ]
+            yield Answers(completions, responder.environments, responder.measure(episodes))
 
     def compute_losses(self, documents: Iterable[Document]) -> Iterator[float]:
         """Yield the cross-entropy of each target token in nats. Each document gets its own forward pass.
@@ -261,13 +288,13 @@ class TextGenerator:
             yield from output.losses.tolist()
 
     def open_prompt(self, text: str, columns: dict[str, Any], environment: LoadedEnvironment) -> Sample:
-        """Return a user's message for `play`, with the columns for `reset`. It adopts the format of these tools.
+        """Return a user's message for `answer`, with the columns for `reset`. It adopts the format of these tools.
 
         Raises:
             ConfigError: The chat template cannot show the tools.
         """
         chat = ChatExample((Message("user", text),), environment.spec.schemas)
-        self._tool_format = detect_tool_format(self.encoder, chat.tools, {})
+        self.tool_format = detect_tool_format(self.encoder, chat.tools, {})
         row = replace(chat_as_row(chat.messages, None), columns=columns, location="the columns of --row")
         return Sample(encode_open_prompt(self.encoder, chat), text, answer="", num_answer_tokens=0, row=row)
 
@@ -282,7 +309,7 @@ class TextGenerator:
             max_tokens=max_tokens,
             stop_tokens=self._stop_tokens,
             rewards=(),
-            tool_format=self._tool_format,
+            tool_format=self.tool_format,
         )
 
     def _make_config(self, sampling: SamplingSection | None) -> TrainingConfig:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
@@ -23,6 +23,14 @@ _ENTROPY_STEPS: Final = 3
 _FLAT_STEPS: Final = 5
 _FLAT_SHARE: Final = 0.9
 """A run gets a warning if this share of the groups has equal rewards in each of `_FLAT_STEPS` consecutive steps."""
+_PROBLEM_SHARE: Final = 0.3
+_EPISODE_PROBLEMS: Final = {
+    "episodes/long_reply_ratio": "Many episodes end at a reply that does not fit; shorten it, or raise --max-tokens.",
+    "episodes/token_limit_ratio": "Many episodes reach the token limit; raise --max-tokens.",
+    "episodes/turn_limit_ratio": "Many episodes reach the limit on turns; raise --max-tool-calling-iterations.",
+    "tools/failure_frequency": "Many tool calls fail; search the saved rollouts for 'error', and check the tools.",
+}
+"""The advice for each metric that exceeds `_PROBLEM_SHARE` in a step."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -125,9 +133,23 @@ def warn_of_entropy_collapse(metrics: Mapping[int, StepMetrics]) -> list[str]:
     ]
 
 
+def warn_of_episodes(steps: Collection[StepMetrics]) -> list[str]:
+    """Return a warning for each limit that has ended many episodes of some step, and for tools that often fail."""
+    return [
+        advice
+        for name, advice in _EPISODE_PROBLEMS.items()
+        if any(metrics.get(name, 0) > _PROBLEM_SHARE for metrics in steps)
+    ]
+
+
 def _advise(metrics: StepMetrics) -> str:
     if "reward" not in metrics:
         return "The rewards have skipped every completion; make a function return numbers."
+    problems = warn_of_episodes([metrics])
+    if problems:
+        return " ".join(problems)
+    if metrics.get("tools/call_frequency") == 0:
+        return "The model makes no well-formed tool call; fine-tune it on chats with calls first."
     if metrics.get("completions/clipped_ratio", 0) > 0.5:
         return "Most completions reach the token limit; raise --max-tokens."
     return (

@@ -3,56 +3,61 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from itertools import chain, islice
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from sentinel_market.train.config.fields import require_names
+from sentinel_market.train.config.fields import require_names, validate_values
 from sentinel_market.train.config.keywords import require_model_name
-from sentinel_market.train.config.options import EVALUATE_OPTIONS, TrainOptions
+from sentinel_market.train.config.metrics import average_metrics
+from sentinel_market.train.config.options import EVALUATE_OPTIONS, ONLY_FOR_GRPO, TrainOptions
 from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.data.loading.sources import Data, open_source
+from sentinel_market.train.data.loading.sources import Data, DataSource, open_source
 from sentinel_market.train.data.parsing.columns import ColumnMap
-from sentinel_market.train.data.prepare import Sample, make_samples
+from sentinel_market.train.data.prepare import Sample, find_tool_format, make_samples
 from sentinel_market.train.data.report import DataReport
 from sentinel_market.train.data.tokenization.documents import Document
 from sentinel_market.train.data.tokenization.rows import EncodedRow, encode_files
+from sentinel_market.train.data.tokenization.template_option import read_template_option
 from sentinel_market.train.data.tokenizer import load_tokenizer, saved_stop_ids
 from sentinel_market.train.data.truncation import cut_texts, truncate_examples
-from sentinel_market.train.evaluation.generation import TextGenerator
+from sentinel_market.train.evaluation.generation import Answers, TextGenerator
 from sentinel_market.train.evaluation.samples import answer_device, check_metrics, max_answer_tokens, measured_samples
 from sentinel_market.train.evaluation.task_metrics import name_graders, score_answers
 from sentinel_market.train.models.base_model import identify_weights, require_base_model, resolve_model
 from sentinel_market.train.models.initialization import make_initial_weights
 from sentinel_market.train.output.record import RECORD_FILE, RunSources
-from sentinel_market.train.rewards.environments import load_environment
-from sentinel_market.train.rewards.grading import load_graders
+from sentinel_market.train.planning.sampling import DEFAULT_EPISODE_TOKENS, DEFAULT_MAX_TOKENS
+from sentinel_market.train.rewards.environments import LoadedEnvironment, load_environment
+from sentinel_market.train.rewards.grading import Grader, load_graders
 from sentinel_market.train.rewards.inputs import Completion
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.files import expand_path
+from sentinel_market.utils.text import format_count, shorten
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class Evaluation:
     """A model's measurements on a dataset.
 
     Attributes:
-        loss: The mean cross-entropy of a target token, in nats.
+        loss: The mean cross-entropy of a target token, in nats. It is None if rewards were measured instead.
         perplexity: The exponential of the loss.
         tokens: The number of target tokens. In a chat, only the answers count.
         seq_len: The length at which texts were split and examples truncated.
-        metrics: The mean score of each metric that has scored an answer, by name.
+        metrics: The mean score of each metric that has scored an answer, by name. With rewards, also
+            `reward`, `reward/best_of_N` for N samples of each row, and the metrics of episodes.
         notes: Sentences on the rows that were truncated or left out.
     """
 
-    loss: float
-    perplexity: float
-    tokens: int
-    seq_len: int
+    loss: float | None = None
+    perplexity: float | None = None
+    tokens: int = 0
+    seq_len: int = 0
     metrics: dict[str, float]
     notes: list[str]
 
@@ -78,15 +83,13 @@ def generate_text(
     generator = TextGenerator.from_result(expand_path(require_model_name(folder)), device=answer_device(options))
     if temperature is None:  # Texts are sampled, because a greedy text soon repeats itself.
         temperature = 0.0 if generator.source.chat else 0.7
-    trained = generator.sampling
-    if trained and trained.environment:
-        max_tokens = max_tokens or trained.max_tokens
-    max_tokens = max_tokens or 200
+    _require_environment(generator, environment)
     if environment:
         sample = generator.open_prompt(prompt, row or {}, environment)
-        (completion,), _ = generator.play([sample], environment, max_tokens, temperature=temperature)
-        return completion
-    (completion,) = generator.generate([generator.prompt(prompt)], max_tokens, temperature)
+        max_tokens = max_tokens or _default_max_tokens(generator, environment)
+        with generator.answer([sample], environment, max_tokens, temperature=temperature) as answers:
+            return answers.completions[0]
+    (completion,) = generator.generate([generator.prompt(prompt)], max_tokens or 200, temperature)
     if generator.source.chat:
         return completion
     return replace(completion, answer=completion.text, reasoning="", transcript=prompt + completion.text)
@@ -95,10 +98,18 @@ def generate_text(
 def evaluate_model(model: str | Path, data: Data, values: Mapping[str, Any]) -> Evaluation:
     """Measure a model on a stream of rows. See `sentinel_market.evaluate`."""
     require_names(values, EVALUATE_OPTIONS)
-    options = TrainOptions(**values)
-    column_map = ColumnMap.parse(options.map, prompt=options.prompt, completion=options.completion)
+    grpo = validate_values(TrainOptions, {name: values[name] for name in values.keys() & ONLY_FOR_GRPO})
+    options = TrainOptions(**{name: values[name] for name in values.keys() - grpo})
+    if grpo and options.tokens:
+        raise ConfigError("--tokens limits the loss, and no reward; use --metric-examples")
     source = open_source(data)
     generator = _load_generator(require_model_name(model), answer_device(options))
+    if options.chat_template:
+        generator.tokenizer.chat_template = read_template_option(options.chat_template, generator.tokenizer)
+        generator = replace(generator)  # The encoder and the stop tokens follow the template.
+    if grpo or (generator.sampling and not options.tokens):
+        return _evaluate_rewards(generator, source, options, grpo)
+    column_map = ColumnMap.parse(options.map, prompt=options.prompt, completion=options.completion)
     seq_len = min(options.seq_len or generator.model.seq_len or 2048, generator.max_length)
 
     report = DataReport(left_out=source.left_out)
@@ -125,7 +136,100 @@ def evaluate_model(model: str | Path, data: Data, values: Mapping[str, Any]) -> 
         raise ConfigError(f"every prompt is longer than {seq_len} tokens; raise --seq-len")
     loss = total / tokens
     perplexity = math.exp(min(loss, 700))  # The loss of a diverged model would overflow.
-    return Evaluation(loss, perplexity, tokens, seq_len=seq_len, metrics=metrics, notes=notes + report.remarks())
+    return Evaluation(
+        loss=loss,
+        perplexity=perplexity,
+        tokens=tokens,
+        seq_len=seq_len,
+        metrics=metrics,
+        notes=notes + report.remarks(),
+    )
+
+
+def _evaluate_rewards(
+    generator: TextGenerator, source: DataSource, options: TrainOptions, grpo: Mapping[str, Any]
+) -> Evaluation:
+    """Score a model's answers or episodes as GRPO would. `grpo` has the options of GRPO that the user has given."""
+    environment = load_environment(grpo.get("environment_factory"), grpo.get("tools", ()))
+    _require_environment(generator, environment)
+    rewards = load_graders(grpo.get("rewards", ()))
+    if generator.sampling and not (rewards or options.metrics):
+        rewards = tuple(Grader(reward) for reward in generator.sampling.rewards if not reward.is_get_reward)
+        missing = ", ".join(str(grader.reward) for grader in rewards if grader.reward.is_python)
+        if missing:
+            raise ConfigError(f"a result holds no code; name {shorten(missing)} and its other rewards with --reward")
+    rewards += environment.graders if environment else ()
+    graders = name_graders(rewards + load_graders(options.metrics))
+    if not graders:
+        raise ConfigError("nothing scores the answers; add --reward FILE.py:FUNCTION, or e.g. --reward number")
+
+    samples, notes = _read_prompts(generator, source, options, environment)
+    notes += check_metrics(
+        generator.model,
+        samples,
+        replace(options, metrics=[grader.reward for grader in graders.values()]),
+        may_call=False,
+    )
+    if "max_tool_calling_iterations" in grpo:
+        generator.max_tool_calling_iterations = grpo["max_tool_calling_iterations"]
+    max_tokens = options.max_tokens or _default_max_tokens(generator, environment)
+    group_size = grpo.get("group_size", 1)
+    temperature = grpo.get("temperature", 1 if group_size > 1 else 0)
+    scores: list[dict[str, float]] = []
+    for _ in range(group_size):
+        with generator.answer(samples, environment, max_tokens, temperature=temperature) as answers:
+            scores += _score_rows(graders, rewards, samples, answers)
+
+    metrics = dict(average_metrics(scores))
+    if group_size > 1 and "reward" in metrics:
+        groups = [
+            [row["reward"] for row in scores[start :: len(samples)] if "reward" in row] for start in range(len(samples))
+        ]
+        metrics[f"reward/best_of_{group_size}"] = fmean(max(group) for group in groups if group)
+    notes.append(f"Scored {format_count(len(scores), 'answer')} to {format_count(len(samples), 'row')}.")
+    return Evaluation(metrics=metrics, notes=notes)
+
+
+def _read_prompts(
+    generator: TextGenerator, source: DataSource, options: TrainOptions, environment: LoadedEnvironment | None
+) -> tuple[list[Sample], list[str]]:
+    """Return the first rows as GRPO reads them, with notes. The generator adopts the format of their tools."""
+    column_map = ColumnMap.parse(options.map, prompt=options.prompt, completion=options.completion, prompts=True)
+    column_map = replace(column_map, has_code=True, environment=environment.spec if environment else None)
+    report = DataReport(left_out=source.left_out)
+    encoder = generator.encoder
+    rows = encode_files(source.name, source.evaluation_files, column_map=column_map, encoder=encoder, report=report)
+    with closing(rows):
+        groups = [row.group for row in islice(rows, options.metric_examples)]
+    generator.tool_format = find_tool_format(groups, encoder, column_map)
+    return make_samples(groups, encoder, pairs=False), report.remarks()
+
+
+def _score_rows(
+    graders: Mapping[str, Grader], rewards: Collection[Grader], samples: list[Sample], answers: Answers
+) -> list[dict[str, float]]:
+    """Return each answer's scores by name, the weighted sum of its `rewards`, and the batch's metrics."""
+    rows: list[dict[str, float]] = [{} for _ in samples]
+    for name, grader in graders.items():
+        for index, score in score_answers(grader, samples, answers).items():
+            if grader in rewards:
+                rows[index]["reward"] = rows[index].get("reward", 0) + grader.reward.weight * score
+            rows[index][f"rewards/{name}" if rewards and name == "reward" else name] = score
+    return [row | answers.metrics for row in rows]
+
+
+def _require_environment(generator: TextGenerator, environment: LoadedEnvironment | None) -> None:
+    trained = generator.sampling and generator.sampling.environment
+    if trained and not environment:
+        raise ConfigError(
+            f"the agent needs {shorten(str(trained))}, and a result holds no code; name it with --environment or --tool"
+        )
+
+
+def _default_max_tokens(generator: TextGenerator, environment: LoadedEnvironment | None) -> int:
+    if generator.sampling:
+        return generator.sampling.max_tokens
+    return DEFAULT_EPISODE_TOKENS if environment else DEFAULT_MAX_TOKENS
 
 
 def _load_generator(name: str, device: str) -> TextGenerator:
@@ -158,10 +262,5 @@ def _truncate_rows(rows: Iterable[EncodedRow], seq_len: int, report: DataReport)
 
 def _measure_metrics(generator: TextGenerator, samples: list[Sample], options: TrainOptions) -> dict[str, float]:
     max_tokens = max_answer_tokens(generator.sampling, samples, options)
-    answers = generator.generate([sample.prompt_tokens for sample in samples], max_tokens)
-    metrics = {}
-    for name, grader in name_graders(load_graders(options.metrics)).items():
-        scores = score_answers(grader, samples, answers)
-        if scores:
-            metrics[name] = fmean(scores.values())
-    return metrics
+    with generator.answer(samples, None, max_tokens) as answers:
+        return dict(average_metrics(_score_rows(name_graders(load_graders(options.metrics)), (), samples, answers)))

@@ -9,7 +9,12 @@ from typing import TypeVar
 
 from sentinel_market.train.config.metrics import StepMetrics, ValidationPoint
 from sentinel_market.train.config.spec import TrainSpec
-from sentinel_market.train.evaluation.groups import SampledGroup, warn_of_entropy_collapse, warn_of_flat_rewards
+from sentinel_market.train.evaluation.groups import (
+    SampledGroup,
+    warn_of_entropy_collapse,
+    warn_of_episodes,
+    warn_of_flat_rewards,
+)
 from sentinel_market.utils.text import escape_controls, format_duration
 
 P = TypeVar("P", bound="TrainProgress")
@@ -92,7 +97,12 @@ def add_metrics(
     if spec.training.sampling is None:
         loss = newest.get("loss")
         return replace(progress, loss=loss, perplexity=spec.training.perplexity(loss))
-    notes = (*progress.notes, *warn_of_flat_rewards(metrics, steps_before=before), *warn_of_entropy_collapse(metrics))
+    notes = (
+        *progress.notes,
+        *warn_of_episodes(metrics.values()),
+        *warn_of_flat_rewards(metrics, steps_before=before),
+        *warn_of_entropy_collapse(metrics),
+    )
     return replace(progress, reward=newest.get("reward"), notes=notes)
 
 

@@ -9,16 +9,18 @@ import json
 import logging
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from statistics import fmean
-from typing import Any
+
+import torch
 
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.data.prepare import Sample
 from sentinel_market.train.data.tokenizer import load_tokenizer
-from sentinel_market.train.evaluation.generation import TextGenerator
+from sentinel_market.train.evaluation.generation import Answers, TextGenerator
 from sentinel_market.train.evaluation.samples import (
     SAMPLES_SHOWN,
     answer_device,
@@ -34,10 +36,9 @@ from sentinel_market.train.output.blobs import decode_checkpoints
 from sentinel_market.train.output.folder import add_evaluation
 from sentinel_market.train.output.record import RunRecord, TaskMetric, read_record
 from sentinel_market.train.output.weights import flatten_tensors, trained_tensors
-from sentinel_market.train.rewards.batches import EnvironmentBatch
 from sentinel_market.train.rewards.environments import LoadedEnvironment
 from sentinel_market.train.rewards.grading import Grader, load_graders
-from sentinel_market.train.rewards.inputs import Completion, Message, TrainerState
+from sentinel_market.train.rewards.inputs import FIRST_STEP, Completion, Message, TrainerState
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.text import format_count
@@ -117,22 +118,32 @@ def evaluate_result(
     generator = TextGenerator.from_result(folder, device=answer_device(options))
     max_tokens = max_answer_tokens(generator.sampling, samples, options)
 
-    def answer(generator: TextGenerator) -> tuple[list[Completion], EnvironmentBatch | None]:
-        if environment:
-            return generator.play(samples, environment, max_tokens)
-        return generator.generate([sample.prompt_tokens for sample in samples], max_tokens), None
+    with ExitStack() as stack:
+        after = stack.enter_context(generator.answer(samples, environment, max_tokens))
+        generator.weights = torch.empty(0)  # The open context would keep the trained weights in memory.
+        generator = _starting_model(generator, record, start_blobs)
+        before = stack.enter_context(generator.answer(samples, environment, max_tokens))
+        return _score_and_save(folder, samples, (before, after), graders=graders, options=options)
 
-    after, environments_after = answer(generator)
-    generator = _starting_model(generator, record, start_blobs)  # This frees the trained weights.
-    before, environments_before = answer(generator)
+
+def _score_and_save(
+    folder: Path,
+    samples: Sequence[Sample],
+    answers: tuple[Answers, Answers],
+    *,
+    graders: Sequence[Grader],
+    options: TrainOptions,
+) -> list[AnswerComparison]:
+    record = read_record(folder)
+    before, after = answers
     state = TrainerState(record.end.steps, record.end.steps)  # Both models are scored by the same rule.
-    comparisons = list(map(_compare, samples, before, after))
+    comparisons = list(map(_compare, samples, before.completions, after.completions))
     metric_graders = name_graders(load_graders(options.metrics))
     metrics: tuple[TaskMetric, ...] = ()
     try:
         for name, grader in (name_graders(graders) | metric_graders).items():
-            first = score_answers(grader, samples, before, environments=environments_before, trainer_state=state)
-            second = score_answers(grader, samples, after, environments=environments_after, trainer_state=state)
+            first = score_answers(grader, samples, before, state)
+            second = score_answers(grader, samples, after, state)
             for index in first.keys() & second:
                 comparisons[index].scores[name] = first[index], second[index]
         metrics = tuple(_average(name, grader.reward, comparisons) for name, grader in metric_graders.items())
@@ -144,11 +155,16 @@ def evaluate_result(
 
 
 def score_answers(
-    grader: Grader, samples: Sequence[Sample], answers: Sequence[Completion], **context: Any
+    grader: Grader, samples: Sequence[Sample], answers: Answers, state: TrainerState = FIRST_STEP
 ) -> dict[int, float]:
-    """Return the scores by the sample's index, without those that the grader skips. `Grader.score` gets `context`."""
+    """Return the scores by the sample's index, without those that the grader skips."""
     indices = [index for index, sample in enumerate(samples) if can_score(grader, sample)]
-    scores = grader.score([samples[index].row for index in indices], [answers[index] for index in indices], **context)
+    scores = grader.score(
+        [samples[index].row for index in indices],
+        [answers.completions[index] for index in indices],
+        environments=answers.environments,
+        trainer_state=state,
+    )
     return {index: score for index, score in zip(indices, scores, strict=True) if score is not None}
 
 

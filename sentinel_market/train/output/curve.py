@@ -10,11 +10,16 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from sentinel_market.train.config.metrics import StepMetrics, ValidationPoint
+from sentinel_market.train.config.metrics import EPISODE_ENDS, StepMetrics, ValidationPoint
 from sentinel_market.train.config.spec import TrainSpec
 from sentinel_market.train.engine.inputs import training_config
 
 _COMPLETION_METRICS: Final = ("frac_reward_zero_std", "completions/mean_length", "completions/clipped_ratio", "entropy")
+_AGENT_METRICS: Final = (
+    "tools/call_frequency",
+    "tools/failure_frequency",
+    *(f"episodes/{end}_ratio" for end in EPISODE_ENDS),
+)
 
 CurvePoint = tuple[str, int]
 """The name of a curve, and the number of steps after which it was measured."""
@@ -50,7 +55,7 @@ def _name_curves(spec: TrainSpec) -> dict[str, str]:
     """Return the logged name of each metric of a step. Rewards that share a name get their number too."""
     if spec.training.sampling is None:
         return {"loss": "loss", "grad_norm": "grad_norm"}
-    names = {name: name for name in ("reward", "reward_std", *_COMPLETION_METRICS, "grad_norm")}
+    names = {name: name for name in ("reward", "reward_std", *_COMPLETION_METRICS, *_AGENT_METRICS, "grad_norm")}
     labels = [re.sub(r"\W", "", reward.name) for reward in spec.training.sampling.rewards]
     for index, label in enumerate(labels):
         suffix = f"-{index + 1}" if labels.count(label) > 1 else ""

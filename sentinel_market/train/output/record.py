@@ -192,7 +192,9 @@ class RunRecord(BaseModel):
         hint = f'Try it: sentinel generate {shlex.quote(str(folder))} "your prompt"'
         sampling = self.spec.training.sampling
         if sampling and sampling.environment and sampling.environment.factory:
-            hint += """ --row '{"column of reset": "value"}'"""
+            hint += """ --environment FILE.py:CLASS --row '{"column of reset": "value"}'"""
+        if sampling and sampling.environment and sampling.environment.functions:
+            hint += " --tool FILE.py:FUNCTION"
         return hint
 
     @property

@@ -19,8 +19,8 @@ from sentinel_market.utils.errors import ConfigError
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-_MAX_TOKENS: Final = 256
-_MAX_EPISODE_TOKENS: Final = 1024
+DEFAULT_MAX_TOKENS: Final = 256
+DEFAULT_EPISODE_TOKENS: Final = 1024
 _MAX_STOP_TOKENS: Final = 8
 
 
@@ -63,7 +63,7 @@ def plan_sampling(
     return SamplingSection(
         group_size=options.group_size,
         temperature=options.temperature,
-        max_tokens=given_or(options.max_tokens, _MAX_EPISODE_TOKENS if environment else _MAX_TOKENS),
+        max_tokens=given_or(options.max_tokens, DEFAULT_EPISODE_TOKENS if environment else DEFAULT_MAX_TOKENS),
         stop_tokens=tuple(sorted([token for token in ends if token < model.vocab_size][:_MAX_STOP_TOKENS])),
         rewards=tuple(grader.reward for grader in graders),
         environment=environment.spec if environment else None,

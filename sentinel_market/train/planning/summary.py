@@ -104,7 +104,7 @@ def _describe_training(spec: TrainSpec, shape: DataShape) -> list[str]:
         if sampling.environment:
             tools = ", ".join(schema["function"]["name"] for schema in sampling.environment.schemas) or "none"
             sentences.append(f"Episodes of up to {sampling.max_turns} turns in {sampling.environment}. Tools: {tools}.")
-        if sampling.tool_format:
+        if sampling.tool_format and sampling.tool_format.name != "none":
             sentences.append(f"Tool calls have the format {sampling.tool_format.name}.")
         sentences.append(
             f"It samples in waves of up to {sampling.wave_size}. "

@@ -67,7 +67,7 @@ class EpisodeEnvironment:
         self.num_failures = 0
         self.executor = EpisodeExecutor(seed, limit)
         self._functions = functions
-        self._parameters = parameters
+        self.parameters = parameters
         self._was_reset = False
 
     @property
@@ -149,7 +149,7 @@ class EpisodeEnvironment:
 
     def _check_call(self, name: str, arguments: object, position: int) -> str:
         """Return the problem with a call, or "". Python's own messages differ between its versions."""
-        schema = self._parameters.get(name)
+        schema = self.parameters.get(name)
         if schema is None:
             return f"Tool {name} not found."
         if position >= MAX_CALLS_PER_TURN:

@@ -10,7 +10,7 @@ import click
 import pytest
 
 from sentinel_market.cli.main import cli
-from sentinel_market.train.rewards.grading import Grader, load_graders
+from sentinel_market.train.rewards.grading import load_graders
 from sentinel_market.train.rewards.inputs import Completion, RewardRow
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
@@ -36,7 +36,7 @@ def test_the_demo_teaches_only_commands_that_exist(name: str) -> None:
         parse_command_line(row["messages"][-1]["content"])
 
 
-def test_the_extraction_reward_counts_fields_both_natively_and_in_the_sandbox() -> None:
+def test_the_extraction_reward_counts_fields() -> None:
     scores = {
         '{"people": 2, "day": "Friday"}': 1,
         '{"day": "Fri", "people": 2}': 1 / 2,
@@ -48,10 +48,9 @@ def test_the_extraction_reward_counts_fields_both_natively_and_in_the_sandbox() 
     }
     row = RewardRow(prompt=[{"role": "user", "content": "Hi"}], columns={"answer": '{"day": "Friday", "people": 2}'})
     completions = [Completion(text=text, answer=text) for text in scores]
-    (native,) = load_graders([f"{EXAMPLES / 'extraction' / 'rewards.py'}:fields_match"])
+    (grader,) = load_graders([f"{EXAMPLES / 'extraction' / 'rewards.py'}:fields_match"])
 
-    for grader in (native, Grader(native.reward)):
-        assert grader.score([row] * len(scores), completions) == list(scores.values())
+    assert grader.score([row] * len(scores), completions) == list(scores.values())
 
 
 @pytest.mark.parametrize("name", ["notebook.ipynb", "colab.ipynb"])

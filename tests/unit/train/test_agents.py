@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import json
 import shutil
 from collections.abc import Sequence
@@ -13,17 +14,14 @@ import torch
 
 import sentinel_market
 from sentinel_market.train import tune
-from sentinel_market.train.config.environment import Environment
 from sentinel_market.train.config.options import TrainOptions
-from sentinel_market.train.config.rewards import Source
+from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.engine.completions import PADDING, LiveEpisodes, pad_rows
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.sampling import sample_tokens
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.planning.local import LocalPlan
-from sentinel_market.train.rewards.environments import LoadedEnvironment
-from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.utils.errors import ConfigError, RewardError
 from sentinel_market.utils.settings import load_settings
 from tests.support.agents import write_agent
@@ -192,29 +190,23 @@ def test_metrics_play_the_same_tasks_before_and_after(capsys: pytest.CaptureFixt
     output = capsys.readouterr().out
     assert f"  got 0     {episode}" in output
     assert f"  after     {episode}" in output
-    assert '"your prompt" --row ' in output
+    assert '"your prompt" --environment ' in output
 
 
-def test_a_result_runs_its_saved_source_unless_a_file_is_named(sentinel: CommandLine) -> None:
+def test_a_result_runs_only_the_files_that_are_named(sentinel: CommandLine) -> None:
     sentinel_market.tune("base", ROWS, out="model", validation=0, **AGENT)
     edit_source('"right"', '"edited"')
     generate = ("generate", "model", "Guess.", "--row", '{"secret": 3}')
-    assert sentinel(*generate).stdout == "-> Go.\nguess(number=3)\n-> right\nDone.\n"
+    assert "--environment" in sentinel(*generate, code=2).output
+    with pytest.raises(ConfigError, match=r"env\.py:Guess"):
+        sentinel_market.evaluate("model", ROWS)
     assert "-> edited" in sentinel(*generate, "--environment", "env.py:Guess").stdout
 
     edit_source("float(self.won)", "7")
-    assert sentinel_market.resume("model", steps=1).record.last_reward in (0, 1)
     assert sentinel_market.resume("model", steps=1, environment_factory="env.py:Guess").record.last_reward == 7
     edit_source("The guess.", "Any number.")
     with pytest.raises(ConfigError, match="with adapter"):
         sentinel_market.resume("model", steps=1, environment_factory="env.py:Guess")
-
-
-@pytest.mark.parametrize("text", ["import gymnasium", ""], ids=["library", "no source"])
-def test_saved_code_that_the_sandbox_cannot_load_names_the_way_out(text: str) -> None:
-    saved = LoadedEnvironment(Environment(factory=Source("env.py", "Lake", text)))
-    with pytest.raises(RewardError, match="--environment"):
-        saved.start([RewardRow()], [0]).reset()
 
 
 def test_a_corrected_environment_resumes_after_the_finished_steps() -> None:
@@ -238,4 +230,70 @@ def test_plain_tools_answer_a_model_that_really_samples(sentinel: CommandLine, m
     result = sentinel("tune", "agent", "rows.jsonl", "--yes", "--out", "model", *flags.split())
     assert "-> @" in result.stdout
     assert "--row" not in result.stdout
-    assert sentinel.json("generate", "model", "Guess.")["messages"][-1]["role"] == "assistant"
+    assert (
+        sentinel.json("generate", "model", "Guess.", "--tool", "tools.py:guess")["messages"][-1]["role"] == "assistant"
+    )
+
+
+def test_evaluate_plays_each_row_several_times_with_an_untrained_model(sentinel: CommandLine) -> None:
+    write_rows(Path("rows.jsonl"), ROWS)
+    edit_source("float(self.won)", "next(COUNT) if self.won else 0\n\nCOUNT = iter(range(9))")
+    flags = "evaluate base rows.jsonl --environment env.py:Guess --metric env.py:task --max-tokens 100"
+    metrics = sentinel.json(*flags.split(), "--group-size", "3")["metrics"]
+    assert metrics["reward"] == 1 / 8
+    assert metrics["reward/best_of_3"] == 2 / 8
+    assert metrics["tools/call_frequency"] == 1
+    assert f"Metric task: {metrics['task']:.4g}" in sentinel(*flags.split()).stdout
+
+
+def test_evaluate_inherits_only_built_in_rewards() -> None:
+    sentinel_market.tune("base", ROWS, out="rule", validation=0, rewards=["length weight=2"], **GRPO)
+    assert sentinel_market.evaluate("rule", ROWS).metrics == {"reward": 2, "length": 1}
+    sentinel_market.tune("base", ROWS, out="code", validation=0, rewards=[calls_tool], **GRPO)
+    with pytest.raises(ConfigError, match="calls_tool"):
+        sentinel_market.evaluate("code", ROWS)
+
+
+@pytest.mark.parametrize(
+    ("reply", "curve", "advice"),
+    [("'a' * 99", "episodes/long_reply_ratio", "does not fit"), ("{}[0]", "tools/failure_frequency", "calls fail")],
+)
+def test_curves_and_advice_name_the_cause(
+    capsys: pytest.CaptureFixture[str], reply: str, curve: str, advice: str
+) -> None:
+    edit_source('return "right"', f"return {reply} #")
+    folder = sentinel_market.tune("base", ROWS, validation=0, **AGENT | {"steps": 5}).folder
+    rows = csv.DictReader(next(folder.glob("*.csv")).read_text().splitlines())
+    assert [row[f"train/{curve}"] for row in rows] == ["1"] * 5
+    output = " ".join("".join(capsys.readouterr()).split())
+    assert output.count(advice) == 2  # The advice comes in step 1, and again as the cause of the equal rewards.
+    assert "raise --temperature" not in output
+
+
+def test_a_simulated_user_needs_no_template_with_tools() -> None:
+    class Customer:
+        def reset(self, **columns: object) -> None:
+            self.heard: list[str] = []
+
+        def respond(self, text: str) -> str | None:
+            self.heard.append(text)
+            return "Sure?" if len(self.heard) == 1 else None
+
+        def get_reward(self) -> float:
+            return self.heard.index("Done.")
+
+    byte_tokenizer().save_pretrained("base")
+    result = sentinel_market.tune("base", ROWS, validation=ROWS[:1], environment_factory=Customer, **GRPO)
+    assert result.record.last_reward == 1
+    assert result.answers[0].chats[1][1] == {"role": "user", "content": "Sure?"}
+    assert result.answers[0].after.endswith("\n-> Sure?\nDone.")
+
+
+def test_the_environments_are_closed_if_the_model_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    edit_source(
+        "    def get_reward", "    def close(self):\n        open(f'closed{self.won}', 'w').close()\n    def get_reward"
+    )
+    monkeypatch.setattr(StageModel, "sample", lambda *_, **__: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        sentinel_market.tune("base", ROWS, validation=0, **AGENT)
+    assert Path("closedFalse").exists()

@@ -24,7 +24,7 @@ from tests.unit.train.data.support import assistant, jsonl, report_text, system,
 from tests.unit.train.data.templates import get_tokenizer
 
 EXACT = Reward(kind="exact")
-PYTHON = Reward(kind="python", function="f", file="f.py", source="def f(**kwargs): ...")
+PYTHON = Reward(kind="python", function="f", file="f.py")
 CHAT = "<|im_start|>user\nq<|im_end|>\n<|im_start|>assistant\n"
 STORIES = [
     {"Body": f"Ada has {pens} pens and finds 4.", "Question": "How many?", "Answer": pens + 4} for pens in range(6)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from lab.bench.tool_formats import MAIN_TEMPLATES
 from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.config.tool_format import ToolFormat
 from sentinel_market.train.data.errors import DropRowError
@@ -16,6 +18,7 @@ from sentinel_market.train.data.parsing.messages import Message
 from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenization.tools import detect_tool_format, encode_open_prompt
 from sentinel_market.train.data.vocabulary import make_vocabulary, read_completion
+from sentinel_market.train.rewards.replies import render_replies
 from sentinel_market.utils.errors import ConfigError
 from tests.support.thinking import read_template
 from tests.support.tool_templates import TOOL_FORMAT, TOOL_TEMPLATE, tokenizer_for, tool_tokenizer
@@ -101,3 +104,15 @@ def test_llamas_tagged_call_is_read_from_its_tokens() -> None:
 def test_without_tools_the_content_keeps_its_thought() -> None:
     message = read_turn("qwen3", "<think>Hm.</think>7<|im_end|>", has_tools=False)
     assert message == {"role": "assistant", "content": "<think>Hm.</think>7", "reasoning_content": "Hm."}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "tools"), [*((name, TOOLS) for name in MAIN_TEMPLATES), ("gemma3", []), ("phi3", [])])
+def test_a_later_message_of_the_user_has_the_text_of_the_template(name: str, tools: list[Any]) -> None:
+    tokenizer = tokenizer_for(read_template(name))
+    tokenizer.add_special_tokens({"additional_special_tokens": ["<end_of_turn>"]})
+    encoder = Encoder(tokenizer)
+    pairs = render_replies([{"role": "user", "content": " Why?\n"}], detect_tool_format(encoder, tools, {}))
+    messages = (Message("user", "Go."), Message("assistant", "Never."), Message("user", " Why?\n"))
+    chat = encoder.template.render_chat_prompt(ChatExample(messages, tuple(tools)))
+    assert "".join(chain(*pairs)) == chat.partition("Never.<")[2].partition(">")[2]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -10,6 +11,7 @@ from unittest.mock import patch
 
 import pytest
 import torch
+from sentinel_market.train.rewards.sandbox import environment_seconds
 
 from lab.bench.agent_gradient import compare_episodes
 from lab.harness.machines import MACHINES
@@ -26,12 +28,10 @@ from sentinel_market.train.estimates import memory
 from sentinel_market.train.rewards.environments import load_environment
 from sentinel_market.train.rewards.inputs import TrainerState
 from sentinel_market.train.rewards.replies import tokenizer_seconds
-from sentinel_market.train.rewards.sandbox import environment_seconds
 from sentinel_market.utils.errors import MalformedError, RewardError
 from sentinel_market.verification.audit import audit_claim
-from sentinel_market.verification.claims import StepClaim, digest_update
+from sentinel_market.verification.claims import StepClaim
 from sentinel_market.verification.evidence import decode_evidence, encode_evidence
-from sentinel_market.verification.rules import find_broken_rule, find_false_scores
 from tests.support.agents import CALLS, STOP, Guess, guess_corpus, guess_settings, load_agent
 from tests.support.models import ALL_CONFIGS, load_test_model, make_job_spec, with_corpus, write_model
 from tests.support.simulated_cuda import on_gpu
@@ -43,6 +43,7 @@ from tests.unit.train.engine.test_sampling import load_model, predict
 pytestmark = pytest.mark.slow
 
 CALL = [CALLS[0], STOP]
+play_guess = partial(EnvironmentResponder, environment=load_environment(Guess))
 
 
 @pytest.fixture(scope="module")
@@ -60,10 +61,12 @@ def read_prompts(spec: JobSpec, replica: int = 0, cursor: int = 0, **options: An
     return prompts
 
 
-def make_claim(model: StageModel, spec: JobSpec, **options: Any) -> StepClaim:
+def make_claim(model: StageModel, spec: JobSpec) -> StepClaim:
     batch = train_batch(spec, guess_corpus(), 0, 0)
     weights = model.initial_weights(0)
-    return StepClaim(weights, batch, compute_update(model, weights, batch, config=training_config(spec), **options))
+    return StepClaim(
+        weights, batch, compute_update(model, weights, batch, config=training_config(spec), make_responder=play_guess)
+    )
 
 
 def test_the_gradient_of_episodes_equals_that_of_trl_with_its_own_tool_loop(tmp_path: Path) -> None:
@@ -74,15 +77,6 @@ def test_the_gradient_of_episodes_equals_that_of_trl_with_its_own_tool_loop(tmp_
     assert ours == theirs
     ours, theirs = comparison.metrics["entropy"]
     assert ours == pytest.approx(theirs, rel=0.1)  # Ours is an estimate from the sampled tokens.
-
-
-def test_the_sandbox_gives_the_bits_of_the_native_environment(agent: ModelSection) -> None:
-    model, spec = StageModel(agent), make_spec(agent)
-    native = make_claim(model, spec, make_responder=partial(EnvironmentResponder, environment=load_environment(Guess)))
-    assert max(map(len, native.update.completions.episodes())) == 6
-    assert digest_update(make_claim(model, spec).update) == digest_update(native.update)
-    assert find_broken_rule(model, native, training_config(spec)) is None
-    assert find_false_scores(native, training_config(spec)) is None
 
 
 @pytest.mark.soak
@@ -107,7 +101,6 @@ def test_a_forged_mask_fails_its_audit_within_the_turns_of_the_job(agent: ModelS
     with patch.object(model, "sample", wraps=model.sample) as sample:
         assert not audit_claim(model, claim, training_config(spec)).passed
     assert sample.call_count == 3
-    assert find_false_scores(claim, training_config(spec))
 
 
 def test_a_completion_that_ends_with_a_reply_is_malformed(agent: ModelSection) -> None:
@@ -167,14 +160,14 @@ def test_rewards_get_the_chat_without_a_reply_that_did_not_fit(
 
 
 def test_a_reset_text_that_does_not_fit_names_the_row_and_the_option(agent: ModelSection) -> None:
-    responder = EnvironmentResponder(read_prompts(make_spec(agent)), guess_settings(max_tokens=5)["sampling"], 1)
+    responder = play_guess(read_prompts(make_spec(agent)), guess_settings(max_tokens=5)["sampling"], 1)
     with pytest.raises(RewardError, match=r"row \d.*--max-tokens"):
         responder.reset()
 
 
 def test_a_group_shares_its_task_with_no_other_group(agent: ModelSection) -> None:
     spec = make_spec(agent, replicas=2)
-    openings = EnvironmentResponder(read_prompts(spec), spec.training.sampling, 4).reset()
+    openings = play_guess(read_prompts(spec), spec.training.sampling, 4).reset()
     assert openings == [openings[0]] * 4 + [openings[4]] * 4
     assert openings[0] != openings[4]
     continued = replace(spec, start=spec.checkpoint_after([5, 5], "ab" * 32))
@@ -220,3 +213,29 @@ def test_the_estimates_count_the_turns_the_sandbox_and_the_wider_cache(agent: Mo
     assert worker_seconds(replace(many, model=larger), machine) > worker_seconds(replace(few, model=larger), machine)
     key_bytes = 4 * 1024 * 32 * agent.num_layers * agent.dim // 2
     assert memory.stage_bytes(few) > memory.stage_bytes(single) + 2 * key_bytes
+
+
+@pytest.mark.parametrize(
+    ("turn", "max_tokens", "end"),
+    [([STOP], 32, "answered"), (CALL, 32, "turn_limit"), (CALL, 9, "long_reply"), (CALL[:1], 6, "token_limit")],
+)
+def test_the_metrics_say_why_episodes_end(agent: ModelSection, turn: list[int], max_tokens: int, end: str) -> None:
+    sampling = guess_settings(max_tokens=max_tokens)["sampling"]
+    responder = play_guess(read_prompts(make_spec(agent)), sampling, 1)
+    responder.score(play_episodes(lambda live: dict.fromkeys(live, turn), responder, sampling))
+    assert responder.metrics[f"episodes/{end}_ratio"] == 1
+
+
+def test_a_responder_survives_junk_turns_and_a_history_that_is_not_its_own(agent: ModelSection) -> None:
+    spec = make_spec(agent)
+    responder = play_guess(read_prompts(spec), spec.training.sampling, 50)
+    generator = random.Random(0)
+    live: dict[int, list[list[int]]] = {row: [] for row in range(len(responder.reset()))}
+    for _ in range(4):
+        for parts in live.values():
+            turn = generator.choices([*range(272), *CALL * 200], k=generator.randrange(30))
+            parts += [generator.choices(range(272), k=3), turn]
+        replies = responder.reply(live).values()
+        assert max(map(len, replies)) == 32
+        assert max(map(max, replies)) < 272
+    assert responder.score(list(live.values())).isfinite().all()

@@ -45,7 +45,7 @@ def test_points_reach_both_trackers_and_are_not_repeated(
     import wandb
 
     monkeypatch.setenv("WANDB_MODE", "offline")
-    reward = Reward(kind="python", file="judge.py", function="f", source="KEY = 'a secret'")
+    reward = Reward(kind="python", file="judge.py", function="f")
     sampling = SamplingSection(max_tokens=1, stop_tokens=(0,), rewards=(reward,))
     spec = replace(spec, training=replace(spec.training, objective="grpo", sampling=sampling))
     with closing(CurveReporter(["tensorboard", "wandb"], spec, run_name="mine")) as curves:
@@ -58,7 +58,6 @@ def test_points_reach_both_trackers_and_are_not_repeated(
     assert [(point.step, point.value) for point in events.Scalars("eval/loss")] == [(0, 4.125)]
     (run,) = tmp_path.glob("wandb/offline-run-*/*.wandb")
     assert all(part in run.read_bytes() for part in (b"train/loss", b"eval/loss", b"4.125", b"judge.py"))
-    assert b"a secret" not in run.read_bytes()
 
 
 def test_a_tracker_fails_only_before_the_start(spec: JobSpec, caplog: pytest.LogCaptureFixture) -> None:

@@ -1,22 +1,29 @@
-"""Environments and tools give the same replies and rewards natively and in the sandbox."""
+"""Environments and tools in a batch: their replies, failures, threads and lifetimes."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import io
 import logging
 import random
+import signal
+import sqlite3
 import sys
 import threading
 from functools import partial
+from random import randrange
+from unittest.mock import Mock
 
+import anyio
+import httpx
 import pytest
 
-from sentinel_market.train.rewards import functions
-from sentinel_market.train.rewards.batches import MAX_CALLS_PER_TURN
+from sentinel_market.train.rewards import functions, retries
+from sentinel_market.train.rewards.batches import MAX_CALLS_PER_TURN, MAX_REPLY_CHARS
 from sentinel_market.train.rewards.environments import load_environment
-from sentinel_market.train.rewards.grading import Grader, load_graders
+from sentinel_market.train.rewards.grading import load_graders
 from sentinel_market.train.rewards.inputs import Completion, RewardRow, TrainerState
-from sentinel_market.train.rewards.sandbox import MAX_REPLY_CHARS
 from sentinel_market.utils.errors import ConfigError, RewardError
 
 ROWS = [RewardRow(prompt="q", columns={"secret": line}, location=f"train.jsonl, line {line}") for line in (1, 2)]
@@ -61,17 +68,16 @@ def call(name, **arguments):
     return {"type": "function", "function": {"name": name, "arguments": arguments}}
 
 
+def answer(batch, calls):
+    return batch.answer({index: {"tool_calls": own} for index, own in calls.items()})
+
+
 def replies(batch, *calls):
-    return [message["content"] for message in batch.call({1: calls})[1]]
-
-
-@pytest.fixture(params=[False, True], ids=["native", "sandbox"])
-def is_sandboxed(request):
-    return request.param
+    return [message["content"] for message in answer(batch, {1: calls})[1]]
 
 
 @pytest.fixture
-def start(is_sandboxed, tmp_path, monkeypatch):
+def start(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "path", sys.path.copy())
     monkeypatch.chdir(tmp_path)
 
@@ -80,16 +86,16 @@ def start(is_sandboxed, tmp_path, monkeypatch):
         (tmp_path / "env.py").write_text(GAME.format(**parts))
         (tmp_path / "other.py").write_text(OTHER_FILE)
         loaded = load_environment(factory, ["other.py:factor"])
-        return (load_environment(loaded.spec) if is_sandboxed else loaded).start(ROWS, SEEDS)
+        return stack.enter_context(contextlib.closing(loaded.start(ROWS, SEEDS)))
 
-    return start
+    with contextlib.ExitStack() as stack:
+        yield start
 
 
 @pytest.fixture
-def score(is_sandboxed):
+def score():
     def score(entry, batch):
         (grader,) = load_graders([entry])
-        grader = Grader(grader.reward) if is_sandboxed else grader
         return grader.score(ROWS, COMPLETIONS, environments=batch, trainer_state=TrainerState(3, 9))
 
     return score
@@ -103,7 +109,7 @@ def test_each_episode_has_its_own_random_numbers(start, kind, pause):
     streams = [random.Random(seed) for seed in SEEDS]
     assert batch.reset() == [f"{stream.random()} {stream.random()}" for stream in streams]
     for counts in ({0: 1, 1: 2}, {1: 1}):
-        messages = batch.call({index: [call("act", value=1)] * count for index, count in counts.items()})
+        messages = answer(batch, {index: [call("act", value=1)] * count for index, count in counts.items()})
         for index, count in counts.items():
             expected = [{"role": "tool", "name": "act", "content": str(streams[index].random())} for _ in range(count)]
             assert messages[index] == expected
@@ -190,12 +196,6 @@ def test_a_reward_that_fails_on_an_instance_names_its_row(start, score):
         score("other.py:failing", batch)
 
 
-@pytest.mark.parametrize("is_sandboxed", [True])
-def test_a_static_method_that_is_called_on_its_class_is_refused(start):
-    with pytest.raises(RewardError, match=r"line 19.*staticmethod"):
-        start(act="return Game._scale(value)").reset()
-
-
 class Local:
     def __init__(self, action):
         self._action = action
@@ -212,9 +212,14 @@ class Local:
         return self._action()
 
 
-def act_in_both(action):
-    batch = load_environment(partial(Local, action)).start(ROWS, SEEDS)
-    return [message["content"] for (message,) in batch.call({0: [call("act")], 1: [call("act")]}).values()]
+class Sequential(Local):
+    max_concurrency = 1
+
+
+def act_in_both(action, cls=Local):
+    with contextlib.closing(load_environment(partial(cls, action)).start(ROWS, SEEDS)) as batch:
+        batch.reset()
+        return [message["content"] for (message,) in answer(batch, {0: [call("act")], 1: [call("act")]}).values()]
 
 
 def test_async_tools_of_different_episodes_run_concurrently():
@@ -228,10 +233,6 @@ def test_an_async_tool_can_use_a_timeout():
             await asyncio.Event().wait()
 
     assert act_in_both(wait) == ["{'error': ''}"] * 2
-
-
-def test_a_sync_tool_runs_in_the_callers_thread():
-    assert act_in_both(threading.get_ident) == [str(threading.get_ident())] * 2
 
 
 def test_a_slow_tool_gets_a_warning_with_its_row(monkeypatch):
@@ -256,14 +257,6 @@ def test_the_search_for_a_failing_row_runs_no_environment_again():
     assert len(runs) == 2
 
 
-def test_instances_that_only_run_locally_are_reused_when_their_batch_is_over():
-    loaded = load_environment(lambda: Local(None))
-    first = set(loaded.start(ROWS, SEEDS).instances)
-    second = loaded.start(ROWS, SEEDS)
-    assert set(second.instances) == first
-    assert first.isdisjoint(loaded.start(ROWS, SEEDS).instances)
-
-
 def test_rewards_get_the_prompt_with_the_text_of_reset_and_the_whole_chat():
     class Talking:
         def reset(self, **columns):
@@ -278,15 +271,6 @@ def test_rewards_get_the_prompt_with_the_text_of_reset_and_the_whole_chat():
     grader.score(rows, [Completion(text="", answer="", messages=tuple(chat))], environments=batch)
     assert seen["prompts"] == [[{"role": "user", "content": "Hi. Go."}]]
     assert seen["completions"] == [chat]
-
-
-def test_a_class_of_a_notebook_runs_in_the_sandbox(monkeypatch):
-    cells = ["TEXT = 'a'", "class Game:\n    def reset(self, **columns):\n        return TEXT"]
-    notebook = type(sys)("__main__")
-    notebook._ih = cells
-    monkeypatch.setitem(sys.modules, "__main__", notebook)
-    exec("\n".join(cells), vars(notebook))
-    assert load_environment(load_environment(notebook.Game).spec).start(ROWS, SEEDS).reset() == ["a", "a"]
 
 
 @pytest.mark.parametrize(
@@ -310,3 +294,139 @@ def reset() -> None:
 def test_a_tool_needs_a_name_of_its_own(tools: list[object]) -> None:
     with pytest.raises(ConfigError, match="is taken; rename"):
         load_environment(None, tools)
+
+
+def test_sync_tools_wait_together_and_keep_their_own_random_numbers():
+    barrier = threading.Barrier(2, timeout=10)
+
+    def draw():
+        first = random.random()
+        barrier.wait()
+        return [first, randrange(10**9)]
+
+    assert act_in_both(draw) == [[stream.random(), stream.randrange(10**9)] for stream in map(random.Random, SEEDS)]
+
+
+def test_an_instance_can_keep_a_sqlite_connection():
+    class Database(Local):
+        def __init__(self, _):
+            connection = sqlite3.connect(":memory:")
+            self._action = lambda: connection.execute("SELECT 7").fetchall()
+
+    assert act_in_both(None, Database) == [[[7]]] * 2
+
+
+def test_code_that_needs_the_main_thread_gets_advice_that_works():
+    with contextlib.closing(sqlite3.connect(":memory:")) as shared:
+        for action in (shared.cursor, lambda: signal.signal(signal.SIGUSR2, signal.getsignal(signal.SIGUSR2))):
+            with pytest.raises(RewardError, match="max_concurrency = 1"):
+                act_in_both(action)
+            assert "error" not in str(act_in_both(action, Sequential))
+
+
+def test_tools_that_mix_up_their_output_are_refused():
+    stdout = sys.stdout
+    with pytest.raises(RewardError, match="max_concurrency = 1"):
+        act_in_both(contextlib.redirect_stdout(io.StringIO()).__enter__)
+    assert sys.stdout is stdout
+
+
+def test_an_async_client_is_closed_in_the_task_that_opened_it():
+    closed = []
+
+    class Client(Local):
+        async def reset(self, **columns):
+            self._stack = contextlib.AsyncExitStack()
+            await self._stack.enter_async_context(anyio.create_task_group())
+
+        async def close(self):
+            await self._stack.aclose()
+            closed.append(self)
+
+    act_in_both(int, Client)
+    assert len(set(closed)) == 2
+
+
+@pytest.mark.parametrize("concurrency", [1, 32])
+def test_close_is_no_tool_and_is_called_once_after_a_failure(concurrency):
+    closed = []
+
+    class Failing:
+        max_concurrency = concurrency
+
+        def reset(self, **columns):
+            raise KeyError
+
+        def close(self):
+            closed.append(self)
+
+    loaded = load_environment(Failing)
+    batch = loaded.start(ROWS, SEEDS)
+    with pytest.raises(RewardError, match="KeyError"):
+        batch.reset()
+    assert len(set(closed)) == 3  # One instance has only shown its methods.
+    batch.close()
+    assert len(closed) == 3
+    assert not loaded.spec.schemas
+
+
+def test_a_tool_ends_the_episode_before_the_next_call(start):
+    batch = start(act="self.done = value == 1")
+    calls = {0: [call("act", value=0)], 1: [call("act", value=1), call("act", value=0)]}
+    assert list(answer(batch, calls)) == [0]
+    assert not answer(batch, {1: calls[0]})
+
+
+def test_reset_gets_a_seed_unless_the_row_has_one():
+    class Seeded:
+        def reset(self, seed, **columns):
+            return str(seed)
+
+    batch = load_environment(Seeded).start([RewardRow(columns={"seed": 0}), RewardRow()], SEEDS)
+    assert batch.reset() == ["0", str(2**32 - 1)]
+
+
+@pytest.mark.parametrize(
+    ("draw", "warnings"),
+    [
+        (lambda: random.Random(0).random(), ["same task"]),
+        (random.Random(0).random, ["differ in `secret`"]),
+        (lambda: randrange(10**9), []),
+    ],
+)
+def test_tasks_that_vary_wrongly_get_one_warning(caplog, draw, warnings):
+    class Drawing:
+        def reset(self, **columns):
+            self.secret = draw()
+
+    loaded = load_environment(Drawing)
+    for seed in range(10):
+        with contextlib.closing(loaded.start(ROWS, [seed] * 2)) as batch:
+            batch.reset()
+            loaded.task_check.add_group(batch.episodes)
+    assert all(part in message for part, message in zip(warnings, caplog.messages, strict=True))
+
+
+@pytest.mark.parametrize(("status", "tool_calls", "reward_calls"), [(429, 7, 7), (500, 1, 7), (401, 1, 1)])
+def test_only_a_passing_failure_of_a_service_is_retried(monkeypatch, status, tool_calls, reward_calls):
+    monkeypatch.setattr(retries, "_FIRST_WAIT_SECONDS", 0)
+    calls = []
+
+    def request(**_):
+        calls.append(1)
+        httpx.Response(status, request=httpx.Request("GET", "http://judge")).raise_for_status()
+
+    assert str(status) in act_in_both(request)[0]
+    assert len(calls) == 2 * tool_calls
+    calls.clear()
+    with pytest.raises(RewardError, match=str(status)):
+        functions.call_function(request, ROWS[:1], COMPLETIONS[:1])
+    assert len(calls) == reward_calls
+
+
+def test_an_environment_survives_a_lost_connection(start, monkeypatch):
+    monkeypatch.setattr(retries, "_FIRST_WAIT_SECONDS", 0)
+    batch = start(reward="self.judge()")
+    for instance in batch.instances:
+        instance.judge = Mock(side_effect=[ConnectionResetError, 3])
+    assert batch.get_rewards() == [3, 3]

@@ -1,23 +1,20 @@
-"""A user's reward function: its import, its source, and its calls, natively and in the sandbox."""
+"""A user's reward function: its import, and its calls."""
 
 from __future__ import annotations
 
 import logging
-import runpy
 import signal
 import sys
 import textwrap
 import threading
-from functools import partial
 
 import numpy as np
 import pytest
 import torch
 
 from sentinel_market.train.rewards import functions
-from sentinel_market.train.rewards.functions import call_function, load_function, read_source
+from sentinel_market.train.rewards.functions import call_function, load_function
 from sentinel_market.train.rewards.inputs import Completion, RewardRow
-from sentinel_market.train.rewards.sandbox import call_in_sandbox
 from sentinel_market.utils.errors import RewardError
 
 ROWS = [
@@ -38,12 +35,10 @@ def load(tmp_path, monkeypatch):
     return load
 
 
-@pytest.fixture(params=["native", "sandbox"])
-def score(request, load):
+@pytest.fixture
+def score(load):
     def score(text, rows=ROWS, completions=COMPLETIONS):
-        if request.param == "native":
-            return call_function(load(text), rows, completions)
-        return call_in_sandbox(read_source(load(text)), rows, completions)
+        return call_function(load(text), rows, completions)
 
     return score
 
@@ -192,8 +187,6 @@ def test_a_file_is_imported_once_with_its_siblings(load, tmp_path):
     """
     assert load(text) is load(text)
     assert call_function(load(text), ROWS, COMPLETIONS) == [1, 2, 0]
-    with pytest.raises(RewardError, match=r"rewards.py, line 2.*early_sibling"):
-        call_in_sandbox(read_source(load(text)), ROWS, COMPLETIONS)
 
 
 def test_a_file_in_a_package_has_relative_imports(tmp_path, monkeypatch):
@@ -204,116 +197,3 @@ def test_a_file_in_a_package_has_relative_imports(tmp_path, monkeypatch):
     (folder / "__init__.py").write_text("")
     (folder / "rewards.py").write_text("from .. import A\ndef f(**kwargs): return [A] * 3")
     assert call_function(load_function(folder / "rewards.py", "f"), ROWS, COMPLETIONS) == [1, 1, 1]
-
-
-SCRIPT = """\
-import os, re, torch  # secret
-from math import (floor,
-    ceil)
-os.environ.get("secret"); SCALE = 2; TOKEN = "secret"
-text = "secret"
-WEIGHTS = {"secret": 0}
-WEIGHTS = {}
-for key in ("1", "22"):
-    WEIGHTS[key] = len(key)
-WEIGHTS.update({"333": 3})
-def same(function): return function
-@same
-def weigh(text: torch.Tensor):
-    return floor(WEIGHTS[re.escape(text)] * SCALE) + len(os.path.basename(""))
-def f(completions, **kwargs):
-    return [weigh(text) for text in completions]
-if __name__ == "__main__":
-    print("secret")
-    SCALE = 3
-    def g(**kwargs):
-        return f(**kwargs)
-    from sentinel_market.train.rewards.functions import read_source
-    source = read_source(g)
-"""
-
-
-def test_the_source_has_only_the_needed_statements_on_their_lines(load):
-    source = read_source(load(SCRIPT))
-    assert source.file == "rewards.py"
-    assert source.function == "f"
-    assert "secret" not in source.text
-    assert source.text.splitlines()[:5] == ["import os, re", "from math import floor", "", "SCALE = 2", ""]
-    assert source.text.splitlines()[6:] == SCRIPT.splitlines()[6:16]
-    assert call_in_sandbox(source, ROWS, COMPLETIONS) == [2, 4, 6]
-
-
-def test_the_source_of_a_function_in_the_main_block_of_a_script(tmp_path):
-    (tmp_path / "train.py").write_text(SCRIPT)
-    source = runpy.run_path(str(tmp_path / "train.py"), run_name="__main__")["source"]
-    assert "secret" not in source.text
-    assert call_in_sandbox(source, ROWS, COMPLETIONS) == [3, 6, 9]
-
-
-def test_the_source_of_a_function_in_a_notebook():
-    cells = ["import numpy\nN = numpy.e", "def f(**kwargs): return [N] * 3", "not python!", "N = 4"]
-    namespace = {"__name__": "__main__", "_ih": cells, "_": None}
-    exec("\n".join(cells[:2] + cells[3:]), namespace)
-    namespace["_"] = namespace["f"]  # The last output.
-    assert call_in_sandbox(read_source(namespace["f"]), ROWS, COMPLETIONS) == [4, 4, 4]
-
-
-def test_the_source_of_a_nested_function():
-    def nested(completions, **_):
-        return [len(text) for text in completions]
-
-    assert call_in_sandbox(read_source(nested), ROWS, COMPLETIONS) == [1, 2, 3]
-
-
-def test_a_function_without_a_source_runs_only_natively():
-    scores = [1, 2, 3]
-
-    def closure(**_):
-        return scores
-
-    for function in (closure, partial(closure), lambda **_: [1, 2, 3], eval("lambda **_: [1, 2, 3]", {})):
-        assert read_source(function).text == ""
-        assert call_function(function, ROWS, COMPLETIONS) == scores
-        with pytest.raises(RewardError, match="no source"):
-            call_in_sandbox(read_source(function), ROWS, COMPLETIONS)
-
-
-def test_the_source_has_no_statement_that_the_script_has_yet_to_run(tmp_path):
-    step = "N = {0}\ndef f(**kwargs): return [N, {0}, 0]\nsources.append(read_source(f))\n"
-    (tmp_path / "train.py").write_text(step.format(1) + step.format(2))
-    sources = []
-    runpy.run_path(str(tmp_path / "train.py"), {"sources": sources, "read_source": read_source}, "__main__")
-    assert [call_in_sandbox(source, ROWS, COMPLETIONS) for source in sources] == [[1, 1, 0], [2, 2, 0]]
-
-
-def test_a_function_that_a_notebook_has_replaced_does_not_get_the_new_source():
-    cells = ["N = 1", "def f(**kwargs): return [1]", "def f(**kwargs): return [2]"]
-    namespace = {"__name__": "__main__", "_ih": cells}
-    exec(cells[1], namespace)
-    replaced = namespace["f"]
-    exec(cells[2], namespace)
-    assert read_source(replaced).text == ""
-
-
-def test_an_annotated_assignment_hides_the_earlier_value(load):
-    assert "secret" not in read_source(load("a: str = 'secret'\na: int = 1\ndef f(**kwargs): return a")).text
-
-
-def test_the_source_has_the_functions_that_a_decorator_registers(load):
-    text = """
-    CHECKS = {}
-
-    def check(name):
-        def register(function):
-            CHECKS[name] = function
-            return function
-        return register
-
-    @check("length")
-    def length(text):
-        return 7
-
-    def f(completions, **kwargs):
-        return [sum(function(text) for function in CHECKS.values()) for text in completions]
-    """
-    assert call_in_sandbox(read_source(load(text)), ROWS, COMPLETIONS) == [7, 7, 7]

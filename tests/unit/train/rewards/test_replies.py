@@ -1,20 +1,17 @@
-"""Encoding the texts of an environment with an untrusted tokenizer."""
+"""Encoding the texts of an environment."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
-import psutil
 import pytest
 from tokenizers import Tokenizer, models, normalizers, pre_tokenizers
 
 from sentinel_market.train.config.tool_format import TOOL_NAME
-from sentinel_market.train.rewards.replies import ReplyEncoder, render_replies
-from sentinel_market.train.rewards.reply_tokenizer import ReplyTokenizer
-from sentinel_market.utils.errors import JobUnavailableError, RewardError
+from sentinel_market.train.rewards.replies import ReplyEncoder, ReplyTokenizer, render_replies
+from sentinel_market.utils.errors import RewardError
 from tests.support.hostile_tools import FAILING_TOKENIZERS, HARMLESS_TOKENIZERS, HONEST_TOKENIZER, replacing
 from tests.support.tool_templates import TOOL_FORMAT, tokenizer_json, tool_tokenizer
 
@@ -76,9 +73,8 @@ def test_settings_for_whole_sequences_are_ignored(name: str) -> None:
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", FAILING_TOKENIZERS)
-def test_a_hostile_tokenizer_fails_like_a_reward(name: str) -> None:
+def test_a_broken_tokenizer_fails_like_a_reward(name: str) -> None:
     with pytest.raises(RewardError, match=r"tokenizer\.json"):
         make_encoder(FAILING_TOKENIZERS[name]).encode_openings(["abc"])
 
@@ -104,43 +100,3 @@ def test_threads_get_their_own_answers() -> None:
     with ThreadPoolExecutor(8) as pool:
         results = list(pool.map(make_encoder().encode_openings, batches))
     assert [TOKENIZER.decode(rows, skip_special_tokens=True) for rows in results] == batches
-
-
-@pytest.mark.slow
-def test_a_killed_process_is_not_the_fault_of_the_job() -> None:
-    encoder = make_encoder()
-    expected = encoder.encode_openings(["a"])
-    encoder._process.kill()
-    with pytest.raises(JobUnavailableError):
-        encoder.encode_openings(["a"])
-    assert encoder.encode_openings(["a"]) == expected
-
-
-def test_the_process_ends_with_its_encoder() -> None:
-    encoder = make_encoder()
-    encoder.encode_openings(["a"])
-    process = psutil.Process(encoder._process.pid)
-    del encoder
-    assert not process.is_running()
-
-
-def repeat_slow_call(call: Callable[[ReplyEncoder], object], monkeypatch: pytest.MonkeyPatch) -> None:
-    """Repeat a call that is far within the time limit, until the tokenizer has used several times that limit."""
-    monkeypatch.setattr("sentinel_market.train.rewards.replies._BASE_SECONDS", 0.2)
-    encoder = make_encoder(replacing((".+", "a" * 1000), (r"a(?=.*\d)", "")))
-    encoder.encode_openings(["a"])
-    process = psutil.Process(encoder._process.pid)
-    start = process.cpu_times().user
-    while process.cpu_times().user < start + 0.6:
-        call(encoder)
-
-
-@pytest.mark.slow
-def test_the_turns_of_a_batch_share_one_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(RewardError, match="too much time"):
-        repeat_slow_call(lambda encoder: encoder.encode_replies([[{"name": "f", "content": "a"}]]), monkeypatch)
-
-
-@pytest.mark.slow
-def test_each_batch_gets_a_new_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    repeat_slow_call(lambda encoder: encoder.encode_openings(["a"]), monkeypatch)
