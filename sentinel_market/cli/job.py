@@ -15,6 +15,7 @@ import click
 
 from sentinel_market.cli.common import PATH, CommandContext, subcommand
 from sentinel_market.cli.output import format_fields, format_table, to_json
+from sentinel_market.cli.prompts import use_join_line
 from sentinel_market.cli.tune import continue_job
 from sentinel_market.network.chain.submitter import (
     close_and_refund,
@@ -101,19 +102,38 @@ def show(context: CommandContext, number: int) -> None:
 @_job_number
 @_key
 @click.option("--once", is_flag=True, help="Print the current progress and exit.")
-def watch(context: CommandContext, *, number: int, key: str, once: bool) -> None:
+@click.option("--network", metavar="LINE", help="Join line of the job's network, which later commands remember.")
+@click.option("--answer-from", type=PATH, metavar="FOLDER", help="A GRPO job's answering folder, which replaces --key.")
+@click.option("--reward", "rewards", multiple=True, metavar="FILE.py:FUNCTION", help="New place of each Python reward.")
+@click.option("--environment", "environment_factory", metavar="FILE.py:CLASS", help="New place of the environment.")
+@click.option("--tool", "tools", multiple=True, metavar="FILE.py:FUNCTION", help="New place of each tool.")
+def watch(
+    context: CommandContext,
+    *,
+    number: int,
+    key: str,
+    once: bool,
+    network: str | None,
+    answer_from: Path | None,
+    **code: Any,
+) -> None:
     """Follow a job's progress and audits, and reclaim the unspent budget when it ends.
 
     Only the job's participants can read its progress. With --json, each update is printed as one line.
+    For a GRPO job, this also runs the rewards and tools, without which the job waits.
     """
+    if network is not None:
+        use_join_line(context, network)
     get_job(context.reader, number)  # A wrong number is reported before the slow import and the password.
     from sentinel_market.cli.posting import unlocked_client
     from sentinel_market.cli.tuning import open_terminal
+    from sentinel_market.submitter.client import Client
     from sentinel_market.train.terminal import ProgressPrinter
 
     previous = None
-    with unlocked_client(context, key) as client, ProgressPrinter(open_terminal(context)) as printer:
-        for progress in client.follow(number):
+    client = Client(key, context.settings, answer_from=answer_from) if answer_from else unlocked_client(context, key)
+    with client, ProgressPrinter(open_terminal(context)) as printer:
+        for progress in client.follow(number, **code):
             if not context.as_json:
                 printer.show(progress)
             elif progress != previous:

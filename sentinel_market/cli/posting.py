@@ -82,7 +82,9 @@ def _ask_to_start(context: CommandContext, client: Client, quote: Quote, run: Ru
     if not run.key or run.network is not None:  # A missing --key is created only with --network.
         ensure_identity(context, run.key or choose_submitter(context.keystore))
     client.request_funds(quote)
-    client.require_startable(quote)
+    paid_job = client.require_startable(quote)
+    if paid_job:
+        context.print_note(f"You have paid for this already. Job {paid_job} goes on with its own prices and limits.")
     return run.yes or confirm("Start?", otherwise="nothing was started and nothing was paid")
 
 

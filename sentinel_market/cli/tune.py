@@ -68,7 +68,7 @@ def tune(context: CommandContext, *, model: str, data: tuple[str, ...], offline:
 @click.argument("job")
 @add_run_flags
 @click.option("--best", is_flag=True, help="Resume from the directory's checkpoint with the best validation result.")
-@click.option("--data", multiple=True, help="Other data to train on, with the same optimizer state. May be repeated.")
+@click.option("--data", multiple=True, help="Other data to train on, or in GRPO a copy of the same. May be repeated.")
 def continue_job(context: CommandContext, *, job: str, best: bool, data: tuple[str, ...], **flags: Any) -> None:
     """Resume training from the last checkpoint of JOB, which is a result directory or a job number.
 

@@ -40,7 +40,8 @@ NumAudits = Annotated[int, Field(ge=0, le=1_000_000)]
 RoundSteps = Annotated[int, Field(ge=1, le=100_000)]
 RoundSeconds = Annotated[int, Field(ge=1, le=MAX_LOCAL_ROUND_SECONDS)]
 Timeout = Annotated[int, Field(ge=1, le=86_400)]
-ReplySeconds = Annotated[int, Field(ge=0, le=1800)]
+MAX_REPLY_SECONDS: Final = 1800
+ReplySeconds = Annotated[int, Field(ge=0, le=MAX_REPLY_SECONDS)]
 
 
 @with_config(STRICT)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import secrets
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import cached_property
@@ -33,6 +33,7 @@ from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.protocol.status import SeenStatus
 from sentinel_market.submitter import transfers
+from sentinel_market.submitter.answering_folder import AnsweringFolder
 from sentinel_market.submitter.books import describe_refund
 from sentinel_market.submitter.cost import Cost, read_cost
 from sentinel_market.submitter.history import JobHistory
@@ -112,12 +113,18 @@ class Client:
     Args:
         key: The name of the identity (an account with its keys) that pays. It may be left out if there is only one.
         settings: The home folder, the network and the password. By default they are read from the environment.
+        answer_from: A GRPO job's answering folder from another machine. The client then follows that job with the
+            folder's key, and needs no identity.
     """
 
-    def __init__(self, key: str = "", settings: Settings | None = None) -> None:
+    def __init__(
+        self, key: str = "", settings: Settings | None = None, *, answer_from: str | Path | None = None
+    ) -> None:
         self._key_name = key
         self._settings = settings or load_settings()
-        self._store = JobStore(self._settings.data_dir)
+        self._moved_folder = AnsweringFolder(expand_path(answer_from)) if answer_from else None
+        self._store = self._moved_folder or JobStore(self._settings.data_dir)
+        self._posted_code: dict[int, dict[str, Any]] = {}
         self._histories: dict[int, JobHistory] = {}
         self._start_blobs: dict[str, tuple[Blob, ...]] = {}
         self._shard_uploads: dict[int, transfers.ShardUpload] = {}
@@ -131,7 +138,7 @@ class Client:
         self.close()
 
     def close(self) -> None:
-        """Close the connections. Jobs on a network keep running."""
+        """Close the connections. Jobs on a network keep running, but a GRPO job waits for `follow`."""
         self._cleanup.close()
         self._histories.clear()
         for name in ("chain", "coordinator", "identity", "_key", "_sender"):
@@ -145,7 +152,8 @@ class Client:
     @cached_property
     def coordinator(self) -> CoordinatorClient:
         """A client of the coordinator. It signs its requests, so its first use unlocks the key."""
-        return self._cleanup.enter_context(connect_coordinator(self.chain, self._key))
+        key = self._moved_folder.read_key() if self._moved_folder else self._key
+        return self._cleanup.enter_context(connect_coordinator(self.chain, key))
 
     @cached_property
     def identity(self) -> Identity:
@@ -292,27 +300,33 @@ class Client:
             if not self._may_have_paid(quote):
                 raise
 
-    def require_startable(self, quote: Quote) -> None:
+    def require_startable(self, quote: Quote) -> int | None:
         """Check that the job can be posted, before the user is asked to confirm it. This needs no password.
 
         Args:
             quote: The job to start.
+
+        Returns:
+            The number of the paid job that `post` would take up again, or None if it would pay for a new job.
 
         Raises:
             ConfigError: The identity has paid for the same job already, or cannot pay.
         """
         account = self.identity.account
         if self._store.find_specs(quote.fingerprint):
-            # This raises if the job is paid and uploaded.
-            self._find_unfinished_upload(quote, with_base_digest(quote.spec, quote.source))
+            unfinished = self._find_unfinished(quote, with_base_digest(quote.spec, quote.source))
+            if unfinished:
+                return unfinished[0].number
         if self.chain.token.balance_of(account) < quote.budget and not self._may_have_paid(quote):
             self._require_balance(quote)
+        return None
 
     def post(self, quote: Quote, *, wait: bool = True) -> int:
         """Pay the budget, upload the data, and wait until the verifiers have accepted the job.
 
         It is safe to repeat after a crash. If the job is paid and only its upload is missing, that is finished. If the
-        quote continues a job of this identity that is still open, that job is closed first.
+        quote continues a job of this identity that is still open, that job is closed first. An open GRPO job of
+        the same request is returned, so that `follow` answers it with the code of this quote.
 
         Args:
             quote: The job to post.
@@ -330,30 +344,39 @@ class Client:
         spec = with_base_digest(quote.spec, quote.source)
         if self._sender.market.is_posting_job():  # Posting again could pay twice.
             raise ChainUnavailableError("a job that you posted earlier has not been mined yet; try again in a minute")
-        unfinished = self._find_unfinished_upload(quote, spec)
+        unfinished = self._find_unfinished(quote, spec)
         if unfinished:
             job, spec = unfinished
         else:
             self._close_earlier_job(quote)
+            if spec.training.sampling:
+                spec = replace(spec, answering_key=AnsweringFolder.create(self._store, quote))
             self._store.save_job(
                 spec, quote.source, quote.data, fingerprint=quote.fingerprint, reward_data=quote.reward_data
             )
             job = self._post(quote, spec)
         self._start_blobs[job.id] = quote.start_blobs
-        self._upload(job, [quote.data, *quote.start_blobs], spec)
+        self._posted_code[job.number] = quote.request.options.code
+        if not job.is_accepted:
+            self._upload(job, [quote.data, *quote.start_blobs], spec)
         if wait:
             self._await_acceptance(job.number)
         return job.number
 
-    def follow(self, number: int, interval: float = 2.0) -> Iterator[JobProgress]:
+    def follow(self, number: int, interval: float = 2.0, **code: Any) -> Iterator[JobProgress]:
         """Report a job's progress until it has ended, and then collect the refund of its unspent budget.
 
         While the job stands still or the network is down, `JobProgress.wait` has the reason. Leaving the loop does not
         stop the job, unless shards of its data are still to be uploaded. If its verifiers refuse it, it is closed.
 
+        A GRPO job trains only during this loop, which runs its rewards and tools in the calling thread between two
+        reports. So keep the loop's body quick. If another process answers the job, this one only watches.
+
         Args:
             number: The number of the job.
             interval: The seconds between two reports.
+            **code: A GRPO job's `rewards`, `environment_factory` and `tools`. They are needed if their files have
+                moved, or if another client was given them as Python objects.
 
         Yields:
             The progress, whether or not it has changed.
@@ -361,9 +384,30 @@ class Client:
         Raises:
             ConfigError: There is no such job, or the identity is not one of its parties.
             JobRefusedError: The verifiers did not accept the job.
+            RewardError: The code has failed, and the job is suspended until you follow it with corrected code.
             DivergedError: Training gave NaN or Inf.
             FatalError: Before its last step, the job was closed, reached its deadline, or lost its verifiers.
         """
+        code = self._posted_code.get(number, {}) | code
+        serve: Callable[[float], object] | None = None
+        with ExitStack() as cleanup:
+
+            def pause(seconds: float, job: Job, spec: JobSpec | None) -> None:
+                nonlocal serve
+                if serve is None and spec and spec.answering_key:
+                    folder = self._moved_folder or AnsweringFolder(self._store.answering_folder(spec.answering_key))
+                    serve = folder.start_answering(self.chain, job, spec, code=code, cleanup=cleanup)
+                if serve:
+                    serve(interval)  # A slow report must not shorten the time for answers.
+                else:
+                    time.sleep(seconds)
+
+            yield from self._follow(number, interval, pause)
+
+    def _follow(
+        self, number: int, interval: float, pause: Callable[[float, Job, JobSpec | None], None]
+    ) -> Iterator[JobProgress]:
+        """Run the loop of `follow`, which calls `pause` between two reports."""
         job = submitter.get_job(self.chain, number)
         progress = JobProgress(steps=job.terms.steps)
         statuses: tuple[SeenStatus, ...] = ()
@@ -388,13 +432,13 @@ class Client:
                 self._upload_shards(job, spec, seconds=interval)
                 progress = read_progress(history, statuses, watch.explain(job, spec, statuses))
                 progress = replace(progress, sample=samples.read(history), **dict(pace.read(history, progress)))
-                if is_refused(job, statuses) and job.submitter == self.identity.account:
+                if is_refused(job, statuses) and self._is_own(job):
                     job = self.close_job(number)
                     progress = replace(progress, wait=None)
                 is_loss_pending = job.recorded_steps > 0 and awaits_last_loss(job, progress, history.spec)
             except RecoverableError as error:
                 is_forbidden = isinstance(error, RequestRefusedError) and error.status == HTTPStatus.FORBIDDEN
-                if is_forbidden and job.submitter != self.identity.account:
+                if is_forbidden and not self._is_own(job):
                     way_out = f"name one with --key, or see `sentinel job show {number}`"
                     raise ConfigError(f"only the parties of job {number} can follow it; {way_out}") from None
                 wait = watch.explain(job, spec, f"Progress is unavailable: {error}")
@@ -403,8 +447,17 @@ class Client:
             yield progress
             if submitter.is_over(job) and not is_loss_pending:
                 break
-            time.sleep(max(0.0, next_report - time.monotonic()))
+            pause(max(0.0, next_report - time.monotonic()), job, spec)
         self._finish(job, statuses)
+
+    def answering_folder(self, number: int) -> Path | None:
+        """Return the folder with which any machine can answer a GRPO job that was posted here, or else None.
+
+        Args:
+            number: The number of the job.
+        """
+        spec = self._read_spec(submitter.get_job(self.chain, number))
+        return self._store.answering_folder(spec.answering_key) if spec and spec.answering_key else None
 
     def is_uploading(self, number: int) -> bool:
         """Return whether a job still needs `follow` to upload shards of its data.
@@ -543,17 +596,21 @@ class Client:
         market = MarketState.from_network(network, self.chain.deployment)
         return replace(market, submitter=account, admitted=admitted, online=online, caps=caps)
 
+    def _is_own(self, job: Job) -> bool:
+        """Return whether this client has the wallet that pays for a job."""
+        return self._moved_folder is None and job.submitter == self.identity.account
+
     def _may_have_paid(self, quote: Quote) -> bool:
         """Return whether to skip the balance check, because the job may be paid already, or a refund may be due."""
         return quote.earlier_job is not None or has_open_job(self.chain, self.identity.account)
 
-    def _find_unfinished_upload(self, quote: Quote, spec: JobSpec) -> tuple[Job, JobSpec] | None:
-        """Return the paid job of the same request with its job file, if its upload is missing.
+    def _find_unfinished(self, quote: Quote, spec: JobSpec) -> tuple[Job, JobSpec] | None:
+        """Return the paid job of the same request with its job file, if it still needs its upload or answers.
 
         The job file may differ from `spec`, because the defaults depend on who is online.
 
         Raises:
-            ConfigError: The request is paid for, and that job is already uploaded or allows other workers.
+            ConfigError: The request is paid for, and that job needs neither, or allows other workers.
         """
         saved = [
             known for known in self._store.find_specs(quote.fingerprint) if known.model.digest == spec.model.digest
@@ -565,8 +622,8 @@ class Client:
         if job is None:
             return None
         with connect_coordinator(self.chain) as coordinator:  # Job files are public, so this needs no key.
-            is_uploaded = job.is_closed or coordinator.get_job_file(job) is not None
-        if is_uploaded or specs[job.terms.job_file].start != spec.start:
+            is_needed = spec.training.sampling or coordinator.get_job_file(job) is None
+        if job.is_closed or not is_needed or specs[job.terms.job_file].start != spec.start:
             raise ConfigError(
                 f"you have already paid for an identical job: see `sentinel job watch {job.number}`, then `sentinel "
                 f"job pull {job.number} FOLDER`. To run it again, use another --name"
@@ -594,7 +651,7 @@ class Client:
                 self._awaiting_refund.remove(job_id)
 
     def _await_acceptance(self, number: int) -> None:
-        for _ in self.follow(number, interval=self.chain.network.poll_seconds):
+        for _ in self._follow(number, self.chain.network.poll_seconds, lambda seconds, *_: time.sleep(seconds)):
             history = self._histories.get(number)
             if history is not None and history.job.is_accepted and not self.is_uploading(number):
                 return
@@ -658,12 +715,12 @@ class Client:
             data = self._store.read(spec.data.digest)
             if data:
                 self._shard_uploads[job.number] = transfers.ShardUpload(spec, data)
-        if job.number in self._shard_uploads and job.submitter == self.identity.account:
+        if job.number in self._shard_uploads and self._is_own(job):
             self._shard_uploads[job.number].advance(self.coordinator, self.chain.market, job, seconds=seconds)
 
     def _finish(self, job: Job, statuses: Sequence[SeenStatus]) -> None:
         """Take back the rest of the budget, and raise an error with the cause if the job has failed."""
-        is_refunded = job.submitter == self.identity.account
+        is_refunded = self._is_own(job)
         if is_refunded:
             try:
                 submitter.collect_refund(self._sender, job)
@@ -691,17 +748,11 @@ class Client:
             refund = ". The whole budget is refunded" if is_refunded else ""
             raise JobRefusedError(f"job {job.number} was not accepted: {describe_refusals(job, statuses)}{refund}")
         if history and history.failure:
-            command = f"sentinel job continue {job.number} --reward FILE.py:FUNCTION"
-            way_out = (
-                f". To resume with corrected code, run `{command}`, or use --environment or --tool"
-                if history.spec.has_code
-                else ""
-            )
-            raise FatalError(f"{ended}, because the verifiers could not continue: {history.failure}{way_out}")
+            raise FatalError(f"{ended}, because the verifiers could not continue: {history.failure}")
         if any(seen.status.state == "suspended" for seen in statuses):
             raise FatalError(
-                f"{ended}, while it waited for its data; resume any recorded steps with `sentinel job continue`, and "
-                "keep that command running"
+                f"{ended}, while it waited for its data or its rewards; resume any recorded steps with "
+                "`sentinel job continue`, and keep that command running"
             )
         if job.closes_for_lack_of_workers:
             raise FatalError(f"{ended}, because it had no worker for a day; offer more with --highest-price")

@@ -57,6 +57,12 @@ class Options(TrainOptions):
         metavar="ADDRESS",
         comma_separated=True,
     )
+    open_tools: bool = option(
+        False,
+        "Let any worker choose what your tools are called with. A job with tools needs this or --allow-workers.",
+        group=_PARTIES,
+        inherit="never",
+    )
     verifiers: _Addresses = option(
         (),
         "Admitted verifiers that check the job. Default: chosen by compute class, price and load.",

@@ -32,6 +32,10 @@ class JobStore(RunStore):
         """Return the folder of a job's saved rollouts, which may not exist."""
         return self.folder / f"{job_id}.rollouts"
 
+    def answering_folder(self, answering_key: str) -> Path:
+        """Return the place of a GRPO job's `AnsweringFolder`, which may not exist."""
+        return self.folder / f"{answering_key}.answering"
+
     def find_specs(self, fingerprint: str) -> list[JobSpec]:
         """Return the job files that were saved for a request. Damaged and outdated ones are left out."""
         job_files = (self.read(path.name.split(".")[1]) for path in self.folder.glob(f"{fingerprint}.*.request"))

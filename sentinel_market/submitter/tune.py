@@ -21,7 +21,7 @@ from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.evaluation.trackers import CurveReporter
 from sentinel_market.train.terminal import ProgressPrinter, Terminal
 from sentinel_market.train.tune import TuneResult, choose_folder, evaluate, require_outputs
-from sentinel_market.utils.errors import ConfigError, DivergedError, RecoverableError, SentinelError
+from sentinel_market.utils.errors import ConfigError, DivergedError, RecoverableError, RewardError, SentinelError
 from sentinel_market.utils.settings import Settings, load_settings
 
 
@@ -70,7 +70,7 @@ def train_on_network(
     report_to: Collection[str] = (),
     resume_flags: str = "",
 ) -> tuple[int, Cost | None]:
-    """Post a job, follow it, and write its result. After Ctrl-C the job goes on.
+    """Post a job, follow it, and write its result. After Ctrl-C the job goes on, or in GRPO waits.
 
     Args:
         resume_flags: The flags for the `sentinel job continue` that is advised if the job ends early.
@@ -88,6 +88,8 @@ def train_on_network(
         pull = f"  get the model:  sentinel job pull {number} {shlex.quote(str(folder))} {pull_flags}"
         try:
             terminal.print(f"Job {number} is posted. Watch it in a browser: {client.coordinator.url}/#/job/{number}")
+            if quote.spec.training.sampling:
+                terminal.print(f"To answer it from another machine, move {client.answering_folder(number)}")
             with ProgressPrinter(terminal) as printer:
                 for progress in client.follow(number):
                     printer.show(progress)
@@ -97,13 +99,16 @@ def train_on_network(
                             curves.report(client.read_curves(number))
             client.result(number, folder, merge=merge)
         except KeyboardInterrupt:
-            terminal.print(f"\nJob {number} keeps running in the background.")
+            state = (
+                "trains only while you follow it" if quote.spec.training.sampling else "keeps running in the background"
+            )
+            terminal.print(f"\nJob {number} {state}.")
             if client.is_uploading(number):
                 terminal.print("Its data is not all uploaded. It waits up to a day for you to follow it again.")
             terminal.print(f"  follow it:      sentinel job watch {number} {key}\n{pull}")
             terminal.print(f"  stop it:        sentinel job close {number} {key}")
             raise
-        except JobRefusedError:
+        except (JobRefusedError, RewardError):
             raise
         except SentinelError as error:
             terminal.print(f"\nIf job {number} has a checkpoint:\n{pull}")

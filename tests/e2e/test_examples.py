@@ -98,6 +98,14 @@ def test_agent() -> None:
     assert output.count("Metric success: ") == 2
 
 
+def test_sql() -> None:
+    run_example(EXAMPLES / "sql" / "run.sh")
+
+    record = read_record(Path("out/grpo"))
+    assert record.steps == STEPS
+    assert [(metric.name, metric.examples) for metric in record.metrics] == [("success", 16)]
+
+
 def test_swarm(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TOKENS", "20K")
 

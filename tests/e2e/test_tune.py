@@ -26,7 +26,6 @@ from sentinel_market.train.models.initialization import make_initial_weights
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.output.weights import ADAPTER_FILE, flatten_tensors, read_tensors
 from sentinel_market.train.planning.local import LocalPlan
-from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.train.tune import plan_run
 from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.startup import with_deterministic_settings
@@ -163,37 +162,3 @@ def test_jobs_on_a_network_are_refunded_pulled_and_continued(tmp_path: Path, mon
         assert second["steps_before"] == 4
         assert second["steps"] == 2
         assert second["validation"][0]["loss"] == pytest.approx(first["validation"][-1]["loss"], abs=1e-4)
-
-
-@pytest.mark.soak
-def test_a_python_reward_on_a_network(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It has the bits of the local run. One that fails in a later step ends its job, which goes on once it is fixed."""
-    source = "def f(completion_ids, **kwargs):\n    {}\n    return [sum(ids) / 7 for ids in completion_ids]\n"
-    Path("good.py").write_text(source.format("pass"))
-    with LabNetwork(tmp_path / "network") as network:
-        monkeypatch.setenv("SENTINEL_HOME", str(network.submitter_settings.home))
-        monkeypatch.setenv("SENTINEL_NETWORK", str(network.submitter_settings.network_file))
-        monkeypatch.setenv("SENTINEL_PASSWORD", PASSWORD)
-        network.start_verifiers()
-        network.start_worker("worker")
-        network.wait_until_listed()
-        Path("job.toml").write_text("opening_price = 0.01\nhighest_price = 1\nauction_seconds = 1000000\n")
-        tune = shlex.split("tune base rows.jsonl --objective grpo --max-tokens 4 --batch-size 8 --steps 4 --yes")
-        market = ("--config", "job.toml", "--audit", "all")
-
-        sentinel(*tune, *market, "--keep-history", "--reward", "good.py:f", "--out", "remote")
-        sentinel(*tune, "--local", "--reward", "good.py:f", "--out", "alone")
-        assert Path("alone", ADAPTER_FILE).read_bytes() == Path("remote", ADAPTER_FILE).read_bytes()
-        assert Path("alone/rollouts/step-4.jsonl").read_text() == Path("remote/rollouts/step-4.jsonl").read_text()
-
-        options = TrainOptions(objective="grpo", rewards=["good.py:f"], max_tokens=4, batch_size=8)
-        plan = plan_run("base", "rows.jsonl", options, load_settings())
-        prompts = train_batch(plan.spec, plan.read_corpus(), 0, 2).prompts
-        assert prompts is not None
-        row = RewardRow.from_bytes(*prompts.reward_rows.take([0]))
-        Path("bad.py").write_text(source.format(f"assert {row.prompt!r} not in kwargs['prompts']"))
-        failed = CliRunner().invoke(cli, [*tune, *market, "--reward", "bad.py:f"])
-        assert failed.exit_code == 4, failed.output
-        assert row.location in " ".join(failed.output.split()), failed.output
-        sentinel("job", "continue", "2", *market, "--reward", "good.py:f", "--out", "fixed", "--yes")
-        assert Path("alone", ADAPTER_FILE).read_bytes() == Path("fixed", ADAPTER_FILE).read_bytes()

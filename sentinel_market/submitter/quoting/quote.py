@@ -17,7 +17,9 @@ from sentinel_market.submitter.quoting.defaults import NEGLIGIBLE_SECONDS
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import estimate_cost, plan_terms, total_cost
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, MarketState
-from sentinel_market.submitter.quoting.summary import describe_job
+from sentinel_market.submitter.quoting.summary import TOOL_RISK, describe_job
+from sentinel_market.submitter.quoting.trial import measure_reply_seconds
+from sentinel_market.train.config.options import given_or
 from sentinel_market.train.engine.tensors import digest_tensors
 from sentinel_market.train.estimates.workload import download_bytes
 from sentinel_market.train.models.hub import hub_restriction
@@ -27,6 +29,7 @@ from sentinel_market.train.planning.plan import PreparedRun, TrainPlan
 from sentinel_market.train.planning.prepare import complete_plan
 from sentinel_market.train.planning.summary import summarize
 from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import format_duration, format_gigabytes
 
 _STARTUP_SECONDS: Final = 30
@@ -107,15 +110,22 @@ def make_quote(run: PreparedRun, market: MarketState, earlier: EarlierJob | None
         earlier: The checkpoint that the run continues, if any.
 
     Raises:
-        UserError: No machines that are online can take the job, or an option is outside the network's bounds.
+        UserError: No machines that are online can take the job, an option is outside the network's bounds, or the
+            user's code fails.
     """
     model = run.request.model
     restriction = hub_restriction(model)
     is_private = bool(restriction) or (model.is_pretrained and not model.is_on_hub)
     market = replace(market, is_model_private=is_private)
     request = JobRequest(**vars(run.request), market=market, absent_verifiers=earlier.absent if earlier else ())
+    options = request.options
+    if run.environment and run.environment.spec.schemas and not (options.allowed_workers or options.open_tools):
+        raise ConfigError(f"{TOOL_RISK}; trust some with --allow-workers, or add --open-tools if any call is safe")
+    if request.sampling:
+        measured_seconds = measure_reply_seconds(run, request.sampling)
+        request = replace(request, reply_seconds=given_or(options.reply_seconds, measured_seconds))
     plan = plan_job(request)
-    terms = plan_terms(plan, request.options, market)
+    terms = plan_terms(plan, options, market)
 
     warnings = [*_check_model(request, restriction), *_check_periods(plan, terms, market)]
     job = earlier.job if earlier else None
@@ -140,13 +150,15 @@ def quote_continuation(earlier: EarlierJob, changes: Mapping[str, Any], market: 
 
 
 def _fingerprint(run: PreparedRun, earlier_job: Job | None) -> str:
-    """Return the digest of the model, the data, the options, the code, and the checkpoint to start from."""
+    """Return the digest of the model, the data, the options, and the checkpoint to start from."""
     request, model = run.request, run.request.model
     origin = earlier_job.id if earlier_job else request.start.checkpoint
     if run.adapter is not None:
         origin = digest_tensors(run.adapter.tensors)
     options = request.options
     settings = options.result_values() | {name: getattr(options, name) for name in _IN_FINGERPRINT}
+    if run.environment:  # Only the names of the code count, so that corrected code answers the same job.
+        settings["environment"] = str(run.environment.spec)
     content = [model.name, model.revision, model.architecture, asdict(request.data), origin, settings]
     return digest_blob(json.dumps(content, sort_keys=True).encode())
 

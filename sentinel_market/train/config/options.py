@@ -386,6 +386,11 @@ class TrainOptions(spec.Hyperparameters):
         values = {name: getattr(self, name) for name in options}
         return {name: value for name, value in values.items() if _differs(value, options[name].default)}
 
+    @property
+    def code(self) -> dict[str, Any]:
+        """The options that name the user's code, which no spec holds."""
+        return {"rewards": self.rewards, "environment_factory": self.environment_factory, "tools": self.tools}
+
     def result_values(self) -> dict[str, Any]:
         """Return the options that must be unchanged for a repeated command to resume an interrupted run."""
         values = {name: getattr(self, name) for name in get_options(TrainOptions) if name not in _NOT_IN_RESULT}

@@ -30,8 +30,8 @@ from sentinel_market.train.output.store import RunStore
 from sentinel_market.train.planning.data import absolute_name, prepare_again, rebuild_data, validation_name
 from sentinel_market.train.planning.plan import PreparedRun
 from sentinel_market.train.planning.prepare import get_inheritable, make_request, prepare_run
-from sentinel_market.train.planning.sampling import load_rewards
-from sentinel_market.train.rewards.environments import LoadedEnvironment, load_environment
+from sentinel_market.train.planning.sampling import reload_code
+from sentinel_market.train.rewards.grading import Grader
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.text import escape_controls
@@ -182,9 +182,10 @@ def _prepare_same_data(earlier: EarlierRun, options: TrainOptions) -> PreparedRu
             "beta cannot change from or to 0 in a run that began with an adapter; start a new run with --adapter"
         )
 
-    environment = _choose_environment(sampling, options) if sampling else None
-    graders = load_rewards(options, environment)
+    graders: tuple[Grader, ...] = ()
+    environment = None
     if sampling is not None:
+        graders, environment = reload_code(sampling, **options.code)
         sampling = replace(sampling, environment=environment.spec if environment else None)
         sampling = _with_rewards(sampling, [grader.reward for grader in graders])
     samples = []
@@ -199,22 +200,6 @@ def _prepare_same_data(earlier: EarlierRun, options: TrainOptions) -> PreparedRu
         graders=graders,
         environment=environment,
     )
-
-
-def _choose_environment(sampling: SamplingSection, options: TrainOptions) -> LoadedEnvironment | None:
-    """Return the environment that the user has named again, because a result holds no code."""
-    saved = sampling.environment
-    given = load_environment(options.environment_factory, options.tools)
-    if given is None:
-        if saved:
-            raise ConfigError(escape_controls(f"the run needs {saved}; name the code with --environment and --tool"))
-        return None
-    if saved is None or given.spec.schemas != saved.schemas:
-        raise ConfigError(
-            f"the tools of {given.spec} differ from those in the earlier run's prompts; pass all of those, with the "
-            "same type hints and docstrings, or start a new run with --adapter"
-        )
-    return given
 
 
 def _with_rewards(sampling: SamplingSection, rewards: Sequence[Reward]) -> SamplingSection:
@@ -233,7 +218,7 @@ def _with_rewards(sampling: SamplingSection, rewards: Sequence[Reward]) -> Sampl
         earlier = escape_controls(", ".join(map(str, sampling.rewards)))
         raise ConfigError(
             f"of the rewards {earlier}, a continued run can change only the weights and replace the Python functions; "
-            "pass a --reward for each of them or for none, or start a new run with --adapter"
+            "pass a --reward for each function, or start a new run with --adapter"
         )
     return replace(sampling, rewards=tuple(rewards))
 

@@ -18,7 +18,7 @@ from sentinel_market.utils.errors import ConfigError
 
 # The default batch, in examples, and for GRPO in prompts.
 _EXAMPLES_PER_STEP: Final = 8
-_GROUPS_PER_STEP: Final = 4
+GROUPS_PER_STEP: Final = 4
 _MIN_STEPS: Final = 24
 """The fewest steps to aim for. A model learns little from fewer, so a small data set gets small batches."""
 _MIN_STEPS_WHEN_ENLARGED: Final = 50
@@ -64,7 +64,7 @@ def choose_batch_size(workload: Workload, data: DataShape, options: TrainOptions
             raise ConfigError(f"--batch-size {options.batch_size} is too large for one step; use at most {most}")
         return given
     if workload.sampling is not None:
-        return _GROUPS_PER_STEP * workload.sampling.group_size
+        return GROUPS_PER_STEP * workload.sampling.group_size
     sequences_read = math.ceil(_count_rows(data, options) / options.replicas)  # This is for each replica.
     given_steps = (options.steps or 0) // options.replicas
     batch_size = min(data.sequences_for(_EXAMPLES_PER_STEP), sequences_read // _MIN_STEPS)

@@ -63,7 +63,7 @@ def prepare_run(
     """
     parse_share(options.validation)  # A wrong fraction or function is reported before the first download.
     environment = load_environment(options.environment_factory, options.tools)
-    graders = load_rewards(options, environment)
+    graders = load_rewards(options.rewards, environment)
     load_graders(options.metrics)
     if adapter is None and options.adapter:
         adapter = read_adapter(options.adapter)

@@ -8,13 +8,15 @@ from typing import TYPE_CHECKING, Final
 
 from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.train.config.options import TrainOptions, given_or
+from sentinel_market.train.config.rewards import as_reward
 from sentinel_market.train.config.spec import ModelSection, SamplingSection
 from sentinel_market.train.config.tool_format import ToolFormat
 from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenizer import saved_stop_ids
-from sentinel_market.train.rewards.environments import LoadedEnvironment
+from sentinel_market.train.rewards.environments import LoadedEnvironment, load_environment
 from sentinel_market.train.rewards.grading import Grader, load_graders
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.text import escape_controls
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -24,9 +26,9 @@ DEFAULT_EPISODE_TOKENS: Final = 1024
 _MAX_STOP_TOKENS: Final = 8
 
 
-def load_rewards(options: TrainOptions, environment: LoadedEnvironment | None) -> tuple[Grader, ...]:
-    """Return the graders of `options.rewards`, followed by the environment's `get_reward`. Raises ConfigError."""
-    graders = load_graders(options.rewards)
+def load_rewards(rewards: Sequence[object], environment: LoadedEnvironment | None) -> tuple[Grader, ...]:
+    """Return the graders of the option `rewards`, followed by the environment's `get_reward`. Raises ConfigError."""
+    graders = load_graders(rewards)
     if environment is None:
         return graders
     # A continued run inherits `get_reward` among its rewards, and must not count it twice.
@@ -34,6 +36,43 @@ def load_rewards(options: TrainOptions, environment: LoadedEnvironment | None) -
     if not graders:
         raise ConfigError(f"{environment.spec} has no get_reward; add that method, or --reward FILE.py:FUNCTION")
     return graders
+
+
+def reload_code(
+    sampling: SamplingSection,
+    *,
+    rewards: Sequence[object] = (),
+    environment_factory: object = None,
+    tools: Sequence[object] = (),
+) -> tuple[tuple[Grader, ...], LoadedEnvironment | None]:
+    """Return the graders and the environment of an existing run, from the code that the user has named again.
+
+    If `rewards` has only Python functions, they replace the run's functions in order, and its built-in rewards stay.
+
+    Raises:
+        ConfigError: Code is missing or cannot be imported, or the tools differ from those in the run's prompts.
+    """
+    saved = sampling.environment
+    environment = load_environment(environment_factory, tools)
+    if saved and (environment is None or (saved.factory and not environment.factory)):
+        raise ConfigError(escape_controls(f"the run needs {saved}; name the code with --environment and --tool"))
+    if environment and (saved is None or environment.spec.schemas != saved.schemas):
+        raise ConfigError(
+            f"the tools of {environment.spec} differ from those in the earlier run's prompts; pass all of those, with "
+            "the same type hints and docstrings, or start a new run with --adapter"
+        )
+
+    if all(as_reward(entry).is_python for entry in rewards):
+        functions = iter(rewards)
+        rewards = [
+            *(next(functions, reward) if reward.is_python else reward for reward in sampling.rewards),
+            *functions,
+        ]
+    graders = load_rewards(rewards, environment)
+    for grader in graders:
+        if grader.reward.is_python and not (grader.function or grader.reward.is_get_reward):
+            raise ConfigError(escape_controls(f"the run needs {grader.reward}; name each function with --reward"))
+    return graders, environment
 
 
 def plan_sampling(

@@ -43,7 +43,7 @@ def test_a_network_trains_the_same_agent_as_this_machine(sam: Submitter, monkeyp
 
     monkeypatch.setattr(Client, "post", start_programs_and_post)
     # Without the history, the last update may be deleted before its rollouts are read.
-    sentinel(*tune, "--audit", "all", "--keep-history", "--out", "network")
+    sentinel(*tune, "--audit", "all", "--keep-history", "--open-tools", "--out", "network")
     sentinel(*tune, "--local", "--out", "local")
 
     sentinel("model", "verify", "network")

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import json
+import runpy
 import shlex
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import click
@@ -58,3 +61,20 @@ def test_a_notebook_stores_no_output(name: str) -> None:
     for cell in json.loads((EXAMPLES / name).read_text())["cells"]:
         assert not cell.get("outputs")
         assert cell.get("execution_count") is None
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "ATTACH ':memory:' AS other",
+        "DELETE FROM orders",
+        "SELECT SUM(a.price) FROM orders a, orders b, orders c, orders d",
+        "SELECT randomblob(1000000)",
+    ],
+)
+def test_the_sql_tool_only_reads_within_limits(sql: str) -> None:
+    with closing(runpy.run_path(str(EXAMPLES / "sql" / "shop.py"))["Shop"]()) as shop:
+        shop.reset(0, "SELECT COUNT(DISTINCT name) FROM orders")
+        assert shop.answer == "12"
+        with pytest.raises(sqlite3.DatabaseError):
+            shop.query(sql)
