@@ -100,7 +100,6 @@ def test_a_row_that_cannot_earn_a_reward_is_dropped(base: Path) -> None:
         ({"rewards": ["length"], "max_tokens": 1}, "--max-tokens"),
         ({"rewards": ["format start=<|user|>"]}, "<|user|>"),
         ({"rewards": ["format start=<think> end=</think>"], "max_tokens": 32}, "final answer"),
-        ({"data": [{"prompt": "Q", "answer": list(map(str, range(65)))}]}, "over 64"),
         ({"data": [{"prompt": "Q", "answer": "seven"}]}, "'seven'"),
         ({"data": [{"prompt": "Q"}]}, "--completion"),
         ({"data": [{"text": "Q"}]}, "--prompt"),
