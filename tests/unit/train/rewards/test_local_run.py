@@ -63,8 +63,7 @@ def test_the_advice_after_ctrl_c_names_the_function_again(sentinel: CommandLine)
     output = sentinel(*TUNE, "--reward", "r.py:f", "--out", "first", code=130).output
     write_function(99)
     sentinel(*shlex.split(output.partition("To resume: sentinel ")[2].splitlines()[0]), "--yes")
-    warnings = sentinel.json("job", "continue", "first", "--local", "--dry-run")["warnings"]
-    assert any("sandbox" in warning for warning in warnings)
+    assert "--reward" in sentinel("job", "continue", "first", "--local", "--dry-run", code=2).output
 
 
 def test_a_run_resumes_with_the_last_evaluation_if_that_has_failed(sentinel: CommandLine) -> None:
