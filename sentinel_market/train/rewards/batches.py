@@ -34,7 +34,6 @@ RESERVED_METHODS: Final = ("reset", "respond", "get_reward", "close")
 MAX_CALLS_PER_TURN: Final = 32
 MAX_REPLY_CHARS: Final = 100_000
 """A tool's reply is cut to this length."""
-_CLOSE_SECONDS: Final = 60
 _ROLE: Final = "environment's"
 _THREAD_ERRORS: Final = ("SQLite objects created in a thread", "signal only works in main thread")
 
@@ -211,11 +210,11 @@ class EnvironmentBatch:
         """Return the result of each episode's `get_reward`."""
         return self._run({episode: episode.get_reward for episode in self.episodes})
 
-    def close(self) -> None:
+    def close(self, max_seconds: float = 60) -> None:
         """Close each instance, once. The wait is bounded, because a tool may hang."""
         if not self._is_closed:
             self._is_closed = True
-            wait([episode.executor.submit(episode.close) for episode in self.episodes], _CLOSE_SECONDS)
+            wait([episode.executor.submit(episode.close) for episode in self.episodes], max_seconds)
 
     def _run(self, calls: Mapping[EpisodeEnvironment, Callable[[], object]]) -> list[Any]:
         if self._is_closed:
@@ -228,9 +227,11 @@ class EnvironmentBatch:
             if sys.stdout is not stdout:  # Overlapping uses of `redirect_stdout` have mixed up the replies.
                 sys.stdout = stdout
                 raise RewardError(f"the environment has replaced sys.stdout. {THREAD_ADVICE}")
-        except BaseException:
+        except BaseException as error:
             for future in futures:
                 future.cancel()
+            if isinstance(error, KeyboardInterrupt):
+                self.close(max_seconds=5)
             self.close()
             raise
         return results

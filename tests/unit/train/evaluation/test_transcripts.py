@@ -14,6 +14,7 @@ from sentinel_market.train.evaluation.transcripts import make_transcript
 from sentinel_market.train.rewards.replies import render_replies
 from tests.support.thinking import read_template
 from tests.support.tool_templates import tokenizer_for, write_call
+from tests.unit.train.data.test_tool_format import TOOLS
 
 XML_CALL = "Hm.</think><tool_call>\n<function=f>\n<parameter=n>\n1\n</parameter>\n</function>\n</tool_call>"
 HARMONY_CALL = '<|channel|>commentary to=functions.f<|message|>{"n": 1}'
@@ -32,7 +33,7 @@ HARMONY_CALL = '<|channel|>commentary to=functions.f<|message|>{"n": 1}'
 def test_a_transcript_has_no_text_of_the_template(template: str, call: str, answer: str, expected: list[str]) -> None:
     tokenizer = tokenizer_for(read_template(template))
     encoder = Encoder(tokenizer)
-    tool_format = detect_tool_format(encoder, [], {})
+    tool_format = detect_tool_format(encoder, TOOLS, {})
     replies = render_replies([{"name": "f", "content": "yes"}] * expected.count("f(n=1)"), tool_format)
     episode = list(map(encoder.tokenize, [tool_format.after_user, call, "".join(chain(*replies)), answer]))
     sampling = SamplingSection(max_tokens=999, stop_tokens=(encoder.end_id,), rewards=(), tool_format=tool_format)

@@ -197,3 +197,14 @@ def test_a_file_in_a_package_has_relative_imports(tmp_path, monkeypatch):
     (folder / "__init__.py").write_text("")
     (folder / "rewards.py").write_text("from .. import A\ndef f(**kwargs): return [A] * 3")
     assert call_function(load_function(folder / "rewards.py", "f"), ROWS, COMPLETIONS) == [1, 1, 1]
+
+
+def test_a_completion_in_an_error_cannot_steer_the_terminal(score):
+    with pytest.raises(RewardError) as caught:
+        score("def f(completions, **_): raise ValueError(*completions)", ROWS[:1], [Completion(text="\x1b", answer="")])
+    assert str(caught.value).isprintable()
+
+
+def test_a_function_can_use_signals(score):
+    body = "signal.signal(signal.SIGUSR2, signal.getsignal(signal.SIGUSR2)); return [1] * 3"
+    assert score(f"import signal\ndef f(**_): {body}") == [1] * 3
