@@ -10,6 +10,7 @@ import argparse
 import json
 import random
 import tempfile
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,8 @@ from unittest import mock
 from lab.bench.grpo_loss import Comparison, compare_with_trl
 from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.engine.completions import Completions, Prompts, join_parts, repeat_each
+from sentinel_market.train.engine.episodes import EnvironmentResponder
+from sentinel_market.train.rewards.environments import load_environment
 from sentinel_market.train.rewards.inputs import RewardRow
 from tests.support.agents import Guess, agent_tokenizer, guess_corpus, guess_settings, load_agent
 from tests.support.models import make_job_spec, with_corpus
@@ -34,7 +37,10 @@ def compare_episodes(folder: Path, beta: float = 0.5) -> Comparison:
     corpus = guess_corpus(noise=0)
     settings = guess_settings(temperature=0.9) | {"batch_size": 32, "microbatch_size": 5}
     spec = with_corpus(make_job_spec(load_agent(folder), objective_args={"beta": beta}, **settings), corpus)
-    return compare_with_trl(spec, corpus, folder, make_trainer=_make_trainer, adapter_scale=0.05)
+    make_responder = partial(EnvironmentResponder, environment=load_environment(Guess))
+    return compare_with_trl(
+        spec, corpus, folder, make_trainer=_make_trainer, make_responder=make_responder, adapter_scale=0.05
+    )
 
 
 def _make_trainer(

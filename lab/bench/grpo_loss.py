@@ -23,6 +23,7 @@ from sentinel_market.train.config.spec import SamplingSection, TrainSpec
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.completions import Completions, Prompts
+from sentinel_market.train.engine.episodes import EnvironmentResponder, MakeResponder
 from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.metrics import step_metrics
 from sentinel_market.train.engine.model import StageModel
@@ -79,6 +80,7 @@ def compare_with_trl(
     folder: Path,
     *,
     make_trainer: Callable[..., Any] = _make_trainer,
+    make_responder: MakeResponder = EnvironmentResponder,
     adapter_scale: float = 0.002,
 ) -> Comparison:
     """Compute the job's first step both ways. The adapters are random, so that all their matrices have a gradient."""
@@ -92,7 +94,7 @@ def compare_with_trl(
     model.load_weights(weights)
     prompts = train_batch(spec, corpus, 0, 0).prompts
     assert prompts is not None
-    completions = model.compute_completions(prompts, config)
+    completions = model.compute_completions(prompts, config, make_responder=make_responder)
     batch = make_policy_batch(prompts, completions, config)
     outputs = run_passes(model, weights, batch, config=config)
     loss = math.fsum(float(output.losses.double().sum()) for output in outputs if output.losses is not None)

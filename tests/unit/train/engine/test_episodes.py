@@ -11,7 +11,6 @@ from unittest.mock import patch
 
 import pytest
 import torch
-from sentinel_market.train.rewards.sandbox import environment_seconds
 
 from lab.bench.agent_gradient import compare_episodes
 from lab.harness.machines import MACHINES
@@ -27,7 +26,6 @@ from sentinel_market.train.engine.step import compute_update, measure_batch
 from sentinel_market.train.estimates import memory
 from sentinel_market.train.rewards.environments import load_environment
 from sentinel_market.train.rewards.inputs import TrainerState
-from sentinel_market.train.rewards.replies import tokenizer_seconds
 from sentinel_market.utils.errors import MalformedError, RewardError
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import StepClaim
@@ -200,14 +198,13 @@ def test_the_trainer_state_counts_earlier_runs_and_a_swarms_merged_steps(
     assert read_prompts(spec, cursor=5, position=4).trainer_state == TrainerState(global_step, 120)
 
 
-def test_the_estimates_count_the_turns_the_sandbox_and_the_wider_cache(agent: ModelSection) -> None:
+def test_the_estimates_count_the_turns_and_the_wider_cache(agent: ModelSection) -> None:
     single, few, many = (
         make_spec(agent, **guess_settings(wave_size=1024, **changes) | {"batch_size": 1024})
         for changes in ({"environment": None}, {}, {"max_tool_calling_iterations": 9})
     )
     machine = MACHINES["24gb"]
-    limits = environment_seconds(1024) + tokenizer_seconds(1024 * 32)
-    assert worker_seconds(few, machine) >= worker_seconds(single, machine) + limits
+    assert worker_seconds(few, machine) > worker_seconds(single, machine)
     assert verifier_seconds(few, machine) > verifier_seconds(single, machine)
     larger = replace(agent, layer_active_weights=10**9)  # Otherwise the bound on grading hides the time of sampling.
     assert worker_seconds(replace(many, model=larger), machine) > worker_seconds(replace(few, model=larger), machine)

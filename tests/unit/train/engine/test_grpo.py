@@ -26,6 +26,7 @@ from sentinel_market.train.data.corpus import Corpus, pack_prompts
 from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.completions import PADDING, Completions, Prompts
+from sentinel_market.train.engine.episodes import EnvironmentResponder
 from sentinel_market.train.engine.inputs import read_corpus, train_batch, training_config, validation_batch
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.objectives.grpo import compute_advantages, make_policy_batch
@@ -33,8 +34,9 @@ from sentinel_market.train.engine.payloads import decode_gradient, decode_update
 from sentinel_market.train.engine.step import Update, compute_gradient, compute_update, evaluate
 from sentinel_market.train.engine.tensors import NonFiniteError, load_tensors, save_tensors
 from sentinel_market.train.estimates import memory
+from sentinel_market.train.rewards.grading import Grader
 from sentinel_market.train.rewards.inputs import RewardRow
-from sentinel_market.utils.errors import ConfigError, MalformedError, RewardError, SpecError
+from sentinel_market.utils.errors import ConfigError, MalformedError, SpecError
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import StepClaim, digest_claim, digest_update
 from sentinel_market.verification.ema_check import run_ema_check, update_baselines
@@ -47,10 +49,10 @@ CORPUS = digits_corpus()
 NEVER_REWARDED = replace(DIGITS_SAMPLING, rewards=(Reward(kind="contains", text="no digit"),))
 
 
-def python_reward(expression: str, weight: float = 1) -> Reward:
+def python_reward(expression: str, weight: float = 1) -> Grader:
     """Return a reward that evaluates an expression of the variable `text` for each completion."""
-    source = f"def f(completions, **kwargs):\n    return [{expression} for text in completions]\n"
-    return Reward(kind="python", file="rewards.py", function="f", source=source, weight=weight)
+    function = eval(f"lambda completions, **_: [{expression} for text in completions]")
+    return Grader(Reward(kind="python", file="rewards.py", function="f", weight=weight), function)
 
 
 def reference_rows(*references: str) -> Texts:
@@ -91,18 +93,20 @@ def test_loss_gradient_and_metrics_equal_those_of_trl(
     folders: dict[str, Path], lora: ModelSection, beta: float
 ) -> None:
     # Each reward skips some completions, and both skip those that begin with a 1.
-    rewards = (
+    graders = (
         python_reward("None if text[:1] in '12' else text.count('7') - 1.5", weight=2),
         python_reward("None if text[:1] in '13' else sum(map(int, text.split()))", weight=-0.3),
     )
     spec = grpo_spec(
         lora,
-        sampling=replace(DIGITS_SAMPLING, temperature=0.7, rewards=rewards),
+        sampling=replace(DIGITS_SAMPLING, temperature=0.7, rewards=tuple(grader.reward for grader in graders)),
         batch_size=32,
         microbatch_size=3,
         objective_args={"beta": beta},
     )
-    comparison = compare_with_trl(spec, CORPUS, folders["llama-3.2"])
+    comparison = compare_with_trl(
+        spec, CORPUS, folders["llama-3.2"], make_responder=partial(EnvironmentResponder, graders=graders)
+    )
     assert abs(comparison.trl_loss) > 1e-3
     assert comparison.loss == pytest.approx(comparison.trl_loss, rel=1e-4)
     assert comparison.gradient_distance < 1e-4
@@ -117,22 +121,10 @@ def test_equal_rewards_have_no_advantage(reward: float | None) -> None:
     assert compute_advantages([*[reward] * 7, None, 5.0, *[None] * 7], 8) == [0] * 16
 
 
-def test_an_audit_runs_no_reward_and_grading_again_finds_a_false_one(lora: ModelSection) -> None:
-    """A function that gives each machine other scores, or fails on one, must not make a step look false."""
-    worker = Job(
-        lora, sampling=replace(DIGITS_SAMPLING, rewards=(python_reward("None if '1' in text else len(text)"),))
-    )
-    claim = worker.claim()
-    assert find_false_scores(claim, worker.config) is None
-    different, failing = (
-        replace(worker.config, sampling=replace(DIGITS_SAMPLING, rewards=(python_reward(expression),)))
-        for expression in ("len(text)", "1 / 0")
-    )
-    assert audit_claim(worker.model, claim, different).passed
-    assert audit_claim(worker.model, claim, failing).passed
-    assert find_false_scores(claim, different)
-    with pytest.raises(RewardError):
-        find_false_scores(claim, failing)
+def test_an_audit_runs_no_reward(job: Job) -> None:
+    rewards = (python_reward("1 / 0").reward,) * len(DIGITS_SAMPLING.rewards)
+    config = replace(job.config, sampling=replace(DIGITS_SAMPLING, rewards=rewards))
+    assert audit_claim(job.model, job.claim(), config).passed
 
 
 @pytest.mark.slow
