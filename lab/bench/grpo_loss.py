@@ -1,7 +1,7 @@
 """Compares the loss, gradient and metrics of a GRPO step with those of TRL's `GRPOTrainer` on the same completions.
 
 TRL gets the completions and each reward's scores. It computes their weighted sum, the advantages,
-the masks and the loss with its defaults.
+the masks and the loss with the same options.
 """
 
 from __future__ import annotations
@@ -134,6 +134,10 @@ def _run_trl(model: Any, spec: TrainSpec, make_trainer: Callable[..., Any]) -> t
             temperature=sampling.temperature,
             beta=spec.training.objective_args["beta"],
             reward_weights=[reward.weight for reward in sampling.rewards],
+            max_completion_length=sampling.max_tokens,
+            loss_type=spec.training.loss_type,
+            scale_rewards=spec.training.scale_rewards,
+            mask_truncated_completions=spec.training.mask_truncated_completions,
             use_cpu=True,
             bf16=False,
             gradient_checkpointing=False,

@@ -128,8 +128,9 @@ class RemoteStage(Stage):
         index: int | None,
         claimed: Completions | None = None,
         live: LiveEpisodes | None = None,
+        limits: Sequence[int] = (),
     ) -> tuple[Tensor, Tensor]:
-        [sampled] = self.process.call(rank.sample, self.key, prompts, config, index, claimed, live)
+        [sampled] = self.process.call(rank.sample, self.key, prompts, config, index, claimed, live, limits)
         return sampled
 
     def compute_completions(

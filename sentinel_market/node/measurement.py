@@ -27,6 +27,7 @@ from sentinel_market.train.engine.self_test import run_self_test
 from sentinel_market.train.estimates.memory import GPU_RUNTIME_BYTES, PROGRAM_BYTES
 from sentinel_market.train.models.store import usable_disk_bytes
 from sentinel_market.train.planning.speed import (
+    check_graphs,
     measure_disk_speed,
     measure_in_child,
     measure_portable_flops,
@@ -118,7 +119,7 @@ def measure_devices(devices: Devices, stopping: threading.Event | None = None) -
                 return remembered.model_copy(update={"gpu_bytes": gpu_bytes, "host_bytes": host_bytes})
 
         log.info("Measuring this machine's speed ...")
-        name, fp32_flops, half_flops = measure_in_child(devices.name, _benchmark_devices, devices)
+        name, fp32_flops, half_flops, has_graphs = measure_in_child(devices.name, _benchmark_devices, devices)
         hardware = Hardware(
             device=name,
             gpu_bytes=gpu_bytes,
@@ -127,6 +128,7 @@ def measure_devices(devices: Devices, stopping: threading.Event | None = None) -
             half_flops=half_flops,
             portable_flops=0 if implementation is None else measure_portable_flops(devices.name),
             disk_speed=measure_disk_speed(),
+            graphs_failed=not has_graphs,
         )
         write_atomically(path, hardware.to_bytes())
         return hardware
@@ -147,11 +149,11 @@ def _has_work(participant: Participant) -> bool:
     return bool(chain.market.list_held_leases(account))
 
 
-def _benchmark_devices(devices: Devices) -> tuple[str, int, int]:
-    """In a child process, return the devices' name, and their FLOP/s in fp32 and bf16."""
+def _benchmark_devices(devices: Devices) -> tuple[str, int, int, bool]:
+    """In a child process, return the devices' name, their FLOP/s in fp32 and bf16, and `check_graphs`."""
     apply_settings()
     fp32_flops, half_flops = (devices.count * flops for flops in measure_speeds(devices.name))
-    return _describe_devices(devices.name, devices.count), fp32_flops, half_flops
+    return _describe_devices(devices.name, devices.count), fp32_flops, half_flops, check_graphs(devices.name)
 
 
 def describe_machine(machine: Machine) -> str:

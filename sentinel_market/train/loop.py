@@ -522,7 +522,8 @@ def plan_or_resume(run: PreparedRun, runs_folder: Path) -> LocalPlan:
     microbatch_size = run.request.options.microbatch_size or training.microbatch_size
     sampling = run.request.sampling  # The user may have corrected a reward function since.
     if sampling and training.sampling:
-        sampling = replace(sampling, wave_size=run.request.options.wave_size or training.sampling.wave_size)
+        wave_size = run.request.options.wave_size or training.sampling.wave_size
+        sampling = replace(sampling, wave_size=wave_size, stores_codes=training.sampling.stores_codes)
     training = replace(
         training,
         microbatch_size=microbatch_size,

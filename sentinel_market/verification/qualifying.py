@@ -22,6 +22,7 @@ from sentinel_market.train.engine.codecs.boundaries import get_codec
 from sentinel_market.train.engine.completions import Prompts
 from sentinel_market.train.engine.episodes import ScriptedResponder
 from sentinel_market.train.engine.inputs import train_batch, training_config
+from sentinel_market.train.engine.objectives.grpo import QUALIFYING_INDEX
 from sentinel_market.train.engine.pipeline import boundary_shape
 from sentinel_market.train.engine.stage import Stage
 from sentinel_market.train.engine.step import compute_update
@@ -55,6 +56,8 @@ def compute_qualifying_claim(model: Stage, spec: TrainSpec, corpus: Corpus) -> S
         return get_codec(config, direction).encode(noise.float().view(shape))
 
     batch = train_batch(spec, corpus, 0, 0, steps=1)
+    if batch.prompts and config.mask_truncated_completions:
+        batch = replace(batch, prompts=replace(batch.prompts, index=QUALIFYING_INDEX))
     microbatches = tuple(
         replace(
             microbatch,

@@ -80,8 +80,8 @@ def worker_seconds(spec: JobSpec, machine: Machine) -> float:
     """
     spec = machine.choose_class(spec)
     slowest = workload_on(spec, machine)
-    expected = expected_workload(slowest, spec)
-    # The job states the time of its slowest audit. Graphs and forced passes save a verifier as much as they do here.
+    expected = expected_workload(slowest)
+    # The job states the time of its slowest audit. Forced passes save a verifier as much as they do here.
     saved = slowest.update_audit_seconds(spec.training) - expected.update_audit_seconds(spec.training)
     workload = replace(
         expected,
@@ -106,7 +106,7 @@ def verifier_start_seconds(spec: JobSpec, machine: Machine) -> float:
 
 def _verifier_seconds_in_class(spec: JobSpec, machine: Machine) -> float:
     seconds_between_steps = planned_step_seconds(spec) / spec.parallelism.replicas
-    workload = expected_workload(workload_on(spec, machine), spec)
+    workload = expected_workload(workload_on(spec, machine))
     # The start fee pays for the first evaluation.
     computing = workload.checking_seconds(spec) - workload.validation_seconds(spec)
     return computing / spec.training.steps + VERIFIER_PRESENCE * seconds_between_steps

@@ -271,6 +271,7 @@ def slowest_machine(listings: Sequence[Listing], compute_class: ComputeClass, nu
         "uplink": sorted(machine.uplink for machine in machines)[num_skipped],
         "max_downlink": sorted(map(downlink, machines))[num_skipped],
         "round_trip_ms": sorted((machine.round_trip_ms for machine in machines), reverse=True)[num_skipped],
+        "graphs_failed": sum(machine.graphs_failed for machine in machines) > num_skipped,
         "disk_speed": sorted(machine.disk_speed for machine in machines)[num_skipped],
     }
     return slowest.model_copy(update=worst)

@@ -238,7 +238,7 @@ def _draft_plans(
         able = tuple(item for item in plausible if not listings.find_worker_misfit(spec, item, request.market))
         medians = able[(len(able) - 1) // 2 : len(able) // 2 + 1]  # An even number of workers has two medians.
         max_steps = tuple(item.machine.choose_class(spec).training.local_steps for item in workers)
-        workload = replace(expected_workload(fit(spec), spec), max_steps=max_steps)
+        workload = replace(expected_workload(fit(spec)), max_steps=max_steps)
         plan = JobPlan(workload=workload, spec=spec, workers=workers, verifiers=verifiers, median_workers=medians)
         yield swarm.fit_audits(request, swarm.without_outliers(request, plan)) if first.is_swarm else plan
 

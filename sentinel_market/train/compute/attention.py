@@ -28,8 +28,10 @@ from sentinel_market.train.compute.products import (
     MAX_TERMS,
     MAX_TOKENS,
     multiply,
+    multiply_codes,
     multiply_tokens,
     split,
+    to_codes,
     to_token_codes,
 )
 
@@ -61,6 +63,24 @@ class CausalMask:
         return slice(-self.first_keys.shape[1], None) if self.query_index is None else self.query_index
 
 
+class StoredCodes(NamedTuple):
+    """What attention needs besides the codes, if a KV cache has rounded its keys and values with `round_tokens`.
+
+    Attributes:
+        anchors: The first key of each query's document: fp32, shape [B, key heads, Q, D].
+        scales: The scales of the keys and of the values: fp32, shape [N, 2, K].
+    """
+
+    anchors: Tensor
+    scales: Tensor
+
+
+@kernel(lambda device: [(example(device, 1030, 72), example(device, 1030, 72).flip(0))])
+def round_tokens(key: Tensor, value: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor]:
+    """Return the codes [M, D] and the scales [M, 1] of keys without their anchors, and then those of values."""
+    return *to_codes(key, -1), *to_token_codes(value)
+
+
 def attend(
     query: Tensor,
     key: Tensor,
@@ -70,6 +90,7 @@ def attend(
     scaling: float,
     softcap: float | None = None,
     sinks: Tensor | None = None,
+    stored: StoredCodes | None = None,
 ) -> Tensor:
     """Return grouped-query attention: fp32, shape [B, Q, H, D]. Call it under `portable_arithmetic`.
 
@@ -80,6 +101,7 @@ def attend(
         scaling: The factor of the scores.
         softcap: If given, a score s becomes `softcap * tanh(s / softcap)`.
         sinks: An extra logit for each head, which enters only the softmax's denominator: fp32, shape [H].
+        stored: If given, `key` and `value` are codes in fp16. The result has the same bits, but no gradient.
     """
     batch_size, num_heads, num_queries, width = query.shape
     assert width <= MAX_TERMS  # `engine.checks` refuses a model with wider heads.
@@ -89,17 +111,21 @@ def attend(
     # Some models add a large bias to all keys, which would use up most of their precision. Subtracting a document's
     # first key lowers all scores of a query by the same offset. Softmax ignores that offset, but a
     # soft cap and a sink do not, so they are corrected for it below.
-    anchors = key.detach().gather(2, _to_device(mask.document_starts, key)[:, None, :, None].expand_as(key))
+    if stored is None:
+        anchors = key.detach().gather(2, _to_device(mask.document_starts, key)[:, None, :, None].expand_as(key))
+        key, anchors, scales = key - anchors, anchors[:, :, mask.queries], None
+    else:
+        anchors, scales = stored
     offsets = None
     if softcap is not None or sinks is not None:
-        offsets = (query * anchors[:, :, mask.queries].unsqueeze(3)).sum(-1).view(batch_size * num_key_heads, -1)
+        offsets = (query * anchors.unsqueeze(3)).sum(-1).view(batch_size * num_key_heads, -1)
     if sinks is not None and offsets is not None:
         sinks = sinks.view(num_key_heads, -1).repeat(batch_size, num_queries)
         if softcap is None:
             sinks, offsets = sinks - offsets, None
 
-    query, key, value = (x.reshape(batch_size * num_key_heads, -1, width) for x in (query, key - anchors, value))
-    output: Tensor = _Attention.apply(query, key, value, offsets, sinks, mask, softcap)  # type: ignore[no-untyped-call]
+    query, key, value = (x.reshape(batch_size * num_key_heads, -1, width) for x in (query, key, value))
+    output: Tensor = _Attention.apply(query, key, value, offsets, sinks, mask, softcap, scales)  # type: ignore[no-untyped-call]
     output = output.view(batch_size, num_key_heads, num_queries, -1).transpose(1, 2)
     return output.reshape(batch_size, num_queries, num_heads, width)
 
@@ -109,7 +135,7 @@ def _to_device(indices: Tensor, like: Tensor) -> Tensor:
 
 
 class _Tile(NamedTuple):
-    """The inputs of a tile with R queries and K keys. All are contiguous.
+    """The inputs of a tile with R queries and K keys. All are contiguous, except for views of a KV cache.
 
     Attributes:
         first_keys: The first key that each query sees: fp32, shape [N, R].
@@ -118,6 +144,7 @@ class _Tile(NamedTuple):
         selected: The tile of `CausalMask.selected`: bool, shape [N, R, K].
         offsets: A bias on each query's scores before the soft cap: shape [N, R].
         softcap: Shape [1].
+        scales: The tile of `StoredCodes.scales`, if `key` and `value` are codes.
     """
 
     query: Tensor
@@ -129,6 +156,7 @@ class _Tile(NamedTuple):
     selected: Tensor | None
     offsets: Tensor | None
     softcap: Tensor | None
+    scales: Tensor | None = None
 
 
 def _list_tiles(
@@ -139,6 +167,7 @@ def _list_tiles(
     *,
     mask: CausalMask,
     softcap: float | None,
+    scales: Tensor | None,
     max_rows: int,
 ) -> Iterator[tuple[slice, slice, _Tile]]:
     """Yield the queries and the keys of each tile that the mask does not hide, and its inputs."""
@@ -156,7 +185,8 @@ def _list_tiles(
     # Reading a mask from a GPU would sync, so with such a mask no tile is skipped.
     earliest_keys = mask.first_keys.amin(0).tolist() if mask.first_keys.is_cpu else [0]
     for keys in split(num_keys, MAX_TOKENS):
-        own_key, own_value = _cut(key, keys), _cut(value, keys)
+        # Stored codes are read in place, because a copy would take longer than their product.
+        own_key, own_value = (_cut(x, keys) if scales is None else x[:, keys] for x in (key, value))
         # Only the queries from `start` to `stop` can see any of these keys.
         start = max(0, keys.start - num_earlier_keys) * group_size
         stop = bisect_left(earliest_keys, keys.stop) * group_size
@@ -172,6 +202,7 @@ def _list_tiles(
                 selected=None if mask.selected is None else mask.selected[sequences, tokens[rows], keys].contiguous(),
                 offsets=None if offsets is None else _cut(offsets, rows),
                 softcap=cap,
+                scales=None if scales is None else scales[..., keys].contiguous(),
             )
             yield rows, keys, tile
 
@@ -193,8 +224,9 @@ class _Attention(torch.autograd.Function):
         sinks: Tensor | None,
         mask: CausalMask,
         softcap: float | None,
+        scales: Tensor | None,
     ) -> Tensor:
-        options: dict[str, Any] = {"mask": mask, "softcap": softcap}
+        options: dict[str, Any] = {"mask": mask, "softcap": softcap, "scales": scales}
         with _disable_current_modes():
             # The numerators and the denominators of the softmax are relative to the largest scores so far.
             output = query.new_zeros(query.shape)
@@ -224,7 +256,7 @@ class _Attention(torch.autograd.Function):
                     if total is not None and part is not None:
                         total[:, tokens].add_(part)
             sink_gradient = None if sinks is None else -kernels.exp(sinks - maxima) * means
-        return *sums, sink_gradient, None, None
+        return *sums, sink_gradient, None, None, None
 
 
 def _or_zero(maxima: Tensor) -> Tensor:
@@ -234,7 +266,8 @@ def _or_zero(maxima: Tensor) -> Tensor:
 
 def _compute_scores(tile: _Tile) -> tuple[Tensor, Tensor | None]:
     """Return the scores [N, R, K], which are -Inf where a key is hidden, and the derivative of their cap."""
-    scores, slopes = multiply.function(tile.query, tile.key.mT), None
+    codes, scales = to_codes(tile.key.mT, -2) if tile.scales is None else (tile.key.mT, tile.scales[:, :1])
+    scores, slopes = multiply_codes(tile.query, codes, scales), None
     if tile.softcap is not None and tile.offsets is not None:
         capped = kernels.tanh(scores.add_(tile.offsets.unsqueeze(-1)).div_(tile.softcap))
         scores, slopes = capped * tile.softcap, 1 - capped * capped
@@ -263,7 +296,17 @@ def _example_tiles(device: str | torch.device) -> list[_Tile]:
     return [plain, plain._replace(selected=example(device, heads, rows, keys) > -2), capped]
 
 
-@kernel(lambda device: [(tile.first_keys * 2.0**-3, *tile) for tile in _example_tiles(device)])
+def _forward_examples(device: str | torch.device) -> list[tuple[Any, ...]]:
+    """Return the arguments for `_example_tiles`, and for the plain and the capped tile with views of stored codes."""
+    plain, _, capped = tiles = _example_tiles(device)
+    key, key_scales, value, value_scales = round_tokens.function(plain.key, plain.value)
+    key, value = torch.stack([key, value], dim=1).half().unbind(1)
+    scales = torch.cat([key_scales.mT, value_scales.mT], dim=1)
+    tiles += [tile._replace(key=key, value=value, scales=scales) for tile in (plain, capped)]
+    return [(tile.first_keys * 2.0**-3, *tile) for tile in tiles]
+
+
+@kernel(_forward_examples)
 def _attend_tile(maxima: Tensor, *inputs: Any) -> tuple[Tensor, Tensor, Tensor, Tensor]:
     """Compute a `_Tile`, given the largest scores of the earlier tiles: shape [N, R].
 
@@ -276,7 +319,10 @@ def _attend_tile(maxima: Tensor, *inputs: Any) -> tuple[Tensor, Tensor, Tensor, 
     own_maxima = scores.amax(-1)
     weights = kernels.exp(scores.sub_(_or_zero(own_maxima).unsqueeze(-1)))
     totals = (weights * _PROBABILITY_STEPS).round_().sum(-1) * (1 / _PROBABILITY_STEPS)
-    output = multiply_tokens.function(weights, tile.value)
+    if tile.scales is None:
+        output = multiply_tokens.function(weights, tile.value)
+    else:
+        output = multiply_codes(weights * tile.scales[:, 1:], tile.value, None)
     # A hidden tile must give what a skipped one gives, even if its values are not finite.
     output.masked_fill_((own_maxima == -math.inf).unsqueeze(-1), 0)
 

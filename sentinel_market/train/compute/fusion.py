@@ -99,7 +99,7 @@ class Kernel(Generic[P, R]):
 
     Args:
         function: The eager form. Its arguments are positional. Each is a contiguous tensor, the transpose of a
-            contiguous tensor, or None. The first argument is never None.
+            contiguous tensor, a view like that of its example, or None. The first argument is never None.
         examples: Returns one tuple of arguments for each graph to compile on a device. Any two examples must differ
             in their `_signature`. A call runs eagerly if it has a dimension of size 1 where its example does not.
     """

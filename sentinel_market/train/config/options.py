@@ -69,6 +69,9 @@ ONLY_FOR_GRPO: Final = (
     "group_size",
     "temperature",
     "wave_size",
+    "loss_type",
+    "scale_rewards",
+    "mask_truncated_completions",
 )
 
 _EXPONENTS: Final = str.maketrans({"K": "e3", "M": "e6", "B": "e9", "T": "e12"})

@@ -19,7 +19,7 @@ from pydantic import ConfigDict, Field, TypeAdapter, ValidationError, with_confi
 
 from sentinel_market.train.config.boundaries import ActivationBits
 from sentinel_market.train.config.environment import Environment
-from sentinel_market.train.config.fields import COMMON, EVALUATION, OPTIMIZER, option
+from sentinel_market.train.config.fields import COMMON, EVALUATION, GRPO, OPTIMIZER, option
 from sentinel_market.train.config.objectives import (
     DEFAULT_OBJECTIVE,
     OBJECTIVES,
@@ -65,6 +65,7 @@ MAX_UPDATE_TOKENS: Final = 1 << 27
 GradientBits = Literal[2, 4, 8, 32]
 Method = Literal["lora", "full"]
 Optimizer = Literal["adamw", "muon"]
+RewardScale = Literal["group", "batch", "none"]
 Schedule = Literal["cosine", "constant", "wsd"]
 
 # The options share these ranges with the spec.
@@ -252,6 +253,8 @@ class SamplingSection:
         group_size: The completions of each prompt.
         wave_size: The most completions that are sampled together. A step samples its batch in consecutive *waves*,
             so only one wave's KV cache must fit the memory. Like the microbatch size, it can change the rounding.
+        stores_codes: Whether the portable class keeps the rounded base model while it samples. That is faster, takes
+            2 bytes for each weight, and changes no bit.
         max_tokens: The most tokens of a completion, with its stop token.
         stop_tokens: The ids of the tokens that end a completion.
         rewards: The reward of a completion is the weighted sum of their scores.
@@ -263,6 +266,7 @@ class SamplingSection:
 
     group_size: GroupSize = 8
     wave_size: BatchSize = 64
+    stores_codes: Annotated[bool, Field(exclude_if=operator.truth)] = True
     temperature: Temperature = 1.0
     max_tokens: MaxTokens
     stop_tokens: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(min_length=1, max_length=8)]
@@ -277,6 +281,14 @@ class SamplingSection:
         if self.environment is None:
             return 1
         return 1 + (self.max_tool_calling_iterations or self.max_tokens)
+
+    @property
+    def max_wave_positions(self) -> int:
+        """The most positions that a wave samples in all turns. Each turn takes as many as its longest row.
+
+        This bounds the time of a step. Generation outside a run has no `rewards`, and needs no such bound.
+        """
+        return self.max_tokens * (min(2, self.max_turns) if self.rewards else self.max_turns)
 
     @property
     def has_code(self) -> bool:
@@ -304,6 +316,18 @@ class Hyperparameters:
         group=OPTIMIZER,
         flag="--objective-arg",
         metavar="NAME=NUMBER",
+    )
+    loss_type: Annotated[Literal["dapo", "grpo", "dr_grpo"], Field(exclude_if=lambda name: name == "dapo")] = option(
+        "dapo",
+        "Average the loss over all sampled tokens (dapo), within each completion first (grpo), or as if each "
+        "completion had --max-tokens (dr_grpo).",
+        group=GRPO,
+    )
+    scale_rewards: Annotated[RewardScale, Field(exclude_if=lambda name: name == "group")] = option(
+        "group", "Divide advantages by the rewards' standard deviation in this scope. Dr. GRPO uses none.", group=GRPO
+    )
+    mask_truncated_completions: Annotated[bool, Field(exclude_if=operator.not_)] = option(
+        False, "Leave completions without a stop token out of the loss, as DAPO does.", group=GRPO
     )
     schedule: Annotated[Schedule, Field(exclude_if=lambda name: name == "cosine")] = option(
         "cosine",

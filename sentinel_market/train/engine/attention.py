@@ -19,6 +19,7 @@ from transformers.masking_utils import eager_mask, sdpa_mask
 
 from sentinel_market.train.compute.attention import CausalMask, attend
 from sentinel_market.train.data.corpus import position_ids
+from sentinel_market.train.engine.kv_cache import CodeLayer
 
 _NATIVE: Final = "sentinel_documents"
 _UNPACKED: Final = "sentinel_rows"
@@ -125,7 +126,7 @@ def _attend_portably(
     _module: nn.Module,
     query: Tensor,
     key: Tensor,
-    value: Tensor,
+    value: Tensor | tuple[Tensor, CodeLayer],
     mask: CausalMask | Tensor,
     *,
     scaling: float,
@@ -137,7 +138,11 @@ def _attend_portably(
     if isinstance(mask, Tensor):  # Qwen4 selects the keys of each query, and gives an additive mask [B, 1, Q, K].
         zeros = torch.zeros((len(key), key.shape[2]), dtype=torch.int64)
         mask = CausalMask(zeros, zeros[:, : query.shape[2]], selected=mask.squeeze(1) == 0)
-    return attend(query, key, value, mask, scaling=scaling, softcap=softcap, sinks=s_aux), None
+    stored = None
+    if isinstance(value, tuple):
+        new_value, cache = value
+        key, value, stored = cache.append(key, new_value, mask)
+    return attend(query, key, value, mask, scaling=scaling, softcap=softcap, sinks=s_aux, stored=stored), None
 
 
 AttentionInterface.register(_NATIVE, _attend_natively)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import chain, pairwise
+from itertools import chain, pairwise, zip_longest
 from typing import Final, TypeVar
 
 import torch
@@ -163,6 +163,16 @@ class Completions:
 def join_parts(episode: Episode) -> list[int]:
     """Return the token ids of an episode in one list."""
     return list(chain(*episode))
+
+
+def count_positions_left(episodes: Sequence[Episode], sampling: SamplingSection) -> list[int]:
+    """Return for each episode of a batch how many of `max_wave_positions` its wave has not sampled yet."""
+    positions_left = []
+    for start in range(0, len(episodes), sampling.wave_size):
+        lengths = [map(len, episode[1::2]) for episode in episodes[start : start + sampling.wave_size]]
+        num_sampled = sum(map(max, zip_longest(*lengths, fillvalue=0)))
+        positions_left += [sampling.max_wave_positions - num_sampled] * len(lengths)
+    return positions_left
 
 
 def repeat_each(items: Iterable[T], count: int) -> list[T]:

@@ -26,7 +26,7 @@ from sentinel_market.train.engine.completions import PADDING
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.kv_cache import CachePosition, make_cache
 from sentinel_market.train.engine.precision import DTYPES
-from sentinel_market.train.models.architecture import get_meta_model
+from sentinel_market.train.models.architecture import caches_codes, get_meta_model
 from sentinel_market.train.models.families import count_experts, get_family
 
 RANDOM_BITS: Final = 42
@@ -118,7 +118,7 @@ class Decoder:
             model.transformer.config,
             self._position,
             self._mask.shape,
-            DTYPES[config.precision],
+            torch.float16 if caches_codes(model.section, portable=model.portable) else DTYPES[config.precision],
             portable=model.portable,
         )
 

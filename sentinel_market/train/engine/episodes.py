@@ -26,7 +26,14 @@ from sentinel_market.train.config.metrics import EPISODE_ENDS
 from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.data.vocabulary import read_completion
-from sentinel_market.train.engine.completions import Episode, LiveEpisodes, Prompts, join_parts, repeat_each
+from sentinel_market.train.engine.completions import (
+    Episode,
+    LiveEpisodes,
+    Prompts,
+    count_positions_left,
+    join_parts,
+    repeat_each,
+)
 from sentinel_market.train.rewards.batches import EpisodeEnvironment
 from sentinel_market.train.rewards.environments import LoadedEnvironment
 from sentinel_market.train.rewards.grading import Grader
@@ -67,12 +74,15 @@ def play_episodes(
         for row, turn in turns.items():
             episodes[row].append(turn)
         turns_left -= 1
-        if not turns or not turns_left:
+        # The episodes of a wave that has sampled all its positions end, so a turn that was cut off gets no reply.
+        positions_left = count_positions_left(episodes, sampling)
+        live = {row: episodes[row] for row in live if positions_left[row] > 0}
+        if not (turns and live and turns_left):
             break
 
         replies = responder.reply(live)
         live = {}
-        for row, reply in replies.items():
+        for row, reply in sorted(replies.items()):
             # As in TRL, a reply that does not fit is left out, which ends the episode. So is an empty reply, because
             # an audit could not tell the turns before and after it apart.
             if reply and len(join_parts(episodes[row]) + reply) < sampling.max_tokens:

@@ -14,6 +14,8 @@ from torch import Tensor
 from torch.utils._python_dispatch import _disable_current_modes
 from transformers.cache_utils import DynamicCache, DynamicCompressedLayer, DynamicLayer
 
+from sentinel_market.train.compute.attention import CausalMask, StoredCodes, round_tokens
+
 
 @dataclass
 class CachePosition:
@@ -38,14 +40,16 @@ def make_cache(config: Any, position: CachePosition, shape: torch.Size, dtype: t
     Args:
         config: The model's configuration in `transformers`.
         shape: The most rows, and the slots of each.
+        dtype: The type of the keys and the values. With fp16, the cache holds their codes in the portable class.
         portable: Whether sliding-window layers read all keys. Portable attention rounds the keys relative to the
             first one, and in tiles that start at slot 0.
     """
     cache: Any = DynamicCache(config=config)
+    make_layer = CodeLayer if dtype == torch.float16 else _IndexedLayer
     for index, layer in enumerate(cache.layers):
         if isinstance(layer, DynamicLayer):
             window = None if portable else getattr(layer, "sliding_window", None)
-            cache.layers[index] = _IndexedLayer(position=position, shape=shape, dtype=dtype, window=window)  # type: ignore[no-untyped-call]
+            cache.layers[index] = make_layer(position=position, shape=shape, dtype=dtype, window=window)  # type: ignore[no-untyped-call]
     return cache
 
 
@@ -94,6 +98,42 @@ class _StaticLayer(DynamicLayer):  # type: ignore[no-untyped-call]
         """Move these rows (int64, shape [m]) to the front. A row may be named several times."""
         used = self._buffer[..., : self._position.span.stop, :]
         used[: len(beam_idx)] = used.index_select(0, beam_idx.to(used.device))
+
+
+class CodeLayer(_StaticLayer):  # type: ignore[no-untyped-call]
+    """A layer of the portable class, which rounds each key and value once, and stores its codes and its scale."""
+
+    def __init__(self, position: CachePosition, shape: torch.Size, dtype: torch.dtype, window: int | None) -> None:
+        super().__init__(position, shape, dtype, window)
+        self._scales = _StaticLayer(position, shape, torch.float32, window)
+        # The first key of each row's newest document: shape [rows, key heads, 1, head width].
+        self._anchors = torch.empty(0)
+
+    def update(self, key_states: Tensor, value_states: Tensor, *_args: object, **_kwargs: object) -> Any:
+        """Pass this layer on with the values. Rounding a key needs the mask, so attention calls `append`."""
+        return key_states, (value_states, self)
+
+    def append(self, key: Tensor, value: Tensor, mask: CausalMask) -> tuple[Tensor, Tensor, StoredCodes]:
+        """Write new keys and values [n, key heads, t, head width], and return the arguments of `attend`."""
+        with _disable_current_modes():
+            if self._position.span.start == 0:
+                self._anchors = key[:, :, :1].clone()
+            # A start is negative if the document began in an earlier pass.
+            starts = mask.document_starts[:, mask.queries].to(key.device) - self._position.slots[:1]
+            starts = starts[:, None, :, None]
+            anchors = key.gather(2, starts.clamp(min=0).expand_as(key)).where(starts >= 0, self._anchors)
+            self._anchors.copy_(anchors[:, :, -1:])
+
+            rounded = round_tokens((key - anchors).flatten(end_dim=2), value.flatten(end_dim=2).contiguous())
+            key, key_scales, value, value_scales = [x.view(*anchors.shape[:3], -1) for x in rounded]
+            scales = torch.stack(self._scales.update(key_scales, value_scales), dim=2).flatten(end_dim=1)
+            key, value = super().update(key, value)
+        return key, value, StoredCodes(anchors, scales.squeeze(-1))
+
+    def reorder_cache(self, beam_idx: Tensor) -> None:
+        super().reorder_cache(beam_idx)
+        self._scales.reorder_cache(beam_idx)
+        self._anchors = self._anchors[beam_idx]
 
 
 class _IndexedLayer(DynamicCompressedLayer, _StaticLayer):  # type: ignore[no-untyped-call]

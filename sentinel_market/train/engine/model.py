@@ -299,8 +299,9 @@ class StageModel(nn.Module, Stage):
         index: int | None,
         claimed: Completions | None = None,
         live: LiveEpisodes | None = None,
+        limits: Sequence[int] = (),
     ) -> tuple[Tensor, Tensor]:
-        return sample_tokens(self, prompts, config, index, claimed, live)
+        return sample_tokens(self, prompts, config, index, claimed, live, limits)
 
     def load_reference(self, weights: Tensor) -> None:
         self._reference = [self._copy_input(spec.view(weights)) for spec in self.specs]

@@ -4,8 +4,8 @@ The completions of a step are sampled in *waves* of `wave_size` rows, so that an
 shapes follow from the spec and the sampled tokens alone. The random numbers come from BLAKE3, and a token is drawn
 with exact sums. So all machines of a compute class sample the same tokens. `completions` defines the shapes.
 
-Each turn of an episode has new waves, which read all tokens so far as their prompts. To append a reply to the KV cache
-would leave masked gaps in the shorter rows, across which sliding windows and recurrent layers forget the prompt.
+An episode stays in its wave. In each turn, the wave reads all tokens so far as its prompts. To append a reply to the KV
+cache would leave masked gaps in the shorter rows, across which sliding windows and recurrent layers forget the prompt.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import logging
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
+from itertools import groupby
 from typing import Any
 
 import blake3
@@ -22,8 +23,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from sentinel_market.train.compute.products import split
 from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.engine.base_weights.layers import store_codes
 from sentinel_market.train.engine.completions import (
     PADDING,
     Completions,
@@ -57,6 +58,7 @@ def sample_tokens(
     index: int | None,
     claimed: Completions | None = None,
     live: LiveEpisodes | None = None,
+    limits: Sequence[int] = (),
 ) -> tuple[Tensor, Tensor]:
     """Sample one turn of n episodes, and return its tokens and their probabilities: shape [n, L], as in `Completions`.
 
@@ -68,6 +70,7 @@ def sample_tokens(
         claimed: Valid completions that somebody claims to have sampled. They only save time: a wave that a
             teacher-forced pass confirms is not sampled. So a verdict against the claim always rests on sampling.
         live: The episodes that take this turn. By default these are all, and they have no tokens yet.
+        limits: The result of `count_positions_left`. By default, only `max_tokens` limits the turn.
     """
     sampling = config.sampling
     assert sampling is not None
@@ -81,6 +84,7 @@ def sample_tokens(
     def run_wave(rows: list[int]) -> tuple[Tensor, Tensor]:
         left_padded = pad_rows([[*prompts[row], *histories[row]][::-1] for row in rows]).flip(1)
         starts = torch.tensor([len(histories[row]) for row in rows])
+        budgets = (sampling.max_tokens - starts).clamp(1, limits[rows[0]] if limits else None)
         columns = starts.unsqueeze(1) + torch.arange(sampling.max_tokens)
 
         def take_rest(values: Tensor) -> Tensor:
@@ -89,9 +93,10 @@ def sample_tokens(
 
         # Each place in an episode has its own random number, so no two turns share one.
         turn_numbers = None if numbers is None else take_rest(numbers)
-        make_decoder = partial(Decoder, model, config, left_padded, turn_numbers, budgets=sampling.max_tokens - starts)
+        make_decoder = partial(Decoder, model, config, left_padded, turn_numbers, budgets=budgets)
         if claimed is not None and has_forced_pass(model.section, portable=model.portable):
             is_in_turn = take_rest(claimed.is_sampled).cummin(dim=1).values
+            is_in_turn &= torch.arange(sampling.max_tokens) < budgets.unsqueeze(1)
             claimed_tokens = take_rest(claimed.tokens).where(is_in_turn, PADDING)
             claimed_probabilities = take_rest(claimed.probabilities).where(is_in_turn, 0)
             try:
@@ -103,9 +108,10 @@ def sample_tokens(
         return make_decoder().sample()
 
     adapters = _fuse_adapters(model.transformer) if config.precision == "bf16" else nullcontext()
-    # Within one block, autocast casts each trained weight only once. That happens in the prefill, outside any graph.
-    with autocast(model.device, config.precision), adapters:
-        waves = [run_wave(list(histories)[wave]) for wave in split(len(histories), sampling.wave_size)]
+    codes = store_codes(model.transformer) if model.portable and sampling.stores_codes else nullcontext()
+    # Within one block, each weight is cast or rounded only once. That happens in the prefill, outside any graph.
+    with autocast(model.device, config.precision), adapters, codes:
+        waves = [run_wave(list(rows)) for _, rows in groupby(histories, key=lambda row: row // sampling.wave_size)]
     tokens, probabilities = zip(*waves, strict=True)
     return torch.cat(tokens), torch.cat(probabilities)
 

@@ -23,8 +23,10 @@ from sentinel_market.train.engine.completions import (
     GIVEN,
     PADDING,
     Completions,
+    Episode,
     LiveEpisodes,
     Prompts,
+    count_positions_left,
     join_parts,
     pad_rows,
     unpad_rows,
@@ -129,10 +131,13 @@ class Stage(StageLayout, ABC):
         assert sampling is not None
         group_size = 1 if greedy else sampling.group_size
         probabilities = torch.full((len(prompts.tokens) * group_size, sampling.max_tokens), GIVEN)
+        started: dict[int, Episode] = {}  # All episodes take the first turn, and then grow in place.
 
         def take_turns(live: LiveEpisodes) -> NextParts:
+            started.update(live)
+            limits = count_positions_left(list(started.values()), sampling)
             index = None if greedy else prompts.index
-            turn_tokens, turn_probabilities = self.sample(prompts.rows(), config, index, prompts.claimed, live)
+            turn_tokens, turn_probabilities = self.sample(prompts.rows(), config, index, prompts.claimed, live, limits)
             if not is_finite(turn_probabilities):
                 raise NonFiniteError("the probabilities of the next token contain NaN or Inf")
             turns = dict(zip(live, unpad_rows(turn_tokens), strict=True))
@@ -219,6 +224,7 @@ class Stage(StageLayout, ABC):
         index: int | None,
         claimed: Completions | None = None,
         live: LiveEpisodes | None = None,
+        limits: Sequence[int] = (),
     ) -> tuple[Tensor, Tensor]:
         """Run `sampling.sample_tokens`. The stage must be the whole model, resident on one device."""
 

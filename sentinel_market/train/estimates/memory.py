@@ -27,6 +27,7 @@ from sentinel_market.train.compute.products import MAX_TERMS, MAX_TOKENS
 from sentinel_market.train.config.spec import ModelSection, Precision, TrainSpec
 from sentinel_market.train.models.architecture import (
     cache_sizes,
+    caches_codes,
     kept_attention_scores,
     read_size,
 )
@@ -57,6 +58,7 @@ _MAX_GROUP_TOKENS: Final = 8192
 # A streamed microbatch keeps this many tensors of the model's width on the device, such as its input and a gradient.
 _GROUP_STATE_COPIES: Final = 6
 _FLOAT_BYTES: Final = 4
+_CODE_BYTES: Final = 2
 # The digest of a shard takes this much as a Python string in a tuple.
 _SHARD_DIGEST_BYTES: Final = 136
 # No stage has more layers than the first.
@@ -386,7 +388,13 @@ def _pass_bytes(spec: TrainSpec, stage: int, device_type: str, *, group: int = R
     if sampling.environment:  # One row of a wave can have read nearly all its tokens, while another has nearly none.
         model = replace(model, seq_len=model.seq_len + sampling.max_tokens)
     wave = _wave_bytes(model, precision, rows=rows, chunk_tokens=tokens, portable=portable)
+    if portable and sampling.stores_codes:
+        wave += _stored_code_bytes(model)
     return workspace + max(activations + logits, wave)  # The last wave ends before the passes begin.
+
+
+def _stored_code_bytes(model: ModelSection) -> int:
+    return _CODE_BYTES * (model.num_layers * model.layer_weights + model.vocab_size * model.dim)
 
 
 def _group_state_bytes(spec: TrainSpec, group: int, copies: int) -> int:
@@ -450,6 +458,8 @@ def _wave_bytes(model: ModelSection, precision: Precision, *, rows: int, chunk_t
     if portable:  # Its attention holds shifted and rounded copies of a layer's cache.
         temporaries = max(temporaries, 2 * sizes.layer)
     cache = bytes_per_number * rows * (sizes.cache + _LAYER_CACHE_COPIES * temporaries)
+    if caches_codes(model, portable=portable):  # A device without tensor cores casts a part of a layer to fp32.
+        cache = rows * (_CODE_BYTES * sizes.cache + _FLOAT_BYTES * (sizes.scales + sizes.layer))
     distributions = _FLOAT_BYTES * _DISTRIBUTION_COPIES * max(rows, FORCED_DRAWS) * model.vocab_size
     # Each token of a padded batch has a row of the attention mask.
     token = _token_bytes(model, precision, portable=portable) + _FLOAT_BYTES * model.seq_len

@@ -33,6 +33,13 @@ _LAYER_LAUNCH_SECONDS: Final = 1.5e-3
 """Python is assumed to need this long to start one pass of one layer on a GPU. That limits a small model."""
 _PORTABLE_LAYER_LAUNCH_SECONDS: Final = 14e-3
 """The same in the portable class, which has more kernels."""
+_LAYER_REPLAY_SECONDS: Final = 0.3e-3
+"""A CUDA graph replays one token of one layer in at least this time, which is about 5 microseconds for each kernel."""
+_PORTABLE_LAYER_REPLAY_SECONDS: Final = 1.4e-3
+_UNCAPTURED_TOKENS: Final = 16
+"""The captures in one turn of a wave take about as long as this many tokens without a graph."""
+_ROUNDING_READS: Final = 3
+"""Rounding a weight on the fly reads it, writes its code, and reads the code."""
 _EXPERT_LAUNCH_SHARE: Final = 0.1
 """Each expert adds this share of a layer's launch time, because experts run one after another."""
 _MAX_EXPERTS: Final = 10**6
@@ -88,7 +95,7 @@ class Workload:
         portable: Whether the run computes in the portable class.
         streaming: None if the machine holds all layers.
         device_optimizer: See `MemoryPlan`. Only a local run has it.
-        launch_share: The share of sampling's launch time that CUDA graphs leave. See `fitting.expected_workload`.
+        has_graphs: Whether a GPU samples this model with CUDA graphs, unless its graphs have failed.
         has_forced_pass: Whether an audit checks completions in a teacher-forced pass, instead of sampling them.
     """
 
@@ -110,7 +117,7 @@ class Workload:
     portable: bool = False
     streaming: Streaming | None = None
     device_optimizer: bool = False
-    launch_share: float = 1.0
+    has_graphs: bool = False
     has_forced_pass: bool = False
 
     @property
@@ -186,28 +193,35 @@ class Workload:
         """Return how long it takes to prefill the prompts and to sample their completions, wave after wave.
 
         A wave is padded to its longest prompt, so each prompt counts with the greatest length that the spec allows.
-        Each episode counts with all its turns.
+        Each wave counts with all its turns, and with all the positions that it may sample.
         """
         assert self.sampling is not None
         flops = self.flops(machine)
         reading = _WEIGHT_READING_TOKENS_ON_GPU if machine.has_gpu else _WEIGHT_READING_TOKENS_ON_CPU
         token_flops = forward_flops(self.model, self.model.seq_len) / self.model.seq_len
         num_waves = math.ceil(num_completions / self.sampling.wave_size) or 1  # An evaluation may be empty.
-        # A turn lasts as long as its longest row, which is assumed to use up its budget: half of `max_tokens` on
-        # average in a later turn. The worst case takes less than twice as long, which a job's time limit allows.
         later_turns = self.sampling.max_turns - 1
-        full_waves = num_waves * (1 + later_turns / 2)
+        weights = reading * token_flops / flops
+        if not (self.portable and self.sampling.stores_codes):
+            weights = weights * (_ROUNDING_READS if self.portable else 1) + self.decoding_seconds(machine)
         # Each row reads its own KV cache. An element takes as long to read as a weight, which stands for 2 FLOPs.
-        row_flops = token_flops + 2 * reading * self.cache_size
-        pass_flops = num_completions / full_waves * row_flops + reading * token_flops
-        one_pass = pass_flops / flops + self.decoding_seconds(machine)
-        # A pass has only one token per sequence, so Python's overhead can dominate on a CPU too.
-        launching = self.launch_share * self.launch_seconds(machine)
-        one_pass = max(one_pass, launching if machine.has_gpu else self.model.num_layers * self._layer_launch_seconds)
+        rows = num_completions * self.sampling.max_tokens * (token_flops + 2 * reading * self.cache_size) / flops
+        computing = rows + num_waves * self.sampling.max_wave_positions * weights
         num_prefills = num_prompts + num_waves - 1  # A group that spans two waves is prefilled in both.
         prefill = num_prefills * forward_flops(self.model, self.model.seq_len - self.sampling.max_tokens) / flops
         prefill += later_turns * num_completions * forward_flops(self.model, self.model.seq_len) / flops
-        return prefill + full_waves * self.sampling.max_tokens * one_pass
+        return prefill + max(computing, num_waves * self._wave_launch_seconds(self.sampling, machine))
+
+    def _wave_launch_seconds(self, sampling: SamplingSection, machine: Hardware) -> float:
+        """Return the time to start the kernels of a wave. Its passes are small, so that can dominate on a CPU too."""
+        layer_passes = sampling.max_wave_positions * self.model.num_layers
+        if not machine.has_gpu:
+            return layer_passes * self._layer_launch_seconds
+        without_graphs = sampling.max_wave_positions * self.launch_seconds(machine)
+        if machine.graphs_failed or not self.has_graphs:
+            return without_graphs
+        replays = layer_passes * (_PORTABLE_LAYER_REPLAY_SECONDS if self.portable else _LAYER_REPLAY_SECONDS)
+        return min(without_graphs, replays + sampling.max_turns * _UNCAPTURED_TOKENS * self.launch_seconds(machine))
 
     def compute_seconds(self, batch_size: int, machine: Hardware | None = None) -> float:
         """Return how long the largest stage computes a step, by default on `hardware`."""

@@ -135,18 +135,20 @@ class CacheSizes(NamedTuple):
         cache: The keys and values of all layers, or the states of recurrent ones. Sliding windows count in full.
         layer: The cache of the largest layer.
         attention: The same, with keys and values repeated for each query head.
+        scales: The scales and the anchors that a cache of codes has besides.
     """
 
     cache: int
     layer: int
     attention: int
+    scales: int
 
 
 def cache_sizes(model: ModelSection) -> CacheSizes:
     """Return the sizes of the KV cache of a model whose architecture is valid."""
     config = get_meta_model(model).config
     layer_types = getattr(config, "layer_types", None) or [""] * model.num_layers
-    cache = largest = attention = 0
+    cache = largest = attention = scales = 0
     for index, layer_type in enumerate(layer_types):
         layer = config.per_layer_config[index] if config.is_heterogeneous else config
         if layer_type == "linear_attention" and FAMILIES[config.model_type].is_recurrent:
@@ -158,10 +160,16 @@ def cache_sizes(model: ModelSection) -> CacheSizes:
             per_head = 2 * model.seq_len * head_dim
             own = per_head * getattr(layer, "num_key_value_heads", num_heads)
             repeated = per_head * num_heads
+            scales += own // head_dim + own // (2 * model.seq_len)
         cache += own
         largest = max(largest, own)
         attention = max(attention, repeated)
-    return CacheSizes(cache, largest, attention)
+    return CacheSizes(cache, largest, attention, scales)
+
+
+def caches_codes(model: ModelSection, *, portable: bool) -> bool:
+    """Return whether the KV cache holds codes in fp16. Some recurrent families read their keys outside attention."""
+    return portable and not FAMILIES[model.settings["model_type"]].is_recurrent
 
 
 def read_size(model: ModelSection, name: str) -> int:

@@ -6,11 +6,18 @@ import math
 from bisect import bisect
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from sentinel_market.train.config.hardware import Hardware
 from sentinel_market.train.config.options import TrainOptions, given_or
-from sentinel_market.train.config.spec import MAX_BATCH_SIZE, ComputeClass, Optimizer, ParallelismSection, TrainSpec
+from sentinel_market.train.config.spec import (
+    MAX_BATCH_SIZE,
+    ComputeClass,
+    ModelSection,
+    Optimizer,
+    ParallelismSection,
+    TrainSpec,
+)
 from sentinel_market.train.engine.decoder import is_capturable
 from sentinel_market.train.engine.sampling import has_forced_pass
 from sentinel_market.train.estimates.memory import (
@@ -32,10 +39,6 @@ W = TypeVar("W", bound=Workload)
 
 _USABLE_MEMORY_SHARE: Final = 0.9
 """Waves fill this share of the free memory, so that a run can resume, or move to a similar card, with a little less."""
-_REPLAY_SHARE: Final = 0.2
-"""A CUDA graph's replay takes at least this share of the time in which Python would launch its kernels."""
-_UNCAPTURED_TOKENS: Final = 16
-"""The captures of a wave take about as long as this many tokens without a graph."""
 
 
 def draft_workload(request: TrainRequest, compute_class: ComputeClass, hardware: Hardware) -> Workload:
@@ -54,6 +57,7 @@ def draft_workload(request: TrainRequest, compute_class: ComputeClass, hardware:
         local_steps=given_or(options.local_steps, 1),
         inner_optimizer=options.optimizer or default_optimizer,
         portable=compute_class.is_portable,
+        has_graphs=_has_graphs(request.model, compute_class),
     )
 
 
@@ -80,7 +84,7 @@ def draft_specs(
         # Only a first draft tells whether layers are recomputed or streamed, which changes the time of a step.
         draft = write(replace(workload, microbatch_size=size))
         if draft.training.sampling:
-            draft = with_wave_size(draft, options.wave_size or choose_wave_size(draft, machines))
+            draft = _fit_waves(draft, machines, options.wave_size)
         fitted = replace(fit(draft), max_batch_size=workload.max_batch_size, inner_optimizer=workload.inner_optimizer)
         spec = write(replace(fitted, microbatch_size=size))
         size = 0 if options.microbatch_size else spec.training.microbatch_size // 2
@@ -94,6 +98,14 @@ def draft_specs(
         yield from draft_specs(halved, options, machines, write=write, fit=fit)
 
 
+def _fit_waves(spec: TrainSpec, machines: Sequence[Hardware], given_size: int | None) -> TrainSpec:
+    """Return the spec with its waves. It stores codes if they fit beside the given wave, or beside half a wave."""
+    stored, on_the_fly = (with_sampling(spec, stores_codes=choice) for choice in (True, False))
+    needed = min(given_size or choose_wave_size(on_the_fly, machines) / 2, spec.training.batch_size)
+    spec = stored if all(_max_wave_size(stored, machine) >= needed for machine in machines) else on_the_fly
+    return with_sampling(spec, wave_size=given_size or choose_wave_size(spec, machines))
+
+
 def choose_wave_size(spec: TrainSpec, machines: Sequence[Hardware]) -> int:
     """Return the size that splits a step into the fewest waves that fit all machines, as evenly as possible."""
     batch_size = spec.training.batch_size
@@ -102,25 +114,26 @@ def choose_wave_size(spec: TrainSpec, machines: Sequence[Hardware]) -> int:
 
 
 def _max_wave_size(spec: TrainSpec, machine: Hardware) -> int:
-    """Return the most completions of a step that a machine can sample together, and at least 1."""
+    """Return the most completions of a step that a machine can sample together. Only stored codes can make it 0."""
 
-    def needed_bytes(wave_size: int) -> int:
+    def needed_bytes(wave_size: int, **changes: bool) -> int:
+        changed = with_sampling(spec, wave_size=wave_size, **changes)
         # These are the plans of a verifier, which needs a little more than a worker. The last one is the smallest.
-        plan = list_pipeline_plans(with_wave_size(spec, wave_size), pipeline_state(spec), on_gpu=machine.has_gpu)[-1]
+        plan = list_pipeline_plans(changed, pipeline_state(spec), on_gpu=machine.has_gpu)[-1]
         if spec.compute_class.kind == "mps":  # A Mac's GPU uses the main memory.
             return plan.device_bytes + plan.host_bytes
         return plan.device_bytes or plan.host_bytes
 
     # Sampling reuses the memory of the training passes. Waves that are smaller than that would save nothing.
-    limit = max(needed_bytes(1), _USABLE_MEMORY_SHARE * (machine.gpu_bytes or machine.host_bytes))
+    limit = max(needed_bytes(1, stores_codes=False), _USABLE_MEMORY_SHARE * (machine.gpu_bytes or machine.host_bytes))
     return bisect(range(1, spec.training.batch_size + 1), limit, key=needed_bytes)
 
 
-def with_wave_size(spec: TrainSpec, wave_size: int) -> TrainSpec:
-    """Return a spec that samples, with waves of this size."""
+def with_sampling(spec: TrainSpec, **changes: Any) -> TrainSpec:
+    """Return a spec that samples, with these changes to its `SamplingSection`."""
     training = spec.training
     assert training.sampling
-    return replace(spec, training=replace(training, sampling=replace(training.sampling, wave_size=wave_size)))
+    return replace(spec, training=replace(training, sampling=replace(training.sampling, **changes)))
 
 
 def fit_workload(spec: TrainSpec, hardware: Hardware, streaming: Streaming | None) -> Workload:
@@ -142,23 +155,20 @@ def fit_workload(spec: TrainSpec, hardware: Hardware, streaming: Streaming | Non
         activation_checkpointing=streaming is not None or needs_activation_checkpointing(spec, stage=0),
         portable=spec.compute_class.is_portable,
         streaming=streaming,
+        has_graphs=_has_graphs(spec.model, spec.compute_class),
     )
 
 
-def expected_workload(workload: W, spec: TrainSpec) -> W:
-    """Return the workload for prices and durations, in which CUDA graphs work and audits pass.
+def _has_graphs(model: ModelSection, compute_class: ComputeClass) -> bool:
+    return compute_class.kind != "mps" and is_capturable(model)
 
-    Time limits must not use it. A card whose graphs have failed launches every kernel, and after a mismatch the
-    verifier and the judges sample.
+
+def expected_workload(workload: W) -> W:
+    """Return the workload for prices and durations, in which audits pass.
+
+    Time limits must not use it, because the verifier and the judges sample after a mismatch.
     """
-    if workload.sampling is None:
-        return workload
-    has_graphs = spec.compute_class.kind != "mps" and is_capturable(spec.model)
-    return replace(
-        workload,
-        launch_share=min(1, _REPLAY_SHARE + _UNCAPTURED_TOKENS / workload.sampling.max_tokens) if has_graphs else 1,
-        has_forced_pass=has_forced_pass(spec.model, portable=workload.portable),
-    )
+    return replace(workload, has_forced_pass=has_forced_pass(workload.model, portable=workload.portable))
 
 
 def find_memory_shortage(spec: TrainSpec, need: MemoryPlan, hardware: Hardware) -> Obstacle | None:

@@ -34,7 +34,6 @@ from sentinel_market.train.planning import summary
 from sentinel_market.train.planning.fitting import (
     draft_specs,
     draft_workload,
-    expected_workload,
     find_memory_shortage,
     find_streaming,
     fit_workload,
@@ -112,7 +111,7 @@ def plan_locally(run: PreparedRun, training: TrainingSection | None = None) -> L
         memory = keep_layers(spec, memory, hardware.gpu_bytes)
     if memory.group != RESIDENT:  # Few runs need this measurement.
         hardware = hardware.model_copy(update={"disk_speed": measure_disk_speed()})
-    workload = expected_workload(_fit(spec, hardware, device), spec)
+    workload = _fit(spec, hardware, device)
     if 2 * memory.kept_layers * spec.parallelism.stages > spec.model.num_layers:
         # The estimate recomputes either all layers or none, and none is closer.
         workload = replace(workload, activation_checkpointing=False)

@@ -15,6 +15,7 @@ import torch
 
 from sentinel_market.train.compute.device import find_backend, is_cpu
 from sentinel_market.train.compute.fusion import Implementation
+from sentinel_market.train.compute.graphs import GraphedStep
 from sentinel_market.train.config.spec import ModelSection, Precision
 from sentinel_market.train.engine.batches import Microbatch
 from sentinel_market.train.engine.config import TrainingConfig
@@ -32,6 +33,7 @@ T = TypeVar("T")
 _SIZES_ON_CPU: Final = (512, 2, 128)
 _SIZES_ON_GPU: Final = (2048, 4, 1024)
 _REPEATS: Final = 3
+_GRAPH_TEST_TOKENS: Final = 4
 _CPU_SLOWDOWN_IN_16_BITS: Final = 10
 _DISK_TEST_BYTES: Final = 64 << 20
 # The cost of a forward and a backward pass, in forward passes.
@@ -63,6 +65,15 @@ def measure_portable_flops(device: str) -> int:
     if implementation is None:
         return 0
     return measure_in_child(device, _measure_portable_flops, device, implementation)
+
+
+def check_graphs(device: str) -> bool:
+    """Sample a few tokens of a small model, and return False if a CUDA graph has failed in this process."""
+    if device.startswith("cuda"):
+        case = StepCase(model=choose_timed_model("cpu")[0], seq_len=_GRAPH_TEST_TOKENS)
+        with temporary_store():
+            case.sample_long_batch(case.build_stages(portable=False, device=device)[0], "fp32")
+    return GraphedStep.is_allowed
 
 
 def measure_in_child(device: str, function: Callable[..., T], *args: object) -> T:

@@ -1,4 +1,4 @@
-"""The quote fits a usual GRPO step to its cards. Prices assume that all goes well, and time limits do not."""
+"""The quote fits a usual GRPO step to its cards. Prices assume that audits pass, and time limits do not."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+from lab.bench.rl_price import agent_request
+from lab.harness.estimates import estimate_job
 from lab.harness.machines import MACHINES, market_of
 from lab.harness.shapes import grpo_request, grpo_spec
 from sentinel_market.node.estimates import machines
@@ -14,10 +16,11 @@ from sentinel_market.protocol.listing import Machine
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.train.config.spec import TrainSpec
 from sentinel_market.train.estimates.memory import stage_device_bytes
-from sentinel_market.train.planning.fitting import choose_wave_size, expected_workload, with_wave_size
+from sentinel_market.train.planning.fitting import choose_wave_size, with_sampling
 from sentinel_market.utils.errors import ConfigError
 
 CARD = MACHINES["24gb"]
+WITHOUT_GRAPHS = CARD.model_copy(update={"graphs_failed": True})
 
 
 def card_with(gib: int) -> Machine:
@@ -33,7 +36,7 @@ def wave_size(spec: TrainSpec) -> int:
 def test_a_step_is_split_into_the_fewest_even_waves() -> None:
     spec = grpo_spec("1.7B")
     assert wave_size(spec) == 86
-    assert stage_device_bytes(spec) < CARD.gpu_bytes < stage_device_bytes(with_wave_size(spec, 128))
+    assert stage_device_bytes(spec) < CARD.gpu_bytes < stage_device_bytes(with_sampling(spec, wave_size=128))
     assert choose_wave_size(spec, [card_with(80)]) == 256
 
 
@@ -68,19 +71,57 @@ def test_a_wave_is_never_larger_than_the_step() -> None:
 
 def test_a_job_cannot_hide_slow_steps_in_tiny_waves() -> None:
     honest = grpo_spec("1.7B")
-    hostile = replace(honest, training=with_wave_size(honest, 1).training)
+    hostile = replace(honest, training=with_sampling(honest, wave_size=1).training)
     assert not machines.is_fast_enough(hostile, CARD)
     assert not machines.can_audit_in_time(hostile, CARD)
     assert machines.worker_seconds(hostile, CARD) > 10 * machines.worker_seconds(honest, CARD)
 
 
-def test_the_price_counts_on_graphs_and_the_time_limit_does_not() -> None:
-    spec = grpo_spec("1.7B", wave_size=16)
-    without_graphs = machines.workload_on(spec, CARD).compute_seconds(256)
-    assert machines.worker_seconds(spec, CARD) < 0.75 * without_graphs
-    assert spec.rounds.step_seconds >= 10 * without_graphs
-    tight = replace(spec, rounds=replace(spec.rounds, step_seconds=int(1.9 * without_graphs)))
-    assert not machines.is_fast_enough(tight, CARD)
+@pytest.mark.slow
+def test_a_card_whose_graphs_fail_skips_a_job_that_counts_on_them() -> None:
+    request = grpo_request("1.7B", compute_class="portable")
+    spec = plan_job(request).spec
+    assert not machines.is_fast_enough(spec, WITHOUT_GRAPHS)
+    assert machines.is_fast_enough(plan_job(replace(request, market=market_of(WITHOUT_GRAPHS))).spec, WITHOUT_GRAPHS)
+    online = (request.market.online[0], market_of(WITHOUT_GRAPHS).online[1], request.market.online[2])
+    assert plan_job(replace(request, market=replace(request.market, online=online))).workers == online[2:]
+
+
+@pytest.mark.slow
+def test_a_verifier_is_paid_for_the_time_that_passes() -> None:
+    plan = plan_job(grpo_request("1.7B", compute_class="portable"))
+    expected = plan.workload.checking_seconds(plan.spec) + machines.VERIFIER_PRESENCE * plan.seconds
+    assert 100 * machines.verifier_seconds(plan.spec, CARD) == pytest.approx(expected, rel=0.02)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_waits_for_answers_are_paid_but_are_no_part_of_a_time_limit(replicas: int) -> None:
+    request = grpo_request("1.7B", replicas=replicas, num_audits=6, audit="sample")
+    quick, slow = (plan_job(replace(request, reply_seconds=seconds)) for seconds in (0, 60))
+    rounds = slow.spec.rounds
+    assert rounds == replace(quick.spec.rounds, reply_seconds=60, seconds=rounds.seconds)
+    # The timer of a swarm's round stops while a question is open.
+    assert rounds.seconds - quick.spec.rounds.seconds == (60 * rounds.steps if replicas == 1 else 0)
+    assert slow.seconds - quick.seconds == pytest.approx(6000 / replicas, rel=0.1)
+    for paid, extra in ((machines.worker_seconds, 60), (machines.verifier_seconds, 15 / replicas)):
+        assert paid(slow.spec, CARD) - paid(quick.spec, CARD) == pytest.approx(extra, rel=0.1)
+
+
+@pytest.mark.slow
+def test_codes_are_stored_only_where_they_fit() -> None:
+    request = grpo_request("1.7B", compute_class="portable", batch_size=32)
+    small = card_with(9)
+    roomy, tight = (plan_job(replace(request, market=market_of(card))).spec for card in (CARD, small))
+    assert roomy.training.sampling.stores_codes
+    assert not tight.training.sampling.stores_codes
+    assert stage_device_bytes(tight) < small.gpu_bytes < stage_device_bytes(with_sampling(tight, stores_codes=True))
+
+
+@pytest.mark.slow
+def test_the_portable_class_takes_the_usual_job_and_the_usual_agent_at_their_documented_prices() -> None:
+    job, agent = grpo_request("1.7B", compute_class="portable"), agent_request(compute_class="portable")
+    assert estimate_job(job, plan_job(job)).price < 12 < estimate_job(agent, plan_job(agent)).price < 30
 
 
 @pytest.mark.parametrize(("kind", "max_tokens"), [("mps", 1024), ("cuda", 4)])
@@ -90,7 +131,7 @@ def test_graphs_save_nothing_on_a_mac_or_for_a_few_tokens(kind: Any, max_tokens:
     training = replace(spec.training, sampling=replace(spec.training.sampling, max_tokens=max_tokens))
     spec = replace(spec, training=training, compute_class=replace(spec.compute_class, kind=kind))
     workload = machines.workload_on(spec, CARD)
-    assert expected_workload(workload, spec).compute_seconds(256) == workload.compute_seconds(256)
+    assert workload.compute_seconds(256, WITHOUT_GRAPHS) == workload.compute_seconds(256)
 
 
 @pytest.mark.slow

@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import copy
 from collections import defaultdict
-from dataclasses import dataclass, field
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
 from functools import partial
 from types import MethodType
 from typing import Any, Final
@@ -35,6 +37,8 @@ _CENTER_SAMPLES: Final = 1024
 _HEAD_ROWS_ON_MAC: Final = 16_384
 _ROUNDINGS: Final = "_roundings"
 """The attribute in which a layer of the portable class has the `_Rounding` of each of its matrices."""
+_CODES: Final = "_stored_codes"
+"""The same for `_Rounding.codes`. The attribute exists only within `store_codes`."""
 
 
 def decode_on_use(model: nn.Module) -> None:
@@ -52,6 +56,18 @@ def use_exact_products(model: Any) -> None:
     for layer in model.modules():
         if isinstance(layer, nn.Linear | Conv1D) or is_experts(layer):
             setattr(layer, _ROUNDINGS, defaultdict(partial(_Rounding, is_centered=layer is head)))
+
+
+@contextmanager
+def store_codes(model: nn.Module) -> Iterator[None]:
+    """Within this block, round each frozen matrix of the portable class once, and keep its codes. No bit changes."""
+    for layer in model.modules():
+        setattr(layer, _CODES, defaultdict(dict))
+    try:
+        yield
+    finally:
+        for layer in model.modules():
+            delattr(layer, _CODES)
 
 
 def split_head(model: Any) -> None:
@@ -104,6 +120,8 @@ def _get_matrix(layer: Any, name: str) -> tuple[Tensor, Tensor | None]:
 
 def _get_rounding(layer: Any, key: object) -> _Rounding | None:
     roundings = vars(layer).get(_ROUNDINGS)
+    if roundings is not None and _CODES in vars(layer):
+        return replace(roundings[key], codes=vars(layer)[_CODES][key])
     return None if roundings is None else roundings[key]
 
 
@@ -158,12 +176,14 @@ class _Rounding:
     Attributes:
         is_centered: Whether the backward pass subtracts the mean row from the matrix. A head needs that, because
             thousands of tiny probabilities round to zero, and all its rows share a large mean.
+        codes: The codes of the forward pass, if they are stored.
     """
 
     is_centered: bool
     forward: dict[tuple[int, int], Tensor] = field(default_factory=dict)
     backward: dict[tuple[int, int], Tensor] = field(default_factory=dict)
     center: Tensor | None = None
+    codes: dict[tuple[int, int], Tensor] | None = None
 
 
 class _ExactLinear(torch.autograd.Function):
@@ -182,6 +202,7 @@ class _ExactLinear(torch.autograd.Function):
                 lambda ins, outs: _decode_block(weight, scales, outs, ins).mT,  # This is a block of the transpose.
                 inputs.new_zeros(len(weight)),
                 known_scales=rounding.forward,
+                known_codes=rounding.codes,
                 chunk_size=_count_columns(width, inputs.device),
             )
             # Unlike `view`, `_unsafe_view` lets the caller modify the output of a custom function in place.

@@ -1,8 +1,9 @@
 """Group relative policy optimization (GRPO): on-policy RL with advantages normalized within each prompt's group.
 
-Source: Shao et al., "DeepSeekMath", https://arxiv.org/abs/2402.03300. The loss is the default of TRL's `GRPOTrainer`:
-a mean over all sampled tokens of the step, with rewards scaled within each group. Each batch gets one update, so the
-importance ratio is 1, and clipping never applies. `beta` weighs a KL penalty towards the model at the start.
+Source: Shao et al., "DeepSeekMath", https://arxiv.org/abs/2402.03300. The loss and its options are those of TRL's
+`GRPOTrainer`. By default it is a mean over all sampled tokens of the step, with rewards scaled within each group.
+Each batch gets one update, so the importance ratio is 1, and clipping never applies. `beta` weighs a KL penalty
+towards the model at the start.
 """
 
 from __future__ import annotations
@@ -10,12 +11,13 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import replace
+from statistics import stdev
 from typing import Final
 
 import torch
 from torch import Tensor
 
-from sentinel_market.train.config.spec import ModelSection, TrainSpec
+from sentinel_market.train.config.spec import ModelSection, RewardScale, TrainSpec
 from sentinel_market.train.data.corpus import IGNORED, Corpus, Sequences
 from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.engine.batches import Batch, Microbatch
@@ -24,6 +26,7 @@ from sentinel_market.train.engine.completions import (
     GIVEN,
     Completions,
     Prompts,
+    count_positions_left,
     join_parts,
     pad_rows,
     repeat_each,
@@ -40,6 +43,9 @@ from sentinel_market.train.engine.objectives.losses import (
     target_indices,
 )
 from sentinel_market.train.engine.stage import Stage
+
+QUALIFYING_INDEX: Final = -1
+"""A batch with this `Prompts.index` masks no completion, so that it has a gradient even if all are truncated."""
 
 # TRL adds this to the standard deviation of a group's rewards.
 _EPSILON: Final = 1e-4
@@ -66,6 +72,8 @@ class Grpo(TrainingObjective):
         advantages = microbatch.advantages.index_select(0, rows).to(model.device)
         # The importance ratio has the value 1, and the gradient of `log_probs`.
         ratio = (log_probs - log_probs.detach()).exp()
+        if config.loss_type == "grpo":
+            ratio = ratio / (microbatch.targets != IGNORED).sum(dim=1)[rows].float().to(model.device)
         if reference_log_probs is None:
             return -advantages * ratio
 
@@ -118,27 +126,33 @@ class Grpo(TrainingObjective):
         sampling = config.sampling
         assert sampling is not None
         assert completions is not None
-        for episode in completions.episodes():
+        episodes = completions.episodes()
+        for episode, positions_left in zip(episodes, count_positions_left(episodes, sampling), strict=True):
+            if positions_left < 0:
+                return "a wave samples more positions than the job allows"
             turns = episode[1::2]
             if any(token in sampling.stop_tokens for turn in turns for token in turn[:-1]):
                 return "a completion goes on after a stop token"
-            if len(join_parts(episode)) == sampling.max_tokens:
+            if len(join_parts(episode)) == sampling.max_tokens or not positions_left:
                 turns.pop()  # The last turn may have been cut off.
             if any(turn[-1] not in sampling.stop_tokens for turn in turns):
                 return "a completion ends without a stop token"
-        has_advantage = any(compute_advantages(completions.rewards(sampling), sampling.group_size))
+        assert batch.prompts is not None
+        has_advantage = any(_unmasked_advantages(batch.prompts, completions, config).values())
         if config.uses_reference_model and not has_advantage:
             return None  # The KL penalty has a gradient unless the model equals its reference. Only an audit can tell.
         if gradient is not None and gradient.is_zero() == has_advantage:
-            return "the gradient must be zero exactly if the rewards are equal in each group"
+            return "the gradient must be zero exactly if no completion in the loss has an advantage"
         return None
 
 
-def compute_advantages(rewards: Sequence[float | None], group_size: int) -> list[float]:
-    """Return each reward's z-score within its group, with the same bits on every machine.
+def compute_advantages(rewards: Sequence[float | None], group_size: int, scale: RewardScale = "group") -> list[float]:
+    """Return each reward's scaled distance from the mean of its group, with the same bits on every machine.
 
     As in TRL, a completion without a reward does not count in its group, and has the advantage 0.
     """
+    all_scored = [reward for reward in rewards if reward is not None]
+    batch_scale = stdev(all_scored) + _EPSILON if scale == "batch" and len(all_scored) > 1 else 1
     advantages = []
     for start in range(0, len(rewards), group_size):
         group = rewards[start : start + group_size]
@@ -147,8 +161,19 @@ def compute_advantages(rewards: Sequence[float | None], group_size: int) -> list
         # These are `count` times the distances from the mean. Without a division, equal rewards give exactly 0.
         distances = [0.0 if reward is None else count * reward - total for reward in group]
         deviation = math.sqrt(math.fsum(distance * distance for distance in distances) / max(1, count - 1))
-        advantages += [distance / (deviation + _EPSILON * max(1, count)) for distance in distances]
+        divisor = deviation + _EPSILON * max(1, count) if scale == "group" else batch_scale * max(1, count)
+        advantages += [distance / divisor for distance in distances]
     return advantages
+
+
+def _unmasked_advantages(prompts: Prompts, completions: Completions, config: TrainingConfig) -> dict[int, float]:
+    """Return the advantages of the completions in the loss, by row. As in TRL, a masked reward counts in its group."""
+    sampling = config.sampling
+    assert sampling is not None
+    advantages = compute_advantages(completions.rewards(sampling), sampling.group_size, config.scale_rewards)
+    keeps_all = not config.mask_truncated_completions or prompts.index == QUALIFYING_INDEX
+    rows = enumerate(completions.rows())
+    return {row: advantages[row] for row, tokens in rows if keeps_all or tokens[-1] in sampling.stop_tokens}
 
 
 def make_policy_batch(prompts: Prompts, completions: Completions, config: TrainingConfig) -> Batch:
@@ -157,8 +182,8 @@ def make_policy_batch(prompts: Prompts, completions: Completions, config: Traini
     group_size = config.sampling.group_size
     prompt_ids, completion_ids = repeat_each(prompts.rows(), group_size), completions.rows()
     target_ids = unpad_rows(completions.tokens.masked_fill(completions.probabilities == GIVEN, IGNORED))
-    advantages = compute_advantages(completions.rewards(config.sampling), group_size)
-    learned = [row for row, advantage in enumerate(advantages) if advantage or config.uses_reference_model]
+    advantages = _unmasked_advantages(prompts, completions, config)
+    learned = [row for row, advantage in advantages.items() if advantage or config.uses_reference_model]
     microbatches = []
     for start in range(0, len(learned), config.microbatch_size):
         rows = learned[start : start + config.microbatch_size]
@@ -166,7 +191,12 @@ def make_policy_batch(prompts: Prompts, completions: Completions, config: Traini
         targets = pad_rows([[IGNORED] * (len(prompt_ids[row]) - 1) + target_ids[row] for row in rows], IGNORED)
         row_advantages = torch.tensor([advantages[row] for row in rows])
         microbatches.append(Microbatch(tokens.long(), targets.long(), advantages=row_advantages))
-    return Batch(tuple(microbatches), int(completions.lengths().sum()))
+    denominators = {
+        "dapo": int(completions.lengths()[list(advantages)].sum()),
+        "grpo": len(completions.tokens),
+        "dr_grpo": completions.tokens.numel(),
+    }
+    return Batch(tuple(microbatches), denominators[config.loss_type])
 
 
 def compute_greedy_rewards(
