@@ -176,7 +176,11 @@ class EnvironmentResponder:
         if self.environments is None:
             return {}
         turns = {row: self._read_turn(row, episode) for row, episode in live.items()}
-        replies = self.environments.answer({row: turn.messages[0] for row, turn in turns.items() if turn.finished})
+        # As in TRL, the calls of a turn that was cut off still run. But `respond` gets no half sentence.
+        messages = {
+            row: turn.messages[0] for row, turn in turns.items() if turn.finished or "tool_calls" in turn.messages[0]
+        }
+        replies = self.environments.answer(messages)
         for row, episode in live.items():
             self._replies[row, len(episode)] = replies.get(row, [])
         return dict(zip(replies, self._encoder.encode_replies(list(replies.values())), strict=True))

@@ -153,11 +153,12 @@ def _evaluate_rewards(
     environment = load_environment(grpo.get("environment_factory"), grpo.get("tools", ()))
     _require_environment(generator, environment)
     rewards = load_graders(grpo.get("rewards", ()))
-    if generator.sampling and not (rewards or options.metrics):
-        rewards = tuple(Grader(reward) for reward in generator.sampling.rewards if not reward.is_get_reward)
-        missing = ", ".join(str(grader.reward) for grader in rewards if grader.reward.is_python)
-        if missing:
-            raise ConfigError(f"a result holds no code; name {shorten(missing)} and its other rewards with --reward")
+    if generator.sampling and all(grader.reward.is_python for grader in rewards):
+        trained = generator.sampling.rewards
+        functions = ", ".join(str(reward) for reward in trained if reward.is_python and not reward.is_get_reward)
+        if functions and not (rewards or options.metrics):
+            raise ConfigError(f"a result holds no code; name {shorten(functions)} with --reward")
+        rewards += tuple(Grader(reward) for reward in trained if not reward.is_python)
     rewards += environment.graders if environment else ()
     graders = name_graders(rewards + load_graders(options.metrics))
     if not graders:

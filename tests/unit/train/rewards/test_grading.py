@@ -10,7 +10,7 @@ import pytest
 import sentinel_market
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.output.record import read_record
-from sentinel_market.utils.errors import RewardError
+from sentinel_market.utils.errors import ConfigError, RewardError
 from tests.support.models import write_model
 
 pytestmark = pytest.mark.slow
@@ -58,13 +58,13 @@ def test_a_failed_function_keeps_the_steps_and_the_corrected_run_ends_like_an_un
     assert "%" not in str(metric)
 
 
-def test_the_source_in_a_result_folder_runs_only_in_the_sandbox() -> None:
+def test_a_file_that_a_result_names_is_never_run() -> None:
     """Otherwise continuing a stranger's result would run the stranger's code."""
     Path("rewards.py").write_text(SOURCE.replace("    return", "    open('touched', 'w').close()\n    return"))
     sentinel_market.tune("base", ROWS, rewards="rewards.py:code_points", out="a", **GRPO | {"steps": 1})
     Path("touched").unlink()
 
-    with pytest.raises(RewardError):
+    with pytest.raises(ConfigError, match="code_points"):
         sentinel_market.resume("a", steps=1, out="b")
     assert not Path("touched").exists()
 

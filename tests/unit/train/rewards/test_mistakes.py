@@ -69,12 +69,10 @@ def test_the_ways_on_after_a_crash(sentinel: CommandLine) -> None:
     assert "Step 1 Say" in output
 
     resume = ("job", "continue", "out", "--out", "more", "-y")
-    assert "--reward for each" in _output(sentinel, *resume, "--reward", "mine.py:crash", "--dry-run")
+    assert "each function with --reward" in _output(sentinel, *resume, "--reward", "mine.py:crash", "--dry-run")
     output = _output(sentinel, *resume)
-    assert "saved copies" in output
-    assert "No module named 'string'" in output
+    assert "mine.py:letters" in output
     output = _output(sentinel, *resume, "--reward", "mine.py:letters", "--reward", "mine.py:typo", "--dry-run")
     assert "cannot be called" in output
     output = _output(sentinel, *resume, "--reward", "mine.py:letters", "--reward", "mine.py:crash", "--dry-run", code=0)
     assert "Nothing was started" in output
-    assert "saved copies" not in output
