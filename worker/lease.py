@@ -10,23 +10,21 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from typing import Final
 
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.network.stalls import BlockClock, StallWatch
 from sentinel_market.node.availability import Availability
-from sentinel_market.node.feed import Feed
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.presence import Presence
 from sentinel_market.node.snapshot import JobSnapshot
-from sentinel_market.protocol.causes import SENTENCES, Cause, Trigger
+from sentinel_market.protocol.causes import SENTENCES, Cause
 from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.limits import MAX_OVERDUE_SECONDS
 from sentinel_market.protocol.market import Job, Lease
-from sentinel_market.protocol.messages import VERDICTS_TOPIC, FindingMessage
 from sentinel_market.protocol.rounds import ReplicaPlan
-from sentinel_market.protocol.status import RENEWALS_PER_CONTACT_PERIOD, SeenStatus
-from sentinel_market.protocol.waits import CONTACT_PERIODS_TO_LEAVE, Wait, awaits_data, verifier_silence
+from sentinel_market.protocol.status import SeenStatus
+from sentinel_market.protocol.waits import CONTACT_PERIODS_TO_LEAVE, Wait, awaits_submitter, verifier_silence
 from sentinel_market.utils.errors import JobUnavailableError, RecoverableError, StoppedError, TransactionRejectedError
 from sentinel_market.utils.text import format_duration
 from worker.job_selection import Standstill, find_standstill
@@ -34,8 +32,7 @@ from worker.pay_tracker import JobNotWorthwhileError, PayTracker
 
 log = logging.getLogger(__name__)
 
-OTHER_REWARDS: Final = "a reward or the environment gives its verifiers another result than this machine"
-AWAITS_DATA: Final = "it waits for the submitter's data"
+AWAITS_SUBMITTER: Final = "it waits for the submitter's data or rewards"
 ASKED_TO_LEAVE: Final = f"this worker is asked to leave, because {SENTENCES[Cause.LAGGARD]}"
 
 
@@ -55,6 +52,7 @@ class LeaseManager:
     Attributes:
         reason: The reason for leaving, or None while the worker stays.
         num_steps: The steps that the worker had published at the last `update`.
+        num_unscored: The steps whose samples the submitter has received, but has not scored.
     """
 
     def __init__(
@@ -72,6 +70,7 @@ class LeaseManager:
         self.lease = lease
         self.reason: Exception | None = None
         self.num_steps = 0
+        self.num_unscored = 0
         self._participant = participant
         self._presence = presence
         self._availability = availability
@@ -86,8 +85,6 @@ class LeaseManager:
         self._last_round: ReplicaPlan | None = None
         self._verifiers_missed_at: float | None = None
         self._next_search = 0.0
-        self._verdicts = Feed(participant.coordinator, job.id, VERDICTS_TOPIC)
-        self._next_verdicts = 0.0
         blocks = BlockClock(participant.chain.network, participant.clock.now, participant.clock.wall_time)
         self._watch = StallWatch(job, blocks, record_times=[job.time])
         self._wait = Wait()  # The wait that was logged last.
@@ -142,6 +139,8 @@ class LeaseManager:
             return False  # The worker has not chosen to leave, so it was dropped or the job has ended.
         # The verifiers drop a worker, such as a neighbour that holds this stage up, after waiting this long.
         drop_seconds = spec.update_seconds + max(spec.rounds.timeout_seconds, self._contact_seconds)
+        if spec.training.sampling is not None:  # Their clock stands still while a question is open.
+            drop_seconds += spec.rounds.reply_seconds + MAX_OVERDUE_SECONDS
         if job.is_closed:  # A swarm's last record pays the round that has begun.
             is_round_open = spec.round_kind.finishes_round_after_close and not job.has_ended
             return is_round_open and self._finishes_round(replica, pay, drop_seconds)
@@ -152,8 +151,8 @@ class LeaseManager:
         has_verifiers = statuses is not None and verifier_silence(job, statuses) <= self._contact_seconds
 
         # Each of these checks may find a reason to leave.
-        if self._hold_seconds_left == 0 and awaits_data(job, statuses or (), self._contact_seconds, ["suspended"]):
-            self.leave(JobIdleError(AWAITS_DATA))
+        if self._hold_seconds_left == 0 and awaits_submitter(job, statuses or (), self._contact_seconds, ["suspended"]):
+            self.leave(JobIdleError(AWAITS_SUBMITTER))
             if not self._is_held:  # If the job resumes before the chain shows the departure, the round is still owed.
                 self.excuse()
         if self.lease.id in snapshot.laggards:
@@ -165,8 +164,6 @@ class LeaseManager:
         except JobNotWorthwhileError as error:
             self.leave(error)
         self._leave_if_verifiers_stay_away(are_missing=statuses is not None and not has_verifiers)
-        if spec.has_code:
-            self._leave_after_reward_mismatch(snapshot)
         self._leave_if_stopped()
         pause = self._availability.reason
         if pause is not None:
@@ -248,23 +245,6 @@ class LeaseManager:
         elif may_leave and now - self._verifiers_missed_at > (CONTACT_PERIODS_TO_LEAVE - 1) * self._contact_seconds:
             self.leave(JobIdleError("too few of its verifiers are in contact"))
             self.excuse()
-
-    def _leave_after_reward_mismatch(self, snapshot: JobSnapshot) -> None:
-        """Leave once enough verifiers have refused a step for a reward mismatch, if a drop would burn the deposit."""
-        if not self._is_held or self.job.holders[self.lease.id].earned:
-            return  # A lease with any pay keeps its deposit after such a drop.
-        if self.reason is not None or self._participant.clock.now() < self._next_verdicts:
-            return
-        with suppress(RecoverableError):
-            self._verdicts.poll()
-        self._next_verdicts = self._participant.clock.now() + self._contact_seconds / RENEWALS_PER_CONTACT_PERIOD
-        signers = {
-            signed.signer
-            for signed in self._verdicts.messages(FindingMessage)
-            if signed.message.accused == self.lease.id and signed.message.trigger is Trigger.REWARD
-        }
-        if snapshot.count_verifiers(signers) >= self.job.terms.threshold:
-            self.leave(JobUnavailableError(OTHER_REWARDS))
 
     def _log_wait(self, spec: JobSpec, statuses: Sequence[SeenStatus] | None) -> None:
         wait = self._watch.explain(self.job, spec, "The coordinator does not answer." if statuses is None else statuses)

@@ -18,12 +18,14 @@ from typing import Any, NoReturn, TypeVar
 import torch
 
 from sentinel_market.network.retry import WarningLog
+from sentinel_market.node.exchange import RemoteResponder, ask_submitter
 from sentinel_market.node.session import JobSession
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.market import Lease
 from sentinel_market.protocol.messages import (
     ClaimDigests,
     DivergedMessage,
+    QuestionMessage,
     Signed,
     UpdateMessage,
     encode_metric,
@@ -47,6 +49,8 @@ from sentinel_market.utils.errors import (
     RewardError,
 )
 from sentinel_market.utils.files import disk_errors
+from sentinel_market.utils.mapped import Blob
+from sentinel_market.verification.claims import digest_weights
 from sentinel_market.verification.proofs import derive_audit_key
 from worker.lease import LeaseManager
 from worker.link import StepLink
@@ -102,6 +106,7 @@ class TrainingRun:
         # Each update names the digest of the update before it, so the updates form a hash chain.
         self._previous_digest = replica.previous[self.model.stage]
         self._step_began_at = 0.0
+        self._scores_signature: str | None = None
         self._download_error: str | None = None
         self._warnings = WarningLog(log)
         self._session.follow(stage_topic(replica.run, self.model.stage))
@@ -166,7 +171,7 @@ class TrainingRun:
             batch,
             senders=senders,
             fields=self._step_fields(),
-            wait=self._wait_for_neighbours,
+            wait=self._wait_for_input,
         )
 
         def should_stop(_loss: float) -> bool:
@@ -177,14 +182,17 @@ class TrainingRun:
             return self._lease_manager.is_in_last_round or now + step_seconds > stop_at
 
         with link:
-            update = compute_update(
-                model, weights, batch, config=self.config, link=link, after_local_step=should_stop, with_secret=True
-            )
+            if self.config.sampling is None:
+                update = compute_update(
+                    model, weights, batch, config=self.config, link=link, after_local_step=should_stop, with_secret=True
+                )
+            else:
+                update = self.retry(partial(self._sample_update, weights, batch))
         return update, link.digest_step(update)
 
     @contextmanager
     def reporting_divergence(self) -> Iterator[None]:
-        """Tell the verifiers if the step gives NaN or Inf, or a reward fails. Their next record then ends the run."""
+        """Tell the verifiers if the step gives NaN or Inf, or an answer is malformed. A record then ends the run."""
         try:
             yield
         except (NonFiniteError, RewardError) as error:
@@ -214,6 +222,7 @@ class TrainingRun:
             audit_key=audit_key,
             loss=loss,
             metrics=metrics,
+            scores_signature=self._scores_signature,
             grad_norm=encode_metric(update.grad_norm),
             compute_ms=max(0, round(1000 * seconds)),
         )
@@ -264,6 +273,30 @@ class TrainingRun:
         if not self._lease_manager.update(snapshot, session.spec, self._pay_tracker, has_delivered=has_delivered):
             raise RunEndedError
 
+    def _sample_update(self, weights: torch.Tensor, batch: Batch) -> Update:
+        """Compute a step of GRPO with the submitter's answers. Raises CoordinatorUnavailableError after a lost feed."""
+        session = self._session
+        post_and_wait = ask_submitter(session, self._wait_for_input)
+
+        def ask(question: QuestionMessage, blob: bytes) -> Blob:
+            self.require_running()  # A late step must not count against the submitter.
+            try:
+                return post_and_wait(question, blob)
+            except RunEndedError:
+                if question.task != "reset":
+                    self._lease_manager.num_unscored += 1
+                raise
+
+        exchange = self._replica.exchange(self.cursor)
+        responder = RemoteResponder(
+            session.job_id, session.spec, exchange, weights=digest_weights(weights), ask=ask, worker=self._lease.id
+        )
+        update = compute_update(
+            self.model, weights, batch, config=self.config, make_responder=responder.begin, with_secret=True
+        )
+        self._scores_signature = responder.signature
+        return update
+
     def _require_more_work(self) -> None:
         """Like `require_running`, but also end the run of a worker that has left and has finished its last round."""
         self.require_running()
@@ -292,7 +325,7 @@ class TrainingRun:
         # However few local steps an update has, it completes the worker's part of the round.
         self.cursor += self.config.local_steps
 
-    def _wait_for_neighbours(self) -> None:
+    def _wait_for_input(self) -> None:
         start = self._clock.now()
         self._wait()
         self._step_began_at += self._clock.now() - start  # Waiting does not count as compute time.

@@ -19,7 +19,7 @@ from sentinel_market.node.policy import JobPolicy
 from sentinel_market.node.presence import send_status
 from sentinel_market.protocol.job import JobSpec, require_current_version
 from sentinel_market.protocol.market import Job
-from sentinel_market.protocol.waits import awaits_data, verifier_silence
+from sentinel_market.protocol.waits import awaits_submitter, verifier_silence
 from sentinel_market.utils.amounts import brief_amount, show_amount
 from sentinel_market.utils.errors import (
     DeviceError,
@@ -40,7 +40,7 @@ from worker.job_selection import (
     seconds_until_price,
     should_switch,
 )
-from worker.lease import AWAITS_DATA, JobIdleError
+from worker.lease import AWAITS_SUBMITTER, JobIdleError
 
 log = logging.getLogger(__name__)
 
@@ -167,7 +167,7 @@ class JobSearch:
 
         Raises:
             ConfigError: This worker cannot take the job, or the job pays too little.
-            JobIdleError: The job waits for its data.
+            JobIdleError: The job waits for its submitter.
         """
         participant = self._participant
         is_over = job.is_accepted and job.is_closed
@@ -214,8 +214,8 @@ class JobSearch:
         if verifier_silence(job, statuses) > participant.chain.network.contact_seconds:
             self._skip(job, "too few of its verifiers are in contact", participant.idle_seconds)
             return None
-        if awaits_data(job, statuses, participant.chain.network.contact_seconds):
-            raise JobIdleError(AWAITS_DATA)
+        if awaits_submitter(job, statuses, participant.chain.network.contact_seconds):
+            raise JobIdleError(AWAITS_SUBMITTER)
         hourly_pay = pay.hourly(job.slots[slot].price)
         opening = describe_opening(job, slot, statuses, hourly_pay=hourly_pay, full_verifiers=full_verifiers)
         return Candidate(job=job, spec=spec, slot=slot, opening=opening)

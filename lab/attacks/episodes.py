@@ -2,56 +2,68 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from lab.attacks.completions import Sampler
+from torch import Tensor
+
+from lab.attacks.completions import Attack, Sampler
 from sentinel_market.train.config.spec import SamplingSection
-from sentinel_market.train.engine.completions import Completions, LiveEpisodes, Prompts
-from sentinel_market.train.engine.episodes import EnvironmentResponder, NextParts
+from sentinel_market.train.engine.completions import Completions, Episode, Prompts
+from sentinel_market.train.engine.episodes import MakeResponder, ScriptedResponder
 
 
-class _FalseOpening(EnvironmentResponder):
-    def reset(self) -> list[list[int]]:
-        first, *others = super().reset()
-        return [[0, *first[1:]], *others]
+def _change_opening(episodes: Sequence[Episode]) -> None:
+    episodes[0][0][:1] = [0]
 
 
-class _FalseReplies(EnvironmentResponder):
-    def reply(self, live: LiveEpisodes) -> NextParts:
-        return {row: [reply[0] ^ 1, *reply[1:]] for row, reply in super().reply(live).items()}
+def _change_replies(episodes: Sequence[Episode]) -> None:
+    for episode in episodes:
+        for reply in episode[2::2]:
+            reply[0] ^= 1
 
 
-class _NoReplies(EnvironmentResponder):
-    def reply(self, live: LiveEpisodes) -> NextParts:
-        super().reply(live)
-        return {}
+def _swap_openings(episodes: Sequence[Episode]) -> None:
+    episodes[0][0], episodes[-1][0] = episodes[-1][0], episodes[0][0]
 
 
-def _play_with(
-    responder: type[EnvironmentResponder], sample: Sampler, prompts: Prompts, _sampling: SamplingSection
+def _remove_replies(episodes: Sequence[Episode]) -> None:
+    for episode in episodes:
+        del episode[2:]
+
+
+_CHANGES: Final = {
+    "false-opening": _change_opening,
+    "false-reply": _change_replies,
+    "swapped-openings": _swap_openings,
+    "no-reply": _remove_replies,
+}
+
+
+def _change_answers(
+    change: str, sample: Sampler, prompts: Prompts, _sampling: SamplingSection, make_responder: MakeResponder
 ) -> Completions:
-    """Sample honestly from a false environment. Such a step passes its audit."""
-    return sample(prompts, make_responder=responder)
+    """Get true answers, change them, and sample honestly from the changed answers. Such a step passes its audit."""
+    honest = sample(prompts, make_responder=make_responder)
+    script = honest.episodes()
+    _CHANGES[change](script)
+    return sample(prompts, make_responder=lambda *_: ScriptedResponder(script, honest.scores))
 
 
 def _forge_token(
-    responder: type[EnvironmentResponder], sample: Sampler, prompts: Prompts, sampling: SamplingSection
+    sample: Sampler, prompts: Prompts, sampling: SamplingSection, make_responder: MakeResponder
 ) -> Completions:
     """Change the last sampled token of the step that is not a stop token."""
-    played = sample(prompts, make_responder=responder)
-    tokens = played.tokens.clone()
+    played = sample(prompts, make_responder=make_responder)
+    tokens: Tensor = played.tokens.clone()
     places = [tuple(place) for place in played.is_sampled.nonzero().tolist()]
     tokens[max(place for place in places if int(tokens[place]) not in sampling.stop_tokens)] ^= 1
     return replace(played, tokens=tokens)
 
 
-EPISODE_ATTACKS: Final[Mapping[str, Callable[[Sampler, Prompts, SamplingSection], Completions]]] = {
-    "false-token": partial(_forge_token, EnvironmentResponder),
-    "false-token-and-reply": partial(_forge_token, _FalseReplies),
-    "false-opening": partial(_play_with, _FalseOpening),
-    "false-reply": partial(_play_with, _FalseReplies),
-    "no-reply": partial(_play_with, _NoReplies),
+EPISODE_ATTACKS: Final[Mapping[str, Attack]] = {
+    "false-token": _forge_token,
+    **{name: partial(_change_answers, name) for name in _CHANGES},
 }

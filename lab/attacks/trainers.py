@@ -75,7 +75,9 @@ class _FalseCompletions(_CheatingTrainer):
     ) -> Completions:
         assert config.sampling is not None
         sample = partial(super().compute_completions, config=config, make_responder=make_responder, greedy=greedy)
-        return _COMPLETION_ATTACKS[self.attack](sample, prompts, config.sampling) if self.is_lying else sample(prompts)
+        if not self.is_lying:
+            return sample(prompts)
+        return _COMPLETION_ATTACKS[self.attack](sample, prompts, config.sampling, make_responder)
 
 
 CHEATING_TRAINERS: Final[dict[str, type[_CheatingTrainer]]] = {

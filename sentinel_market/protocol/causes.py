@@ -19,7 +19,6 @@ class Trigger(StrEnum):
         RANDOM_AUDIT: The draw selected the step.
         LEFT_OUT: A swarm's merge left the update out, and no other update raised the loss as much.
         FOLLOW_UP: The worker was already accused, or a later stage could not use the worker's output.
-        REWARD: A Python reward gave the worker another result than the verifier. This does not make the worker faulty.
     """
 
     QUALIFYING_STEP = "qualifying step"
@@ -28,7 +27,6 @@ class Trigger(StrEnum):
     RANDOM_AUDIT = "random audit"
     LEFT_OUT = "left out"
     FOLLOW_UP = "follow-up"
-    REWARD = "reward"
 
 
 class Cause(StrEnum):
@@ -40,10 +38,10 @@ class Cause(StrEnum):
     LEFT = auto()
     STAYED = auto()
 
-    # A step of the worker is refused. The first two causes make the worker faulty.
+    # The worker is faulty.
     FAULT = auto()
     QUALIFYING_STEP = auto()
-    REWARD_MISMATCH = auto()
+    FALSE_QUESTION = auto()
 
     # The worker adds too little to a swarm.
     LAGGARD = auto()
@@ -63,7 +61,7 @@ SENTENCES: Final = {
     Cause.STAYED: "it has not left its slot although it was asked to",
     Cause.FAULT: "its step is false or malformed",
     Cause.QUALIFYING_STEP: "its qualifying step differs from the replay",
-    Cause.REWARD_MISMATCH: "a reward or the environment gave it another result than the verifiers",
+    Cause.FALSE_QUESTION: "it has sent the submitter other tokens than the model samples",
     Cause.LAGGARD: "it has added no steps, or under a tenth of the median, in three rounds in a row",
     Cause.DIVERGED: "training has diverged: the next step gives NaN or Inf",
     Cause.JOB_ERROR: "the next step cannot be computed",

@@ -335,7 +335,8 @@ class SoloKind(RoundKind):
 
     def max_training_seconds(self) -> int:
         rounds = self.spec.rounds
-        return min(rounds.seconds, rounds.steps * rounds.step_seconds) + rounds.step_seconds
+        step_seconds = rounds.step_seconds + rounds.reply_seconds
+        return min(rounds.seconds, rounds.steps * step_seconds) + step_seconds
 
     def drawn_audits(self, rate: float) -> int:
         return int(rate * self.round_steps())
@@ -357,7 +358,7 @@ class SwarmKind(RoundKind):
 
     def max_training_seconds(self) -> int:
         rounds = self.spec.rounds
-        return rounds.seconds + self.spec.update_seconds + 2 * rounds.record_seconds
+        return rounds.seconds + self.spec.update_seconds + rounds.reply_seconds + 2 * rounds.record_seconds
 
     def drawn_audits(self, rate: float) -> int:
         return math.ceil(rate * self.spec.parallelism.replicas)

@@ -15,6 +15,8 @@ MAX_ROUND_SECONDS: Final = 1800
 """The longest round without local steps. It bounds how long a leaving worker must stay, and the wait for its pay."""
 MAX_LOCAL_ROUND_SECONDS: Final = 4 * 3600
 """The longest round of local steps, which a worker can leave after any step. It hides the transfers of 8B weights."""
+MAX_OVERDUE_SECONDS: Final = 600
+"""A job is suspended when the waits for its submitter's answers exceed their stated time by this much in total."""
 MAX_LAG: Final = 8
 """The most rounds by which a swarm's audits may run behind. A verifier keeps the weights of each of them on disk."""
 REPLAY_SHARE: Final = 1 / 8

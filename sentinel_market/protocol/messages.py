@@ -5,6 +5,7 @@ Messages hold no tensors, only the digests of their blobs.
     workers send:      UpdateMessage, TensorMessage, DivergedMessage, QualifyingStepMessage
     verifiers send:    CutMessage, AllClearMessage, VoteMessage, AuditMessage, LinkMessage, FindingMessage,
                        ReportMessage, ValidationLossMessage
+    both send:         QuestionMessage, to which the submitter responds with an AnswerMessage
     any other admitted verifier answers a report with a RulingMessage
 
 `sign_message` prepares a message for sending, and `open_envelope` parses a received one. Losses and rewards are
@@ -13,6 +14,7 @@ integers in millionths. `EvidenceIndex` is not a message, but a small JSON blob 
 
 from __future__ import annotations
 
+import json
 import operator
 import re
 from collections import Counter
@@ -37,7 +39,7 @@ from sentinel_market.protocol.market import (
 from sentinel_market.protocol.signing import SigningKey, recover
 from sentinel_market.train.config.metrics import StepMetrics, ValidationPoint
 from sentinel_market.train.config.spec import PPM, STRICT, Digest
-from sentinel_market.utils.blobs import JsonModel
+from sentinel_market.utils.blobs import JsonModel, digest_blob
 from sentinel_market.utils.errors import MalformedError
 from sentinel_market.utils.text import escape_controls
 
@@ -53,6 +55,11 @@ Loss = Annotated[int, Field(ge=0, lt=2**53)]
 _MAX_METRIC: Final = 2**53 - 1
 _Metric = Annotated[int, Field(ge=-_MAX_METRIC, le=_MAX_METRIC)]
 _MetricName = Annotated[str, Field(pattern=r"^[a-z0-9_/]{1,32}$")]
+_Metrics = Annotated[
+    tuple[tuple[_MetricName, _Metric], ...], Field(max_length=16, fail_fast=True, exclude_if=operator.not_)
+]
+Task = Literal["reset", "reply", "score"]
+"""The method of a `Responder` that a question calls."""
 _OMIT_NONE: Final = Field(exclude_if=lambda value: value is None)
 MAX_EMA_POINTS: Final = 48
 _MAX_MILLIONTHS: Final = 10**10
@@ -187,6 +194,7 @@ class UpdateMessage(StepMessage):
         loss: The mean loss of the step. Only the last stage has one, and GRPO has none.
         metrics: In GRPO, the mean `reward` and the other metrics of the completions, sorted by name. Like the loss,
             verifiers check them against the blob.
+        scores_signature: In GRPO, the submitter's signature of the step's episodes and scores. See `node.exchange`.
         grad_norm: The self-reported norm of this stage's gradient before clipping. It is only logged.
         compute_ms: The self-reported compute time. Workers of similar speed are put into one pipeline.
     """
@@ -198,9 +206,8 @@ class UpdateMessage(StepMessage):
     blob: Digest
     audit_key: Address | None = None
     loss: Loss | None
-    metrics: Annotated[
-        tuple[tuple[_MetricName, _Metric], ...], Field(max_length=16, fail_fast=True, exclude_if=operator.not_)
-    ] = ()
+    metrics: _Metrics = ()
+    scores_signature: Annotated[Signature | None, _OMIT_NONE] = None
     grad_norm: Annotated[_Metric | None, _OMIT_NONE] = None
     compute_ms: Uint32
 
@@ -229,9 +236,79 @@ class TensorMessage(StepMessage):
 
 
 class DivergedMessage(StepMessage):
-    """The worker got NaN or Inf in this step, or a reward has failed, so it signs no result."""
+    """The worker got NaN or Inf in this step, or a malformed answer, so it signs no result."""
 
     kind: Literal["diverged"] = "diverged"
+
+
+class ExchangeId(JsonModel):
+    """The batch that a series of questions and answers is about. See `node.exchange`.
+
+    Attributes:
+        run, replica, cursor: See `StepMessage`. An evaluation has the checkpoint's digest, 0, and its steps.
+        position: The steps that all replicas have done before, which rewards get as `trainer_state`.
+        validation_row: The first row of an evaluation's batch, or None for a training step.
+    """
+
+    run: Digest
+    replica: Uint16
+    cursor: Uint32
+    position: Uint32
+    validation_row: Uint32 | None = None
+
+
+class QuestionMessage(_JobMessage):
+    """A worker or a verifier asks the submitter to reset some episodes, to reply to their turns, or to score them.
+
+    Attributes:
+        worker: The lease that asks, or None for a verifier.
+        weights: The digest of the weights that sample the turns.
+        previous: The `digest_answer` of the exchange's previous answer, or None in its first question.
+        blob: The digest of the blob with the new turns.
+    """
+
+    kind: Literal["question"] = "question"
+    worker: LeaseId | None
+    exchange: ExchangeId
+    weights: Digest
+    previous: Digest | None
+    task: Task
+    blob: Digest
+
+    @property
+    def blobs(self) -> tuple[str, ...]:
+        return (self.blob,)
+
+    @property
+    def digest(self) -> str:
+        """The digest of the weights, the batch and the exchange so far. It is the same for all askers and runs."""
+        batch = self.exchange.replica, self.exchange.cursor, self.exchange.validation_row
+        return digest_blob(json.dumps([self.job, self.weights, batch, self.previous, self.task, self.blob]).encode())
+
+
+class AnswerMessage(_JobMessage):
+    """The job's answering key responds to a question. Each run that asks it gets a message with the same blob.
+
+    Attributes:
+        question: The question's `QuestionMessage.digest`.
+        blob: The digest of the blob with the answer. With None, the message is a *refusal*, and an answer may follow.
+        metrics: With the scores, why the episodes have ended and how their calls went. They are only logged.
+    """
+
+    kind: Literal["answer"] = "answer"
+    exchange: ExchangeId
+    question: Digest
+    blob: Digest | None
+    metrics: _Metrics = ()
+
+    @property
+    def blobs(self) -> tuple[str, ...]:
+        return () if self.blob is None else (self.blob,)
+
+
+def digest_answer(question: QuestionMessage, blob: str) -> str:
+    """Return the digest of an exchange up to an answer, given the digest of the answer's blob."""
+    return digest_blob(bytes.fromhex(question.digest + blob))
 
 
 class EmaHistory(JsonModel):
@@ -388,7 +465,7 @@ class ValidationLossMessage(_JobMessage):
 
     In DPO, `accuracy_ppm` is the share of validation pairs that the checkpoint ranks correctly, in parts per million.
     GRPO has the mean `reward` in place of the loss, or neither if the rewards have skipped every completion.
-    If the job's last checkpoint gives NaN or Inf, or a reward fails on it, `error` has the reason.
+    If the job's last checkpoint gives NaN or Inf, or the submitter does not score it, `error` has the reason.
     """
 
     kind: Literal["validation_loss"] = "validation_loss"
@@ -461,6 +538,8 @@ Message = (
     | TensorMessage
     | DivergedMessage
     | QualifyingStepMessage
+    | QuestionMessage
+    | AnswerMessage
     | CutMessage
     | AllClearMessage
     | VoteMessage
@@ -489,7 +568,7 @@ EMPTY_TOPIC: Final = "none"
 
 
 def stage_topic(run: str, stage: int) -> str:
-    """Return the topic of one stage's inputs in a run: the tensors from its neighbours, and its own updates."""
+    """Return the topic of one stage's inputs in a run: the tensors from its neighbours, answers, and its updates."""
     return f"{run}.{stage}"
 
 
@@ -505,6 +584,8 @@ def find_topic(message: Message, num_stages: int) -> str:
         if isinstance(message, TensorMessage):
             stage += 1 if message.direction == "forward" else -1
         return stage_topic(message.run, stage)
+    if isinstance(message, QuestionMessage | AnswerMessage):
+        return stage_topic(message.exchange.run, 0)
     if isinstance(message, QualifyingStepMessage):
         return NEWCOMERS_TOPIC
     if isinstance(message, AuditMessage | LinkMessage):

@@ -15,6 +15,7 @@ from typing import Final
 
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import GAP, NO_CHECKPOINT, LeaseId, RoundRecord, Work
+from sentinel_market.protocol.messages import ExchangeId
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import MalformedError
 
@@ -50,7 +51,8 @@ def max_stall_seconds(spec: JobSpec) -> int:
     num_audits = _AWAITED_AUDITS
     if not spec.round_kind.runs_ahead:  # The workers are idle during all audits of the round.
         num_audits += count_round_audits(spec)
-    return spec.max_wait_seconds + spec.rounds.record_seconds + num_audits * spec.rounds.audit_seconds
+    rounds = spec.rounds
+    return spec.max_wait_seconds + rounds.record_seconds + rounds.reply_seconds + num_audits * rounds.audit_seconds
 
 
 def count_round_audits(spec: JobSpec) -> int:
@@ -93,6 +95,12 @@ class ReplicaPlan:
     cursor: int
     steps: int
     position: int = 0
+
+    def exchange(self, cursor: int) -> ExchangeId:
+        """Return the id of the questions and answers of the replica's step at a cursor."""
+        return ExchangeId(
+            run=self.run, replica=self.replica, cursor=cursor, position=self.position + cursor - self.cursor
+        )
 
 
 @dataclass(frozen=True, kw_only=True)

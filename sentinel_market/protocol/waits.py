@@ -137,9 +137,9 @@ def describe_wait(
     is_absence_blocking = is_staffed or verifier_silence(job, statuses) > contact_seconds
     if len(serving) < job.terms.threshold and is_absence_blocking:
         return _describe_absence(job, verifiers, serving, contact_seconds)
-    if awaits_data(job, statuses, contact_seconds):
+    if awaits_submitter(job, statuses, contact_seconds):
         return (
-            f"Waiting for the submitter's data. To upload it, keep `sentinel job watch {job.number}` running on the "
+            f"Waiting for the submitter's data or rewards. Keep `sentinel job watch {job.number}` running on the "
             "machine that posted the job. Otherwise its workers leave, and it closes within a day after that."
         )
     if not is_staffed:
@@ -201,10 +201,10 @@ def verifier_silence(job: Job, statuses: Iterable[SeenStatus]) -> int:
     return sorted(ages)[job.terms.threshold - 1]
 
 
-def awaits_data(
+def awaits_submitter(
     job: Job, statuses: Iterable[SeenStatus], contact_seconds: int, states: Sequence[State] = ("starved", "suspended")
 ) -> bool:
-    """Return whether some verifiers wait for a shard in one of `states`, and the rest are too few to sign a record."""
+    """Return whether some verifiers wait for the submitter in one of `states`, and the rest are too few to sign."""
     present = [seen for seen in verifier_statuses(job, statuses).values() if seen.age <= contact_seconds]
     num_waiting = sum(seen.status.state in states for seen in present)
     return num_waiting > 0 and len(present) - num_waiting < job.terms.threshold

@@ -16,10 +16,11 @@ from typing import Final, NamedTuple
 
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.transport.client import CoordinatorClient, FeedPage
-from sentinel_market.protocol.causes import DIVERGED_MODEL, Cause, Trigger
+from sentinel_market.protocol.causes import DIVERGED_MODEL, Cause
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import NO_CHECKPOINT, Job, Lease, LeaseId, RoundRecord, Slash
 from sentinel_market.protocol.messages import (
+    AnswerMessage,
     AuditMessage,
     FindingMessage,
     LinkMessage,
@@ -43,7 +44,7 @@ from sentinel_market.submitter.records import (
     read_recorded_metrics,
 )
 from sentinel_market.train.config.metrics import StepMetrics, ValidationPoint
-from sentinel_market.train.config.spec import ComputeClass
+from sentinel_market.train.config.spec import PPM, ComputeClass
 from sentinel_market.utils.errors import ChainUnavailableError, CoordinatorUnavailableError, MalformedError
 from sentinel_market.verification.cases import Case, collect_cases
 from sentinel_market.verification.ledger import AuditLedger, AuditTally, count_due_records, is_convicted
@@ -127,6 +128,7 @@ class JobHistory:
         self._runs: dict[str, _RecordedRun] = {}
         self._open_plan: RoundPlan | None = None
         self._stated: dict[tuple[str, int], dict[int, StepMetrics]] = {}  # by (run, cursor), and by stage
+        self._episode_metrics: dict[tuple[str, int], StepMetrics] = {}  # by (run, cursor), until the update arrives
         # A cache with the metrics of each round. A late update clears it from the first round of the update's run on.
         self._round_metrics: list[dict[int, StepMetrics]] = []
         self._validation: dict[tuple[str, int], ValidationLossMessage] = {}  # by (verifier, steps)
@@ -278,7 +280,7 @@ class JobHistory:
 
     def unaudited_until(self, record: int) -> list[UnauditedSteps]:
         """Return the unaudited steps of workers that failed an audit, within the first `record` records."""
-        accused = {finding.accused for finding in self.findings if finding.trigger is not Trigger.REWARD}
+        accused = {finding.accused for finding in self.findings}
         failed = {worker: lease.worker for worker, lease in self.leases.items() if worker in accused or lease.slashed}
         # A worker can give its audit key to a verifier, so an update counts as audited only with a threshold of proofs.
         provers = Counter(update.message for proof, update in self.proofs if proof.signature)
@@ -397,6 +399,8 @@ class JobHistory:
         for signed in messages:
             if isinstance(signed.message, UpdateMessage):
                 self._add_update(signed.signer, signed.message)
+            elif isinstance(signed.message, AnswerMessage):
+                self._add_answer(signed.signer, signed.message)
             elif isinstance(signed.message, AuditMessage):
                 self._add_proof(signed.message)
             elif isinstance(signed.message, LinkMessage):
@@ -438,9 +442,16 @@ class JobHistory:
                 item for item in self.spec.classes if item.id == update.claim.compute_class
             )
             stages = self._stated.setdefault((update.run, update.cursor), {})
-            stages.setdefault(members.index(update.worker), update.read_metrics())
+            episode_metrics = self._episode_metrics.pop((update.run, update.cursor), {})
+            stages.setdefault(members.index(update.worker), {**episode_metrics, **update.read_metrics()})
             if update.run in self._runs:
                 del self._round_metrics[self._runs[update.run].rounds_before :]
+
+    def _add_answer(self, signer: str, answer: AnswerMessage) -> None:
+        """Keep the metrics that the submitter's environments have measured in a step."""
+        step = answer.exchange.run, answer.exchange.cursor
+        if signer == self.spec.answering_key and self._find_members(*step):
+            self._episode_metrics[step] = {name: value / PPM for name, value in answer.metrics}
 
     def _add_proof(self, proof: AuditMessage) -> None:
         """Keep a valid proof. Its sender is not checked, so that it still counts after a change of hot keys."""

@@ -3,8 +3,7 @@
 The replay must run in the worker's compute class (see `train.compute.classes`), and costs as much as the step itself.
 Only sampling can be cheaper to check, in the portable class (see `train.engine.sampling`).
 
-An audit runs no reward, environment or tokenizer, because the submitter's code could frame a worker. The replay takes
-the signed scores, and the signed tokens of the environment.
+An audit asks the submitter nothing. The replay takes the scores and the environment's tokens from the signed update.
 """
 
 from __future__ import annotations

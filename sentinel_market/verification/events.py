@@ -32,7 +32,6 @@ _SENTENCES: Final[dict[str, str]] = {
     Trigger.RANDOM_AUDIT: "Worker {account} was drawn for a random audit",
     Trigger.LEFT_OUT: "Worker {account} was audited because its update raised the loss",
     Trigger.FOLLOW_UP: "Worker {account} was audited to follow up on another check",
-    Trigger.REWARD: "A reward function gave worker {account} another result than a verifier",
     "finding": "A verifier refused the result of worker {account}",
     # A case: the report, and each outcome of a ruling
     "report": "Verifier {account} reported worker {worker}",

@@ -71,7 +71,7 @@ def compute_qualifying_claim(model: Stage, spec: TrainSpec, corpus: Corpus) -> S
 
 
 def make_script(prompts: Prompts, sampling: SamplingSection, group_size: int) -> ScriptedResponder:
-    """Give the scores 0 and 1 in turn, which make a gradient. So no code of the job has to agree between machines."""
+    """Give the scores 0 and 1 in turn, which make a gradient. So the step needs no answer from the submitter."""
     scores = (torch.arange(len(prompts.tokens) * group_size) % 2).float().unsqueeze(1).repeat(1, len(sampling.rewards))
     # This is an empty opening, a turn that is never read, and a reply. In a job with tools it leads to a second turn.
     episode = [[], [], [0]]

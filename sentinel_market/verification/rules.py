@@ -1,14 +1,12 @@
 """The validity rules of a step claim. The rules need no history and no forward pass, so they apply from step one.
 
 `require_signed_claim` rejects wrong shapes, dtypes and digests. `find_broken_rule` then finds values that no honest
-worker can produce, such as a negative loss. Each objective adds its own rules. `find_false_scores` grades a step again.
+worker can produce, such as a negative loss. Each objective adds its own rules.
 """
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import asdict
-from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -16,19 +14,16 @@ from torch import Tensor
 from sentinel_market.protocol.messages import ClaimDigests
 from sentinel_market.train.config.boundaries import Shape
 from sentinel_market.train.config.objectives import OBJECTIVES
-from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.data.corpus import IGNORED, token_ids
 from sentinel_market.train.engine.batches import Batch, LocalSteps, count_targets
 from sentinel_market.train.engine.codecs.boundaries import BoundaryCodec, get_codec
 from sentinel_market.train.engine.codecs.gradients import BLOCK_SIZE
-from sentinel_market.train.engine.completions import Episode, LiveEpisodes, Prompts
 from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.episodes import EnvironmentResponder, NextParts, play_episodes, read_next_parts
 from sentinel_market.train.engine.objectives import TRAINING_OBJECTIVES
 from sentinel_market.train.engine.pipeline import boundary_shape
 from sentinel_market.train.engine.stage import Stage
 from sentinel_market.train.engine.tensors import require_tensor
-from sentinel_market.utils.errors import MalformedError, RewardError, SentinelError
+from sentinel_market.utils.errors import MalformedError, SentinelError
 from sentinel_market.verification.claims import StepClaim, digest_claim
 
 MAX_NORM_FACTOR = 2.0
@@ -93,64 +88,6 @@ def find_broken_rule(model: Stage, claim: StepClaim, config: TrainingConfig) -> 
         if padding and gradient.dequantize(slice(stop - BLOCK_SIZE, stop))[-padding:].any():
             return "the gradient is not zero between two parameters"
     return None
-
-
-def find_false_scores(claim: StepClaim, config: TrainingConfig) -> str | None:
-    """Run the environment and the rewards of a well-formed claim again. Return how the results differ, or None.
-
-    A grading that differs or fails is repeated once, because a function can time out on a busy machine.
-
-    Raises:
-        RewardError: The job's code has failed on this machine, or has given two different results.
-    """
-    prompts, completions = claim.batch.prompts, claim.update.completions
-    if prompts is None or completions is None or config.sampling is None:
-        return None
-    signed = _Grading(completions.episodes(), completions.scores)
-    first = None
-    with suppress(RewardError):
-        first = _regrade(prompts, signed, config.sampling)
-        if not _find_difference(first, signed, config.sampling):
-            return None
-    second = _regrade(prompts, signed, config.sampling)
-    differing = _find_difference(second, signed, config.sampling)
-    if not differing:
-        return None
-    varying = first and _find_difference(first, second, config.sampling)
-    if varying:
-        raise RewardError(f"{varying} has given the same completions different results in two runs")
-    return f"its results of {differing} differ from a second grading"
-
-
-class _Grading(NamedTuple):
-    episodes: list[Episode]
-    scores: Tensor
-
-
-def _regrade(prompts: Prompts, signed: _Grading, sampling: SamplingSection) -> _Grading:
-    """Answer and score the signed turns. At a difference, all episodes end and keep the signed scores.
-
-    No code runs after a difference. An audit accepts any reply, so a forged reply could make the model sample a call
-    that never returns, and so end the job at no risk.
-    """
-
-    def take_signed_turns(live: LiveEpisodes) -> NextParts:
-        num_parts = max(map(len, live.values()))
-        signed_live = {row: parts[:num_parts] for row, parts in enumerate(signed.episodes) if len(parts) > num_parts}
-        # Stop all episodes if any reply, or the set of live episodes, differs from what was signed.
-        return read_next_parts(signed.episodes, live) if live == signed_live else {}
-
-    responder = EnvironmentResponder(prompts, sampling, sampling.group_size)
-    episodes = play_episodes(take_signed_turns, responder, sampling)
-    return _Grading(episodes, responder.score(episodes) if episodes == signed.episodes else signed.scores)
-
-
-def _find_difference(grading: _Grading, other: _Grading, sampling: SamplingSection) -> str:
-    """Name the environment or the first reward whose results differ, or return ""."""
-    if grading.episodes != other.episodes:
-        return f"the environment '{sampling.environment}'"
-    are_equal = grading.scores.isclose(other.scores, rtol=0, atol=0, equal_nan=True).all(dim=0).tolist()
-    return "" if all(are_equal) else f"the reward '{sampling.rewards[are_equal.index(False)]}'"
 
 
 def require_valid_claim(model: Stage, claim: StepClaim, config: TrainingConfig) -> None:

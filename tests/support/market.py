@@ -6,7 +6,7 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, TypeVar
@@ -18,6 +18,8 @@ from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSec
 from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.protocol.market import Job, RoundRecord, Terms
 from sentinel_market.protocol.messages import Message, Signed
+from sentinel_market.protocol.signing import SigningKey
+from sentinel_market.submitter.answering import Answerer
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.config.spec import (
     ComputeClass,
@@ -28,6 +30,7 @@ from sentinel_market.train.config.spec import (
 )
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.episodes import EnvironmentResponder
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.verification.cases import Case, collect_cases
 from tests.support.coordinator import RunningCoordinator
@@ -44,6 +47,7 @@ STAKE = 2 * UNIT
 DEPOSIT = UNIT // 100
 PRICE = UNIT // 100
 VERIFIER_PRICE = UNIT // 1000
+ANSWERING_KEY = SigningKey(b"a" * 32)
 _LARGE = 1 << 30
 
 
@@ -83,6 +87,7 @@ def make_spec(
         verification=VerificationSection(audit=audit, num_audits=num_audits),
         rounds=rounds or RoundsSection(steps=2),
         compute_class=compute_class or cpu_class(),
+        answering_key=ANSWERING_KEY.address if "sampling" in training else "",
     )
     return spec.checked()
 
@@ -181,6 +186,22 @@ class Market:
         party = party or self.net.party()
         self.net.admit(party)
         return self.start(party, lambda participant: verifier_service.serve(participant, open_policy(policy)), client)
+
+    def start_answering(
+        self, job_id: str, spec: JobSpec, corpus: Corpus, make_responder: Any = EnvironmentResponder
+    ) -> Program:
+        """Answer a GRPO job's questions, with nothing but its answering key."""
+        client = CoordinatorClient(
+            self.coordinator.url, self.chain.domain, ANSWERING_KEY, account=ANSWERING_KEY.address
+        )
+
+        def serve(participant: Participant) -> None:
+            parts = {"coordinator": client, "key": ANSWERING_KEY, "corpus": corpus, "make_responder": make_responder}
+            with closing(Answerer(self.chain, job_id, spec, **parts)) as answerer:
+                while not participant.stopping.is_set():
+                    answerer.serve(0.5)
+
+        return self.start(self.submitter, serve, client)
 
     def start(
         self, party: Party, serve: Callable[[Participant], None], client: CoordinatorClient | None = None

@@ -8,6 +8,8 @@
 
 With `portable_steps`, the job is mixed, and the workers of `portable_slots` take the portable class.
 
+In GRPO, `job.submitter` answers with `make_responder`. A step stops at an open question, and `train` begins it again.
+
 Steps are real, on a tiny model in this process.
 """
 
@@ -28,6 +30,7 @@ from torch import Tensor
 
 from sentinel_market.node.catch_up import CheckpointSource
 from sentinel_market.node.evidence import pull_evidence
+from sentinel_market.node.exchange import RemoteResponder
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.presence import Presence, send_status
 from sentinel_market.node.session import JobSession
@@ -36,12 +39,14 @@ from sentinel_market.protocol.causes import Trigger
 from sentinel_market.protocol.job import JobSpec, PortableSection, RoundsSection, VerificationSection
 from sentinel_market.protocol.market import LeaseId, RoundRecord, Terms
 from sentinel_market.protocol.messages import (
+    AnswerMessage,
     AuditMessage,
     DivergedMessage,
     FindingMessage,
     LinkMessage,
     Message,
     QualifyingStepMessage,
+    QuestionMessage,
     ReportMessage,
     Signed,
     TensorMessage,
@@ -53,6 +58,7 @@ from sentinel_market.protocol.messages import (
 from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.protocol.status import State
+from sentinel_market.submitter.answering import Answerer
 from sentinel_market.train.compute.classes import portable_class
 from sentinel_market.train.config.manifest import CheckpointManifest, with_manifest
 from sentinel_market.train.config.spec import ComputeClass, ModelSection, StartSection, shard_bytes
@@ -62,6 +68,7 @@ from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.train.engine.codecs.gradients import quantize_gradient
 from sentinel_market.train.engine.completions import Completions
 from sentinel_market.train.engine.config import TrainingConfig
+from sentinel_market.train.engine.episodes import EnvironmentResponder
 from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.inputs import read_corpus, train_batch, training_config
 from sentinel_market.train.engine.metrics import step_metrics
@@ -78,7 +85,7 @@ from sentinel_market.train.engine.step import (
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import CoordinatorUnavailableError, RewardError
-from sentinel_market.verification.claims import StepClaim, digest_claim
+from sentinel_market.verification.claims import StepClaim, digest_claim, digest_weights
 from sentinel_market.verification.judge import Ruling, judge_evidence
 from sentinel_market.verification.ledger import AuditLedger, AuditTally, is_convicted
 from sentinel_market.verification.proofs import derive_audit_key, open_proof
@@ -102,6 +109,7 @@ Lie = tuple[str, Callable[[Tensor], Tensor]]
 ROUNDS = RoundsSection(steps=4, seconds=900, step_seconds=100, timeout_seconds=120)
 PRICE = 1000
 FIRST = LeaseId(0, 1)
+ANSWERING_KEY = SigningKey(b"a" * 32)
 
 
 def scale(factor: float) -> Callable[[Tensor], Tensor]:
@@ -329,6 +337,8 @@ class ScriptedJob:
         worker_states: The status that each lease keeps renewing. One without an entry is out of contact.
         worker_reasons: The reason in each of those statuses, if any.
         portable_slots: The slots of a mixed job whose workers compute and sign in the portable class.
+        submitter: In GRPO, it answers in each poll. A test sets it to None while the submitter is away.
+        submitter_error: The error with which the submitter has stopped, if any.
     """
 
     def __init__(
@@ -346,6 +356,7 @@ class ScriptedJob:
         start_states: Sequence[Checkpoint] = (),
         portable_steps: int = 0,
         portable_slots: Collection[int] = (),
+        make_responder: Callable[..., EnvironmentResponder] = EnvironmentResponder,
         **settings: Any,
     ) -> None:
         self.corpus = corpus or _chats()
@@ -355,6 +366,7 @@ class ScriptedJob:
         self.spec = spec = replace(
             spec,
             rounds=rounds,
+            answering_key=ANSWERING_KEY.address if spec.training.sampling else "",
             verification=VerificationSection(audit=audit, num_audits=num_audits, lag=lag),
             compute_class=compute_class or spec.compute_class,
             portable=PortableSection(compute_class=portable_class(), local_steps=portable_steps)
@@ -392,10 +404,34 @@ class ScriptedJob:
         self._stages_by_class = self.build_stages_by_class()
         self._stages = self._stages_by_class[spec.compute_class.id]
         self._runs: dict[str, _Run] = {}
+        self.make_responder = make_responder
+        self.submitter: Answerer | None = None
+        self.submitter_error: RewardError | None = None
+        if spec.training.sampling:
+            self.restart_submitter()
+
+    def restart_submitter(self) -> None:
+        self.submitter = Answerer(
+            self.chain,
+            JOB,
+            self.spec,
+            coordinator=MemoryCoordinator(self.storage, ANSWERING_KEY.address),
+            key=ANSWERING_KEY,
+            corpus=self.corpus,
+            make_responder=self.make_responder,
+        )
+
+    def answer(self) -> None:
+        """Let the submitter answer the open questions, unless it is away."""
+        try:
+            if self.submitter:
+                self.submitter.serve(0)
+        except RewardError as error:
+            self.submitter, self.submitter_error = None, error
 
     def open_corpus(self, fetch_blob: Callable[..., bytes | None]) -> Corpus:
         """Return the data as a participant has it, who downloads its shards with this function."""
-        if not self.corpus.shards:
+        if not self.corpus.shards and not self.spec.training.sampling:
             return self.corpus
         fetch = partial(fetch_blob, max_bytes=shard_bytes(self.corpus.seq_len))
         return read_corpus(self.spec, self.corpus.to_bytes(), fetch)
@@ -497,6 +533,7 @@ class ScriptedJob:
     def _poll(self, seconds: float) -> None:
         for lease, state in self.worker_states.items():
             send_status(self.workers[lease], JOB, "worker", state, self.worker_reasons.get(lease, ""))
+        self.answer()
         for verifier in self.verifiers:
             if verifier.is_active:
                 verifier.poll(seconds)
@@ -530,8 +567,9 @@ class ScriptedJob:
             stage.lie = (lies or {}).get(stage.stage)
         for _ in range(steps):
             batch = train_batch(spec, self.corpus, replica, run.cursor, steps=local_steps, position=own.position)
-            _ScriptedStep(self, own, run, change).publish(stages, batch, own.position + run.cursor - own.cursor)
-            run.cursor += batch.num_steps
+            with suppress(_OpenQuestionError):
+                _ScriptedStep(self, own, run, change).publish(stages, batch, own.position + run.cursor - own.cursor)
+                run.cursor += batch.num_steps
         if settle:
             self.settle()
         return list(run.states)
@@ -661,6 +699,10 @@ def digest_checkpoint(states: Sequence[Checkpoint]) -> str:
     return digest_blob(CheckpointManifest(stages=tuple(digest_blob(state.to_bytes()) for state in states)).to_bytes())
 
 
+class _OpenQuestionError(Exception):
+    pass
+
+
 @dataclass
 class _ScriptedStep:
     """One step of all stages of a replica, with the messages that `worker.run` and `worker.link` send."""
@@ -683,26 +725,43 @@ class _ScriptedStep:
             for model in reversed(stages):
                 batch = batches[-1] if model.is_last else with_output_gradients(batches[model.stage], outputs)
                 state = states[model.stage]
-                update = compute_update(model, state.weights, batch, config=config, with_secret=True)
+                exchange, weights = self.replica.exchange(self.run.cursor), digest_weights(state.weights)
+                responder = RemoteResponder(
+                    JOB, spec, exchange, weights=weights, ask=self._ask, worker=self.replica.members[0]
+                )
+                update = compute_update(
+                    model, state.weights, batch, config=config, make_responder=responder.begin, with_secret=True
+                )
                 if not spec.round_kind.merges_updates:
                     state = apply_gradient(model, state, update.gradient, config=config, position=position)
                 outputs = update.outputs
                 if not model.is_first:
                     self._send_tensors(model, "backward", batch, outputs)
-                self.send_update(model, batch, update)
+                self.send_update(model, batch, update, responder.signature)
                 states[model.stage] = state
         except (NonFiniteError, RewardError):
             self._send(DivergedMessage(**self._fields(model)))
 
-    def send_update(self, model: Stage, batch: Batch, update: Update) -> None:
+    def send_update(self, model: Stage, batch: Batch, update: Update, signature: str | None = None) -> None:
         loss, metrics = encode_metrics(step_metrics(update, training_config(self.job.spec)))
         fields = self._describe(model, batch, update, encode_update(update)) | {"steps": update.num_steps}
         if update.secret:
             fields["audit_key"] = derive_audit_key(update.secret, JOB, fields["worker"]).address
         previous = self.run.previous[model.stage]
         self.run.previous[model.stage] = self._send(
-            UpdateMessage(**fields, previous=previous, loss=loss, metrics=metrics, compute_ms=1)
+            UpdateMessage(
+                **fields, previous=previous, loss=loss, metrics=metrics, scores_signature=signature, compute_ms=1
+            )
         )
+
+    def _ask(self, question: QuestionMessage, blob: bytes) -> bytes:
+        self.job.storage.blobs[question.blob] = blob
+        self._send(question)
+        self.job.answer()
+        for answer in self.job.messages(AnswerMessage):
+            if answer.blob and (answer.exchange, answer.question) == (question.exchange, question.digest):
+                return self.job.storage.blobs[answer.blob]
+        raise _OpenQuestionError
 
     def _send_tensors(self, model: Stage, direction: Any, batch: Batch, outputs: Sequence[MicrobatchOutput]) -> None:
         for index, (microbatch, output) in enumerate(zip(batch.microbatches, outputs, strict=True)):

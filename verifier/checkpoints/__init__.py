@@ -4,4 +4,5 @@
 |---|---|
 | `manager` | saves, rebuilds and uploads checkpoints |
 | `evaluation` | measures the validation loss or reward of a checkpoint |
+| `rewards` | plays GRPO's validation episodes, and pauses while the submitter answers |
 """

@@ -19,15 +19,18 @@ from sentinel_market.node.estimates.workload import evaluation_part_size
 from sentinel_market.node.job_process import require_working_devices
 from sentinel_market.node.snapshot import JobSnapshot
 from sentinel_market.protocol.causes import DIVERGED_MODEL
+from sentinel_market.protocol.limits import MAX_OVERDUE_SECONDS
 from sentinel_market.protocol.messages import Reason, ValidationLossMessage, encode_metric, to_micronats
 from sentinel_market.train.config.metrics import find_best
 from sentinel_market.train.config.spec import PPM
+from sentinel_market.train.engine.batches import Batch
 from sentinel_market.train.engine.inputs import training_config, validation_batch
 from sentinel_market.train.engine.step import measure_batch, summarize_measurements
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.errors import ProcessFailedError, RewardError
 from sentinel_market.utils.files import write_atomically
 from verifier.checkpoints.manager import CheckpointManager
+from verifier.checkpoints.rewards import RewardMeasurement
 from verifier.steps.context import JobContext
 
 _MAX_FAILURES: Final = 2
@@ -43,21 +46,21 @@ class _PendingEvaluation:
         steps: The steps that the job had done at this checkpoint.
         weights: The trained weights of each pipeline stage.
         measurements: The result of `measure_batch` for each part so far.
-        has_retried: Whether a reward has failed once. A busy machine can exceed a time limit.
+        rewards: In GRPO, the part that waits for an answer of the submitter.
     """
 
     checkpoint: str
     steps: int
     weights: Sequence[Tensor]
     measurements: list[Tensor] = field(default_factory=list)
-    has_retried: bool = False
+    rewards: RewardMeasurement | None = None
 
 
 class ValidationEvaluator:
     """The evaluations of one verifier in one job, oldest first.
 
     Attributes:
-        failure: The reason to end the job, if a reward has failed twice in one evaluation.
+        failure: The reason to end the job, if an answer of the submitter breaks the job's limits.
     """
 
     def __init__(self, context: JobContext, checkpoints: CheckpointManager) -> None:
@@ -70,6 +73,7 @@ class ValidationEvaluator:
         self._failures_file = session.participant.directory / session.job_id / "evaluations" / "failures"
         self._failures = int(self._failures_file.read_text()) if self._failures_file.exists() else 0
         self._has_uploaded_results = False
+        self._overdue_seconds = 0.0  # The waits for answers beyond their stated time, since the queue was last empty.
         messages = session.feed.messages(ValidationLossMessage)
         self._measured = [signed.message for signed in messages if signed.signer == session.participant.key.address]
         self._scheduled = {message.checkpoint for message in self._measured}
@@ -85,10 +89,19 @@ class ValidationEvaluator:
         return len(self._pending) > 1
 
     @property
+    def awaits_answer(self) -> bool:
+        """Whether the oldest evaluation waits for the submitter."""
+        return any(pending.rewards for pending in self._pending)
+
+    @property
     def best(self) -> str | None:
         """The trained checkpoint with the lowest loss or the highest reward so far, or None."""
         best = find_best(message.to_point() for message in self._measured if message.steps)
         return None if best is None else best.checkpoint
+
+    def close(self) -> None:
+        """Give up all waiting evaluations."""
+        self._keep_only(None)
 
     def list_candidates(self) -> list[str | None]:
         """Return the checkpoints that may still turn out to be the best."""
@@ -120,13 +133,15 @@ class ValidationEvaluator:
         """
         job, session = snapshot.job, self._session
         if (job.is_closed or job.has_ended) and job.recorded_steps < job.terms.steps:
-            self._pending = deque(pending for pending in self._pending if pending.steps == job.recorded_steps > 0)
+            self._keep_only(job.recorded_steps or None)
             if not job.has_ended:
                 return
         message = self._score_on_device(self._pending[0]) if self._pending else None
-        if self._pending:
+        if not self._pending:
+            self._overdue_seconds = 0.0
+        elif not self.awaits_answer:
             session.wake()
-        elif job.has_ended and not self._has_uploaded_results:
+        if self.is_idle and job.has_ended and not self._has_uploaded_results:
             # The submitter waits for the last loss, and then finds the best checkpoint at the coordinator.
             results = {snapshot.plan.checkpoint, self.best} if job.recorded_steps else set()
             for checkpoint in filter(None, results):
@@ -139,9 +154,11 @@ class ValidationEvaluator:
         """Score the next part. If that means pausing a replay, score all parts, so that the replay pauses only once."""
         device = self._context.checker.device
         interrupts_replay = device.is_held
+        if interrupts_replay and pending.rewards:  # The loop must not wait for a replay in each iteration.
+            return None
         with device:
             message = self._score_part(pending)
-            while interrupts_replay and self._pending and self._pending[0] is pending:
+            while interrupts_replay and self._pending and self._pending[0] is pending and not pending.rewards:
                 message = self._score_part(pending)
         return message
 
@@ -156,16 +173,13 @@ class ValidationEvaluator:
         )
         is_last = pending.steps == spec.training.steps
         try:
-            pending.measurements.append(measure_batch(self._context.stages, pending.weights, batch, config=config))
+            measurement = self._measure(pending, batch)
         except NonFiniteError:
             self._pending.popleft()
             self._count_failure()
             # After the last step, no worker is left to find that training has diverged.
             return report(loss=None, error=DIVERGED_MODEL) if is_last else None
         except RewardError as error:
-            if not pending.has_retried:
-                pending.has_retried = True
-                return None
             self.failure = Reason.from_error(error)
             self._pending.clear()
             # After the last step, no record is left to carry the reason.
@@ -174,6 +188,14 @@ class ValidationEvaluator:
             require_working_devices(self._session.participant.devices)
             self._count_failure()
             raise
+        if measurement is None:
+            if self._overdue_seconds <= MAX_OVERDUE_SECONDS:
+                return None
+            self._overdue_seconds = 0.0
+            # Only the last evaluation is still worth asking for. Its report ends the submitter's wait for the result.
+            self._keep_only(None if is_last else spec.training.steps)
+            return report(loss=None, error="the submitter has not answered in time") if is_last else None
+        pending.measurements.append(measurement)
         if start + size < min(len(corpus.validation), spec.training.eval_sequences):
             return None
         metrics = summarize_measurements(torch.cat(self._pending.popleft().measurements), config)
@@ -184,6 +206,34 @@ class ValidationEvaluator:
         )
         self._measured.append(message)
         return message
+
+    def _measure(self, pending: _PendingEvaluation, batch: Batch) -> Tensor | None:
+        """Return the result of `measure_batch`, or None while the batch waits for an answer."""
+        spec, clock = self._session.spec, self._session.participant.clock
+        if batch.prompts is None:
+            return measure_batch(self._context.stages, pending.weights, batch, config=training_config(spec))
+        rewards, pending.rewards = pending.rewards, None  # After an error, the part starts again.
+        if rewards is None:
+            rewards = RewardMeasurement(
+                self._context, batch.prompts, pending.weights[0], checkpoint=pending.checkpoint, steps=pending.steps
+            )
+            self._overdue_seconds -= spec.rounds.reply_seconds
+        waited = clock.now() - rewards.paused_at
+        num_questions = rewards.num_questions
+        measurement = rewards.advance()
+        if measurement is None:
+            pending.rewards = rewards
+            # An answer that has arrived may have waited for this verifier. That counts only if evaluations pile up.
+            if rewards.num_questions == num_questions or self.is_behind:
+                self._overdue_seconds += waited
+        return measurement
+
+    def _keep_only(self, steps: int | None) -> None:
+        """Give up all evaluations except that of the checkpoint with these steps."""
+        for pending in self._pending:
+            if pending.rewards and pending.steps != steps:
+                pending.rewards.close()
+        self._pending = deque(pending for pending in self._pending if pending.steps == steps)
 
     def _count_failure(self) -> None:
         self._failures += 1

@@ -7,7 +7,7 @@
 | queued | it waits for room, in the order of `capacity.queue_position` | the same |
 | preparing, working | `loop.JobVerifier` checks its steps | a thread, and a child process with the model |
 | starved | it waits for a shard of the data, see `shards` | the same |
-| suspended | it waits for that shard without workers | a request to the coordinator in each poll |
+| suspended | it waits for that shard or for `answers`, without workers | a request to the coordinator in each poll |
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class _Entry:
         status: The state and reason that the `JobTable` publishes. A job's verifying thread publishes its own.
         statuses: The other participants' statuses. They are read only while jobs compete for room.
         idle_record: The record after which the job was last found to have nothing to verify.
-        missing_shard: The digest of the shard for which a suspended job waits.
+        can_resume: If the job is suspended, this tells whether its wait for the submitter is over.
         task_record: The job's newest record when the last task started.
         stopping: Ends the task.
         retry_at: No task starts before this time.
@@ -89,7 +89,7 @@ class _Entry:
     inspection: Inspection | None = None
     voter: IdleJobVoter | None = None
     idle_record: str | None = None
-    missing_shard: str | None = None
+    can_resume: Callable[[Job], bool] | None = None
     task: _Task | None = None
     task_record: str = ""
     outcome: Future[None] | None = None
@@ -104,7 +104,7 @@ class _Entry:
     @property
     def needs_model(self) -> bool:
         """Whether the job can train now, or may have steps that no record has paid yet."""
-        if self.missing_shard:
+        if self.can_resume:
             return False
         job = self.job
         # Training starts only after the second record, which names the first roster.
@@ -186,8 +186,8 @@ class JobTable:
                 and self._has_draws(job_id)
             ):
                 self._set_status(entry, "accepted")
-            if entry.missing_shard and self._participant.coordinator.has_blob(job_id, entry.missing_shard):
-                entry.missing_shard = entry.idle_record = None
+            if entry.can_resume and entry.can_resume(entry.job):
+                entry.can_resume = entry.idle_record = None
                 # A worker that has not seen the new status yet may still leave, and must not be blamed for that.
                 entry.retry_at = self._clock.now() + self._contact_seconds
 
@@ -356,8 +356,8 @@ class JobTable:
                 loop = JobVerifier(context)
                 entry.idle_record = loop.run()
         if entry.idle_record is not None:
-            entry.missing_shard = loop.missing_shard
-            log.info("Job %d: waiting for %s.", job.number, "the submitter's data" if loop.missing_shard else "workers")
+            entry.can_resume = loop.make_resume_check()
+            log.info("Job %d: waiting for %s.", job.number, "the submitter" if entry.can_resume else "workers")
 
     def _start_task(self, entry: _Entry, task: _Task, function: Callable[[Participant], None]) -> None:
         outcome: Future[None] = Future()
@@ -423,7 +423,7 @@ class JobTable:
             entries = {job_id: entry for job_id, entry in self._entries.copy().items() if entry.task != "verify"}
             sent = {job_id: previous for job_id, previous in sent.items() if job_id in entries}
             for job_id, entry in entries.items():
-                status: tuple[State, str] = ("suspended", "") if entry.missing_shard else entry.status
+                status: tuple[State, str] = ("suspended", "") if entry.can_resume else entry.status
                 sent_status, renew_at = sent.get(job_id, (None, 0.0))
                 is_up_to_date = status == sent_status and self._clock.now() < renew_at
                 if entry.task == "verify" or is_up_to_date:

@@ -23,9 +23,9 @@ from sentinel_market.protocol.rounds import (
     list_staffed_replicas,
 )
 
-_FAULTS: Final = (Cause.FAULT, Cause.QUALIFYING_STEP)
-_REFUSALS: Final = (*_FAULTS, Cause.REWARD_MISMATCH, Cause.LAGGARD)
-"""The causes on which all honest verifiers agree. The other causes are timeouts, which depend on a verifier's clock."""
+_FAULTS: Final = (Cause.FAULT, Cause.QUALIFYING_STEP, Cause.FALSE_QUESTION)
+_REFUSALS: Final = (Cause.FAULT, Cause.QUALIFYING_STEP, Cause.LAGGARD)
+"""The causes on which all honest verifiers agree. The others count as timeouts, as they depend on a clock."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,7 +1,7 @@
 """The decision to drop a worker. Start at `DropCheck.find_drops`.
 
-A worker is dropped for a refused step, for adding too little to a swarm (`protocol.laggards`), or for being overdue.
-A silent worker is dropped in five stages:
+A worker is dropped for a refused step, for a false question (`verifier.rounds.answers`), for adding too little to a
+swarm (`protocol.laggards`), or for being overdue. A silent worker is dropped in five stages:
 
 1. A worker that has all its inputs and has not sent its output is *awaited* (`find_wait`).
 2. The loop adds each second of waiting to the worker's clock. After the `Deadline`, the worker is *overdue*.
@@ -20,7 +20,6 @@ from dataclasses import dataclass
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import Job, Lease, LeaseId
 from sentinel_market.protocol.messages import Reason
-from sentinel_market.protocol.rounds import ReplicaResult
 from sentinel_market.verification.qualifying import QUALIFYING_BATCHES
 from verifier.rounds.state import VerifierState
 from verifier.rounds.timeouts import Deadline
@@ -56,8 +55,8 @@ class DropCheck:
         self._clocks = state.clocks
         self._context = state.context
 
-    def find_drops(self, results: Sequence[ReplicaResult]) -> dict[LeaseId, Reason]:
-        """Return the workers to drop, each with the reason, in a record that pays these results of the replicas."""
+    def find_drops(self) -> dict[LeaseId, Reason]:
+        """Return the workers to drop, each with the reason."""
         snapshot = self._state.snapshot
         drops = self._find_laggard_drops()
 
@@ -66,25 +65,14 @@ class DropCheck:
             if wait.is_overdue:
                 drops[wait.worker] = Reason(cause=wait.deadline.cause)
 
-        for tracker, result in zip(self._trackers, results, strict=True):
-            if tracker.fault is not None:
-                worker = tracker.members[tracker.fault.stage]
-                drop = tracker.fault.to_drop()
-                # A faulty worker is dropped at once. A reward mismatch must not cost the deposit, but the contract
-                # burns the deposit of a dropped worker that has no pay. So an unpaid worker with a mismatch gets time
-                # to leave.
-                if drop.cause is Cause.FAULT or _has_pay(snapshot.job, worker, result):
-                    drops[worker] = drop
-                    continue
-
+        for tracker in self._trackers:
             awaited = self.find_wait(tracker)
-            if awaited is None or not awaited.can_blame:
-                continue
-            worker = awaited.worker
-            if awaited.is_overdue and tracker.fault is not None:  # The worker's time to leave is over.
-                drops[worker] = Reason(cause=Cause.STAYED)
-            elif awaited.is_overdue and not self._may_be_job_fault(tracker, awaited):
-                drops[worker] = Reason(cause=awaited.deadline.cause)
+            if tracker.fault is not None:
+                drops[tracker.members[tracker.fault.stage]] = tracker.fault.to_drop()
+            elif tracker.has_false_question:
+                drops[tracker.members[0]] = Reason(cause=Cause.FALSE_QUESTION)
+            elif awaited and awaited.can_blame and awaited.is_overdue and not self._may_be_job_fault(tracker, awaited):
+                drops[awaited.worker] = Reason(cause=awaited.deadline.cause)
 
         for worker in self._state.newcomers.list_refused(snapshot):
             drops[worker] = Reason(cause=Cause.QUALIFYING_STEP)
@@ -92,7 +80,7 @@ class DropCheck:
 
     def find_wait(self, tracker: ReplicaTracker) -> Wait | None:
         """Return the wait for the worker that holds up a replica, or None if the replica owes nothing more."""
-        worker = tracker.awaited_worker or self._find_worker_to_leave(tracker)
+        worker = tracker.awaited_worker
         if worker is None:
             return None
         job, leases = self._state.snapshot.job, self._state.snapshot.leases
@@ -118,8 +106,9 @@ class DropCheck:
         return None
 
     def list_waits(self) -> list[Wait]:
-        """Return the waits for all replicas and newcomers."""
-        waits = [wait for wait in map(self.find_wait, self._trackers) if wait is not None]
+        """Return the waits for all newcomers, and for the replicas that do not wait for the submitter themselves."""
+        trackers = [tracker for tracker in self._trackers if tracker not in self._state.answers.open_questions]
+        waits = [wait for wait in map(self.find_wait, trackers) if wait is not None]
         return waits + self._list_newcomer_waits()
 
     def check_storage(self) -> None:
@@ -181,14 +170,6 @@ class DropCheck:
         key = self._state.snapshot.leases[wait.worker].key
         return any(seen.key == key and seen.status.state == "skipping" for seen in self._context.presence.statuses)
 
-    def _find_worker_to_leave(self, tracker: ReplicaTracker) -> LeaseId | None:
-        """Return the worker with a reward mismatch, if that worker still holds its slot after the minimum hold."""
-        job, worker = self._state.snapshot.job, tracker.worker_with_reward_mismatch
-        if worker is None or worker not in job.holders:
-            return None
-        min_hold_period = self._context.session.participant.chain.deployment.min_hold_period
-        return worker if job.time >= job.holders[worker].claimed_at + min_hold_period else None
-
     def _list_newcomer_waits(self) -> list[Wait]:
         if self._state.shards.missing:  # No qualifying step is checked meanwhile.
             return []
@@ -219,9 +200,3 @@ def find_droppable(members: Sequence[Lease], job: Job, witnessed: Collection[Lea
         return set()
     first_departure = min(member.ends_at for member in departed)
     return {member.id for member in departed if member.ends_at == first_departure}
-
-
-def _has_pay(job: Job, worker: LeaseId, result: ReplicaResult) -> bool:
-    """Return whether a worker holds its slot, and will have earned something after `result` is paid."""
-    lease = job.holders.get(worker)
-    return lease is not None and lease.earned + lease.price * result.steps > 0

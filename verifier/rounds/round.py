@@ -30,7 +30,7 @@ from verifier.rounds.decision import RoundEnd, RoundSummary
 from verifier.rounds.drops import DropCheck
 from verifier.rounds.state import VerifierState
 from verifier.rounds.votes import sign_record
-from verifier.steps.tracker import ReplicaTracker, StepStatus
+from verifier.steps.tracker import TWO_ANSWERS, ReplicaTracker, StepStatus
 
 log = logging.getLogger(__name__)
 
@@ -95,7 +95,7 @@ class Round(ABC, Generic[TrackerT]):
         if self._state.newcomers.list_awaited(snapshot):
             first_failure = shards.find_failure(QUALIFYING_BATCHES, snapshot.job)
         for tracker in self.trackers:
-            tracker.lacks_data = shards.is_suspended
+            tracker.lacks_data = self._state.is_suspended
             if tracker.is_open:
                 failure = shards.find_failure(tracker.batches, snapshot.job)
                 tracker.lacks_data = failure is not None
@@ -104,6 +104,18 @@ class Round(ABC, Generic[TrackerT]):
         self._shard_failure = None if shards.missing else first_failure
         if shards.missing and not any(map(self._may_earn, self.trackers)):
             shards.is_suspended = True
+
+    def read_answers(self) -> None:
+        """Find the steps that wait for the submitter, and suspend the job if that is due. Call `read_shards` first."""
+        answers = self._state.answers
+        answers.observe(self.trackers, self._state.snapshot.job)
+        if self.can_compute:
+            answers.sample_if_due()
+        if answers.is_winding_down:
+            for tracker in answers.open_questions:
+                tracker.lacks_data = True
+            if not any(map(self._may_earn, self.trackers)):
+                answers.is_suspended = True
 
     def _may_earn(self, tracker: TrackerT) -> bool:
         """Return whether a replica has unpaid steps, or is still at work."""
@@ -179,14 +191,10 @@ class Round(ABC, Generic[TrackerT]):
     def _publish_fault(self, tracker: TrackerT) -> None:
         fault, reporter = tracker.fault, self._state.reporter
         assert fault is not None
-        # A worker that stays after a reward mismatch is refused again in each round. Its clock is reset only the first
-        # time, or the worker would never become overdue.
-        is_repeated = tracker.worker_with_reward_mismatch in reporter.accused
         reporter.publish(tracker.leases[fault.stage], tracker.replica_plan, fault)
         if fault.trigger is Trigger.QUALIFYING_STEP:
             log.warning("%s", self._context.process.describe_mismatch())
-        if not is_repeated:  # The other stages may have waited for the faulty stage.
-            self._state.clocks.excuse(tracker.members)
+        self._state.clocks.excuse(tracker.members)  # The other stages may have waited for the faulty stage.
 
     # Decide whether the round can end.
 
@@ -220,13 +228,12 @@ class Round(ABC, Generic[TrackerT]):
                 expected.difference_update(result.plan.members)
         return RoundSummary(
             results=results,
-            drops=self.drops.find_drops(results),
+            drops=self.drops.find_drops(),
             eligible=self._state.newcomers.list_eligible(snapshot),
             expected=expected,
             compute_ms=compute_ms,
             failure=self._find_failure(),
-            # The wait for a shard has used up the round's time, so the finished steps are paid now.
-            seconds=math.inf if self._state.shards.missing else self._clock.now() - self._began_at,
+            seconds=math.inf if self._state.is_winding_down else self._clock.now() - self._began_at,
         )
 
     def _is_payable(self, tracker: TrackerT) -> bool:
@@ -245,6 +252,8 @@ class Round(ABC, Generic[TrackerT]):
         for tracker in self.trackers:
             if tracker.failure is not None:
                 return tracker.failure
+        if self._session.feed.has_answered_twice(self._session.spec.answering_key):
+            return Reason.from_error(TWO_ANSWERS)
         if not self.can_compute:
             return Reason.from_error(f"a verifier cannot replay its steps: {self.process_failures[-1]}")
         return self._shard_failure or self._state.newcomers.failure or self._state.evaluator.failure

@@ -18,6 +18,7 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.messages import UpdateMessage
 from sentinel_market.protocol.rounds import ReplicaPlan
 from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
+from sentinel_market.train.engine.episodes import MakeResponder
 from sentinel_market.train.engine.step import train_pipeline_step
 from sentinel_market.train.engine.tensors import NonFiniteError
 from verifier.rounds.decision import Outlook, RoundEnd, RoundSummary, decide_round_ends
@@ -167,9 +168,16 @@ class SoloTracker(ReplicaTracker):
         unproven = [update for update in step.updates if self.members[update.stage] not in checker.proven]
         return checker.audit_step(step, [update.stage for update in unproven if _has_key(update)])
 
-    def _run_step(self) -> None:
+    def _run_step(self, make_responder: MakeResponder) -> None:
         batch = self._step.batch
-        train_pipeline_step(self._context.stages, self.states, batch, config=self._config, position=self.cursor)
+        train_pipeline_step(
+            self._context.stages,
+            self.states,
+            batch,
+            config=self._config,
+            position=self.cursor,
+            make_responder=make_responder,
+        )
 
 
 def _has_key(update: SignedStepClaim) -> bool:

@@ -21,6 +21,7 @@ from sentinel_market.protocol.costs.fees import runs_at_loss
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.messages import Reason
 from sentinel_market.protocol.rounds import ReplicaPlan, ReplicaResult, measure_paces
+from sentinel_market.train.engine.episodes import MakeResponder
 from sentinel_market.train.engine.inputs import list_shards, read_replica_row, train_batch, training_config
 from sentinel_market.train.engine.merge import Contribution, merge_round
 from sentinel_market.train.engine.payloads import encode_merged
@@ -150,7 +151,7 @@ class SwarmRound(Round["SwarmTracker"]):
     def _find_due_ends(self) -> list[RoundEnd]:
         spec, snapshot = self._session.spec, self._state.snapshot
         summary = self._summarize(pays=not self._has_diverged)
-        if self._state.shards.missing:
+        if self._state.shards.missing or self._state.answers.holds_up_round:
             # Wait only for the replicas that have data, and start no further round: the others would become laggards.
             working = [member for tracker in filter(self._may_earn, self.trackers) for member in tracker.members]
             summary = replace(summary, expected=working, eligible=())
@@ -229,6 +230,7 @@ class SwarmRound(Round["SwarmTracker"]):
         """Post this verifier's cut if it is due. An outage restarts the timer, as it may have delayed workers too."""
         session, snapshot = self._session, self._state.snapshot
         watched = self._clock.now() - max(self._began_at, self._state.clocks.outage_at)
+        watched -= self._state.answers.paused_seconds  # So the submitter cannot make a replica late.
         is_due = is_cut_due(
             num_delivered=len(self._accepted),
             num_replicas=len(self.trackers),
@@ -352,5 +354,7 @@ class SwarmTracker(ReplicaTracker):
             self._context.checker.contributions[update.signed.digest] = self.contributions[-1]
         return None
 
-    def _run_step(self) -> None:
-        compute_pipeline_updates(self._stages, self._weights, self._step.batch, config=self._config)
+    def _run_step(self, make_responder: MakeResponder) -> None:
+        compute_pipeline_updates(
+            self._stages, self._weights, self._step.batch, config=self._config, make_responder=make_responder
+        )

@@ -1,4 +1,4 @@
-"""Run the EMA check on each step, grade the step again, audit it if there is a trigger, and find the faulty stage.
+"""Run the EMA check on each step, audit the step if there is a trigger, and find the faulty stage.
 
 A replica's tracker calls `StepChecker.check_step` for each complete step. Before a vote, `audit_step` audits one more
 random step of a single replica. A swarm's draws come after the record, in `verifier.audits.draws`.
@@ -13,18 +13,21 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from typing import Final
 
+from sentinel_market.node.exchange import digest_scores
 from sentinel_market.protocol.causes import Cause, Trigger
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import EmaHistory, Reason, StepMessage, UpdateMessage, to_printable
+from sentinel_market.protocol.messages import EmaHistory, ExchangeId, Reason, StepMessage, UpdateMessage, to_printable
 from sentinel_market.protocol.rounds import audit_rate, number_step
+from sentinel_market.protocol.signing import is_signed_by
 from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.train.engine.merge import Contribution
 from sentinel_market.train.engine.pipeline import boundary_shape, decode_published
 from sentinel_market.train.engine.stage import Stage
 from sentinel_market.train.engine.step import StepCallback
-from sentinel_market.utils.errors import ProcessFailedError, RewardError
+from sentinel_market.utils.errors import ProcessFailedError
 from sentinel_market.utils.files import write_atomically
 from sentinel_market.verification.audit import AuditResult, audit_claim
 from sentinel_market.verification.draw import is_drawn
@@ -40,7 +43,7 @@ from sentinel_market.verification.ema_check import (
 from sentinel_market.verification.ema_log import EmaLog, build_history, log_step
 from sentinel_market.verification.ema_metrics import Baseline
 from sentinel_market.verification.proofs import derive_audit_key
-from sentinel_market.verification.rules import BrokenRuleError, find_broken_rule, find_false_scores
+from sentinel_market.verification.rules import BrokenRuleError, find_broken_rule
 from verifier.steps.collector import SignedStep, SignedStepClaim
 from verifier.steps.device import DeviceLock
 from verifier.steps.proofs import ProofStore
@@ -48,6 +51,7 @@ from verifier.steps.qualifying import QualifyingSteps
 
 log = logging.getLogger(__name__)
 
+_UNSIGNED_SCORES: Final = "the submitter has not signed its episodes and scores"
 Triggers = Mapping[int, tuple[Trigger, str]]
 """For each stage to audit, the trigger and its details."""
 
@@ -68,7 +72,7 @@ class StageFault:
     Attributes:
         cursor: The step that is refused.
         reason: The defect, as a phrase for logs and votes.
-        trigger: The trigger of the check. The worker is faulty, unless this is `Trigger.REWARD`.
+        trigger: The trigger of the check.
         details: The EMA check's figures, or the broken rule.
         audit: The failed audit, or None if the step is refused without an audit, or for its scores.
         ema: The history of the metric that the web page plots.
@@ -84,8 +88,7 @@ class StageFault:
 
     def to_drop(self) -> Reason:
         """Return the reason for dropping the worker."""
-        cause = Cause.REWARD_MISMATCH if self.trigger is Trigger.REWARD else Cause.FAULT
-        return Reason(cause=cause, details=to_printable(self.reason))
+        return Reason(cause=Cause.FAULT, details=to_printable(self.reason))
 
 
 class StepChecker:
@@ -100,6 +103,7 @@ class StepChecker:
         flagged: The replicas with a step that the EMA check has flagged in this round.
         unaudited_flags: The flagged updates of this round whose audits come after the record, by their digests.
         contributions: This round's accepted updates in a swarm, by their digests, for the own-rows cosine.
+        false_questions: The steps in which a worker has asked about other tokens than the model samples.
         suspects_divergence: Whether a replay has given NaN or Inf, so that a swarm must test its newest weights.
         device: Every computation on the stages holds this lock.
     """
@@ -118,6 +122,7 @@ class StepChecker:
         self.flagged: set[int] = set()
         self.unaudited_flags: dict[str, EmaResult] = {}
         self.contributions: dict[str, Contribution] = {}
+        self.false_questions: set[ExchangeId] = set()
         self.suspects_divergence = False
         self.device = DeviceLock()
         # Each audit that has begun and not passed leaves an empty file here, so a restart repeats the audit.
@@ -134,10 +139,9 @@ class StepChecker:
         self._target_rate = TARGET_FALSE_POSITIVE_RATE
         self._ema_logs: dict[int, EmaLog] = defaultdict(dict)  # The key is the replica.
         # A round is checked again when a worker is accused. So remember the steps that have entered the
-        # baselines, and the results of audits and gradings. All are keyed by the digest of the signed message.
+        # baselines, and the results of audits. Both are keyed by the digest of the signed message.
         self._learned: set[str] = set()
         self._results: dict[str, AuditResult] = {}
-        self._gradings: dict[str, str | RewardError | None] = {}
 
     def begin_round(self, num_replicas: int) -> None:
         """Forget the results of the previous round, and begin a round in which this many replicas work."""
@@ -149,7 +153,6 @@ class StepChecker:
         self.contributions.clear()
         self._learned.clear()
         self._results.clear()
-        self._gradings.clear()
 
     def check_step(self, step: SignedStep, *, must_audit: Collection[LeaseId]) -> StageFault | None:
         """Run the EMA check on a step, audit each stage that has a trigger, and return the fault or None.
@@ -160,7 +163,6 @@ class StepChecker:
             must_audit: The stages of these workers are audited in any case.
 
         Raises:
-            RewardError: The step has passed its audit, but a reward does not work on this machine.
             BrokenRuleError: An update of local steps has passed its audit, but breaks a rule.
         """
         published = [update.claim.update for update in step.updates]
@@ -187,19 +189,15 @@ class StepChecker:
             trigger = self._find_trigger(update, ema_result, must_audit)
             if trigger:
                 triggers[update.stage] = trigger
-        # Audit a step whose replies or scores differ, so that a reward mismatch cannot hide false tokens or gradients.
-        objection = self._grade(step.updates[0])
-        if objection:
-            triggers[0] = Trigger.RULE, str(objection)
+        # Unsigned scores cost only the deposit, so they must not hide false tokens or gradients from an audit.
+        has_signed_scores = self._has_signed_scores(step.updates[0])
+        if not has_signed_scores:
+            triggers[0] = Trigger.RULE, _UNSIGNED_SCORES
         fault = self._audit_stages(step, triggers, ema_log, flags=ema_result.flags)
         if fault:
             return fault
-        if isinstance(objection, RewardError):
-            raise objection
-        if objection:
-            # Built-in rewards are the same on all machines, so only Python code excuses a mismatch.
-            kind = Trigger.REWARD if self._spec.has_code else Trigger.RULE
-            return StageFault(stage=0, cursor=step.cursor, reason=objection, trigger=kind)
+        if not has_signed_scores:
+            return StageFault(stage=0, cursor=step.cursor, reason=_UNSIGNED_SCORES)
 
         for update in filter(self.has_passed, step.updates):
             self._qualifying_steps.add(update)
@@ -286,15 +284,16 @@ class StepChecker:
             self._secret, str(message.worker), f"{message.run}/{message.cursor}", rate=audit_rate(self._spec)
         )
 
-    def _grade(self, update: SignedStepClaim) -> str | RewardError | None:
-        """Return the result or the error of `find_false_scores`, which runs once for a step in a round."""
-        digest = update.signed.digest
-        if digest not in self._gradings:
-            try:
-                self._gradings[digest] = find_false_scores(update.claim, self._config)
-            except RewardError as error:
-                self._gradings[digest] = error
-        return self._gradings[digest]
+    def _has_signed_scores(self, update: SignedStepClaim) -> bool:
+        """Return whether the submitter has signed an update's own episodes and scores, if the update has any."""
+        message, completions = update.signed.message, update.claim.update.completions
+        if completions is None:
+            return True
+        assert isinstance(message, UpdateMessage)
+        digest = digest_scores(
+            message.job, message.claim.weights, message, episodes=completions.episodes(), scores=completions.scores
+        )
+        return is_signed_by(self._spec.answering_key, digest, message.scores_signature or "")
 
     def _find_trigger(
         self, update: SignedStepClaim, ema_result: EmaResult, must_audit: Collection[LeaseId]

@@ -101,7 +101,7 @@ class StepSource:
         return self._find(TensorMessage, expected.stage, (expected.kind, expected.microbatch))
 
     def find_failure(self, stage: int) -> Signed[DivergedMessage] | None:
-        """Return a stage's report that this step gave NaN or Inf, or that a reward failed."""
+        """Return a stage's report that this step gave NaN or Inf, or got a malformed answer."""
         return self._find(DivergedMessage, stage)
 
     def fetch(self, digest: str, max_bytes: int) -> Blob | None:
@@ -179,7 +179,7 @@ class StepCollector:
         return SignedStep(replica=source.plan.replica, cursor=source.cursor, updates=updates, tensors=self.tensors)
 
     def awaited_stage_has_failed(self) -> bool:
-        """Return whether the awaited worker has said that this step gave NaN or Inf, or that a reward failed."""
+        """Return whether the awaited worker has said that this step gave NaN or Inf, or got a malformed answer."""
         return self._source.find_failure(self.missing[0].stage) is not None
 
     def collect(self) -> None:

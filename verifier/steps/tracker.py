@@ -11,24 +11,35 @@ from __future__ import annotations
 import enum
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
+from typing import Final
 
 from torch import Tensor
 
+from sentinel_market.node.exchange import PostedQuestion, RemoteResponder, fetch_answer, read_exchange
 from sentinel_market.node.snapshot import JobSnapshot
-from sentinel_market.protocol.causes import Cause, Trigger
+from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import Reason
+from sentinel_market.protocol.messages import ExchangeId, QuestionMessage, Reason
 from sentinel_market.protocol.rounds import ReplicaPlan, ReplicaResult
+from sentinel_market.train.engine.episodes import MakeResponder
 from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.errors import MalformedError, RewardError
+from sentinel_market.utils.mapped import Blob
+from sentinel_market.verification.claims import digest_weights
 from sentinel_market.verification.ema_log import EmaLog
 from sentinel_market.verification.rules import BrokenRuleError
 from verifier.steps.checker import StageFault
 from verifier.steps.collector import ExpectedMessage, SignedStep, StepCollector, StepSource
 from verifier.steps.context import JobContext
 from verifier.steps.inbox import Inbox
+
+TWO_ANSWERS: Final = "the submitter has given one question two different answers"
+
+
+class _UnansweredError(Exception):
+    """A step that is computed here has reached a question without an answer."""
 
 
 class StepStatus(enum.Enum):
@@ -59,7 +70,7 @@ class ReplicaTracker(ABC):
         compute_ms: The milliseconds that each worker states for its newest accepted step.
         fault: The refused step, or None.
         failure: The reason to end the job, if the next step fails or is too slow on this machine too.
-        lacks_data: Whether a shard of the next step is missing or malformed. See `verifier.rounds.shards`.
+        lacks_data: Whether the round goes on without the next step, for want of the submitter's shard or answer.
         reports_nan: Whether its worker says that its local steps have diverged, which counts as no update.
     """
 
@@ -129,11 +140,14 @@ class ReplicaTracker(ABC):
         return None if stage is None else self.members[stage]
 
     @property
-    def worker_with_reward_mismatch(self) -> LeaseId | None:
-        """The worker whose step is refused for a reward mismatch, or None. It loses its slot, but not its deposit."""
-        if self.fault is None or self.fault.trigger is not Trigger.REWARD:
-            return None
-        return self.members[self.fault.stage]
+    def exchange(self) -> ExchangeId:
+        """The id of the next step's questions and answers."""
+        return self.replica_plan.exchange(self.cursor)
+
+    @property
+    def has_false_question(self) -> bool:
+        """Whether this verifier has sampled the next step's turns, and a question of the worker has other tokens."""
+        return self.exchange in self._context.checker.false_questions
 
     @property
     def awaited_message(self) -> tuple[int, int]:
@@ -183,7 +197,7 @@ class ReplicaTracker(ABC):
         updates = signed_step.updates
         try:
             fault = self._context.checker.check_step(signed_step, must_audit=must_audit)
-        except (RewardError, BrokenRuleError) as error:
+        except BrokenRuleError as error:
             self.failure = Reason.from_error(error)
             return StepStatus.FAILED
 
@@ -236,9 +250,10 @@ class ReplicaTracker(ABC):
         allowed = max(self._context.session.spec.update_seconds, round(2 * self._context.audit_seconds))
         with self._context.checker.device:
             seconds_before = model.compute_seconds
-            if not self._compute_step():
-                return StepStatus.FAILED
+            self._compute_step()
             seconds = model.compute_seconds - seconds_before
+        if self.failure:
+            return StepStatus.FAILED
         if seconds > allowed:
             self.failure = Reason.from_error(
                 f"a step takes longer than the {allowed} s that the job allows, also at a verifier"
@@ -248,20 +263,29 @@ class ReplicaTracker(ABC):
         return self.audit_awaited_inputs()
 
     def check_reported_failure(self, stage: int) -> StepStatus:
-        """Test a worker's report of NaN, Inf or a failed reward by computing the whole step here.
+        """Test a worker's report of NaN, Inf or a malformed answer by computing the whole step here.
 
         If the step works here, its tensors are audited, because a neighbour's false tensor may be the cause.
         """
         with self._context.checker.device:
-            if not self._compute_step():
-                return StepStatus.FAILED
+            self._compute_step()
+        if self.failure:
+            return StepStatus.FAILED
         if self.audit_awaited_inputs() is StepStatus.REFUSED:
             return StepStatus.REFUSED
-        if self._context.session.spec.has_code:  # A Python reward may have behaved differently at the worker.
-            reason = "it said that the step fails, but it works at the verifier"
-            return self._refuse(StageFault(stage=stage, cursor=self.cursor, reason=reason, trigger=Trigger.REWARD))
         reason = "it said that training has diverged, but the step is finite"
         return self._refuse(StageFault(stage=stage, cursor=self.cursor, reason=reason))
+
+    def read_questions(self) -> list[PostedQuestion]:
+        """Return the worker's questions in the next step. Only a job that samples has any."""
+        if self._config.sampling is None:
+            return []
+        return read_exchange(self._context.session.feed, self.spec, self.leases[0].key, self.exchange)
+
+    def sample_questions(self) -> list[tuple[QuestionMessage, bytes]]:
+        """Return the next step's true questions with their blobs. This can set `has_false_question` or `failure`."""
+        with self._context.checker.device:
+            return self._compute_step()
 
     def free_tensors(self) -> None:
         """Free the decoded tensors of the next step. An inbox can decode them again."""
@@ -272,7 +296,7 @@ class ReplicaTracker(ABC):
         """Take in a step that has passed its checks, or return the fault if it cannot be applied."""
 
     @abstractmethod
-    def _run_step(self) -> None:
+    def _run_step(self, make_responder: MakeResponder) -> None:
         """Compute the next step in all stages, as its workers do. Raises NonFiniteError or RewardError."""
 
     @property
@@ -306,15 +330,41 @@ class ReplicaTracker(ABC):
         self.fault = fault
         return StepStatus.REFUSED
 
-    def _compute_step(self) -> bool:
-        """Compute the next step in all stages, and return whether that works. Otherwise the job has failed."""
+    def _compute_step(self) -> list[tuple[QuestionMessage, bytes]]:
+        """Compute the next step in all stages, and set `failure` if that fails.
+
+        A step of GRPO gets the worker's answers, and stops at the first question that has none.
+
+        Returns:
+            The questions that the step has asked, with their blobs. They are not posted.
+        """
+        session = self._context.session
+        posted = self.read_questions()
+        asked: list[tuple[QuestionMessage, bytes]] = []
+
+        def look_up(question: QuestionMessage, blob: bytes) -> Blob:
+            answer = fetch_answer(session, question)
+            if session.feed.has_answered_twice(self.spec.answering_key):  # The worker may have had another answer.
+                raise RewardError(TWO_ANSWERS)
+            if len(asked) < len(posted) and posted[len(asked)].signed.message.digest != question.digest:
+                self._context.checker.false_questions.add(self.exchange)
+            asked.append((question, blob))
+            if answer is None:
+                raise _UnansweredError
+            return answer
+
+        weights = digest_weights(self._weights[0])
         try:
-            self._run_step()
+            self._run_step(
+                RemoteResponder(session.job_id, self.spec, self.exchange, weights=weights, ask=look_up).begin
+            )
+        except _UnansweredError:
+            pass
         except NonFiniteError:
             self.failure = Reason(cause=Cause.DIVERGED)
         except RewardError as error:
             self.failure = Reason.from_error(error)
-        return self.failure is None
+        return asked
 
     def _make_collector(self, previous: Sequence[str]) -> StepCollector:
         context = self._context

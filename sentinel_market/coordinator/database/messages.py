@@ -59,10 +59,10 @@ _ADD_COMPUTE_TIME: Final = sql(  # SQLite and PostgreSQL share this syntax, but 
     "ON CONFLICT (job, lease) DO UPDATE SET total_ms = compute_times.total_ms + excluded.total_ms"
 )
 _NAMES_BLOB: Final = _IS_IN_JOB & (MESSAGES.c.blob == bindparam("blob"))
-_SELECT_TENSOR_TOPICS: Final = select(MESSAGES.c.topic).where(
+_SELECT_TOPICS: Final = select(MESSAGES.c.topic).where(
     # The concatenation keeps SQLite from using the index of kinds, which would scan all tensor messages.
     _NAMES_BLOB,
-    MESSAGES.c.kind + "" == "tensor",
+    MESSAGES.c.kind + "" == bindparam("kind"),
 )
 _HAS_EXPIRING_BLOB: Final = MESSAGES.c.expires == true()
 
@@ -147,13 +147,16 @@ class MessageRepository(Repository):
         rows = self._engine.fetch(query)
         return [UpdateMessage.model_validate_json(text) for kind, blob, text in rows if kind == "update" and blob]
 
-    def list_tensor_topics(self, job_id: str, digest: str) -> list[str]:
-        """Return the topics of the tensor messages that name a blob."""
-        return self._engine.fetch_column(_SELECT_TENSOR_TOPICS, {"job": job_id, "blob": digest})
+    def list_topics(self, job_id: str, digest: str, kind: str) -> list[str]:
+        """Return the topics of the messages of one kind that name a blob."""
+        return self._engine.fetch_column(_SELECT_TOPICS, {"job": job_id, "blob": digest, "kind": kind})
 
     def find_holders(self, job_id: str, digests: Iterable[str]) -> dict[str, Party]:
         """For each of these blobs that a message still names, return the author of the first such message."""
-        query = select(MESSAGES.c.kind, MESSAGES.c.party).where(_NAMES_BLOB)
+        # A true question or answer has no tensors, so its blob is never released.
+        query = select(MESSAGES.c.kind, MESSAGES.c.party).where(
+            _NAMES_BLOB, MESSAGES.c.kind.not_in(["question", "answer"])
+        )
         first = query.order_by(MESSAGES.c.position + 0).limit(1)  # `+ 0` keeps SQLite from scanning the whole feed.
         with self._engine.begin() as connection:
             return {

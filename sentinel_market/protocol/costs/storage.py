@@ -1,7 +1,7 @@
 """The storage plan of a job at the coordinator. The storage fee pays for it, and the quotas enforce it.
 
 The plan has room for the slowest workers that accept the job, for a single staffed replica, and for several drops.
-Without `keep_history`, only its messages grow with the steps, because a later checkpoint replaces the earlier blobs.
+Without `keep_history`, only its messages and exchanges grow with the steps. A later checkpoint replaces other blobs.
 Sizes are in bytes. All functions are pure, and need no torch.
 """
 
@@ -17,6 +17,7 @@ from sentinel_market.protocol.messages import MAX_MESSAGE_BYTES
 from sentinel_market.protocol.rounds import audit_rate, max_round_steps, max_unrecorded_steps
 from sentinel_market.train.config.boundaries import boundary_bytes
 from sentinel_market.train.config.spec import ParallelismSection, shard_bytes
+from sentinel_market.train.estimates.workload import count_evaluations
 from sentinel_market.utils.errors import Obstacle
 
 MIN_BLOB_BYTES: Final = 4096
@@ -41,6 +42,10 @@ _VERIFIER_MESSAGE_BYTES: Final = 8192
 """A verifier's messages have at most this mean size. The allowance also covers its manifests."""
 _VOTE_SLOT_BYTES: Final = 512
 """The bytes that each slot adds to a verifier's votes in one round."""
+_JSON_TOKEN_BYTES: Final = 8
+"""A question or an answer has at most this much for a token id and its comma."""
+_JSON_SCORES_BYTES: Final = 256
+"""An answer has at most this much for the scores of an episode."""
 _TOKEN_BYTES: Final = 20
 """Evidence has this much for each position of a sequence: the token, its target and its losses."""
 
@@ -72,6 +77,7 @@ class StoragePlan:
         workers: The total of all honest workers, which the fee pays for.
         verifier: The limit for each verifier.
         takeover: A verifier's limit grows by this much whenever a slot is claimed again, which no plan can foresee.
+        lost_answers: The submitter's limit grows by this much too, because a lease's steps may never be paid.
     """
 
     submitter: Usage
@@ -79,6 +85,7 @@ class StoragePlan:
     workers: Usage
     verifier: Usage
     takeover: Usage
+    lost_answers: Usage = Usage(0)
 
     def total(self, num_verifiers: int) -> Usage:
         """Return the sum over all parties."""
@@ -122,13 +129,38 @@ def plan_storage(spec: JobSpec) -> StoragePlan:
         # Each replica may be reported. All reports of a stage and a class share one blob for the qualifying step.
         num_evidence_steps = num_replicas + min(num_replicas, spec.parallelism.stages * len(spec.classes))
         verifier += Usage(num_merged * _merged_bytes(spec) + num_evidence_steps * report_bytes)
+    # A verifier asks about the validation rows, and may repeat the questions of any step, also of a late one.
+    training = spec.training
+    num_batches = 2 * training.steps + count_evaluations(training) * math.ceil(
+        training.eval_sequences / training.batch_size
+    )
+    exchanges = _plan_exchange(spec) * num_batches
     return StoragePlan(
-        submitter=restored + Usage(sharded_bytes(spec)),
+        submitter=restored + Usage(sharded_bytes(spec)) + exchanges,
         worker=_plan_slot(spec, num_updates),
         workers=_plan_slot(spec, math.ceil(num_updates / num_replicas)) * num_slots,
-        verifier=verifier,
-        takeover=takeover,
+        verifier=verifier + exchanges,
+        takeover=takeover + _plan_exchange(spec),
+        lost_answers=_plan_exchange(spec) * (max_unrecorded_steps(spec) + 1),
     )
+
+
+def max_exchange_blob_bytes(spec: JobSpec) -> int:
+    """Return the size limit of the blob of a question or an answer."""
+    training = spec.training
+    assert training.sampling is not None
+    episode_bytes = _JSON_TOKEN_BYTES * training.sampling.max_tokens + _JSON_SCORES_BYTES
+    return training.batch_size * episode_bytes + MIN_BLOB_BYTES
+
+
+def _plan_exchange(spec: JobSpec) -> Usage:
+    """Return the storage of one batch's questions, or of their refusals and answers. It is 0 without sampling."""
+    sampling = spec.training.sampling
+    if sampling is None:
+        return Usage(0)
+    # Each token is sent once. The last reply to an episode may not fit, and so comes on top.
+    turns = Usage(MIN_BLOB_BYTES + MESSAGE_BYTES, messages=2) * (1 + min(sampling.max_turns, sampling.max_tokens))
+    return turns + Usage(2 * max_exchange_blob_bytes(spec))
 
 
 def _plan_slot(spec: JobSpec, num_updates: int) -> Usage:
@@ -145,7 +177,7 @@ def _plan_slot(spec: JobSpec, num_updates: int) -> Usage:
     num_messages = sent * (1 + count_neighbours(spec.parallelism) * spec.training.batch_size)
     # Activations are deleted once their step's record is confirmed, so at most two windows of them are stored.
     blob_bytes = spec.data.size + kept_bytes + 2 * window * _sent_tensor_bytes(spec)
-    return Usage(blob_bytes + num_messages * MESSAGE_BYTES, num_messages)
+    return Usage(blob_bytes + num_messages * MESSAGE_BYTES, num_messages) + _plan_exchange(spec) * sent
 
 
 def sharded_bytes(spec: JobSpec) -> int:

@@ -2,11 +2,12 @@
 
 `play_episodes` has a source of turns, and a `Responder` for all that the model does not decide:
 
-| caller                  | turns            | responder                                             |
-|-------------------------|------------------|-------------------------------------------------------|
-| training and evaluation | the model        | `EnvironmentResponder`                                |
-| an audit                | the model        | `ScriptedResponder` with the signed tokens and scores |
-| regrading               | the signed turns | `EnvironmentResponder`                                |
+| caller                    | turns            | responder                                             |
+|---------------------------|------------------|-------------------------------------------------------|
+| a local run               | the model        | `EnvironmentResponder`                                |
+| a worker or an evaluation | the model        | `RemoteResponder`, which asks the job's submitter     |
+| that submitter            | the posted turns | its posted answers, and then `EnvironmentResponder`   |
+| an audit                  | the model        | `ScriptedResponder` with the signed tokens and scores |
 
 Tokens are only appended, and nothing is encoded twice. So a step trains on exactly the tokens that the model has read.
 """
@@ -51,6 +52,9 @@ class Responder(Protocol):
     def reset(self) -> list[list[int]]:
         """Return the opening of each episode. It is shorter than `max_tokens`, and may be empty."""
 
+    def note_turns(self, turns: NextParts) -> None:
+        """Take note of all new turns, including those that get no reply. Only a remote responder needs them."""
+
     def reply(self, live: LiveEpisodes) -> NextParts:
         """Answer the newest turn of these episodes. An episode that gets no reply ends."""
 
@@ -71,6 +75,7 @@ def play_episodes(
     turns_left = sampling.max_turns
     while live:
         turns = take_turns(live)
+        responder.note_turns(turns)
         for row, turn in turns.items():
             episodes[row].append(turn)
         turns_left -= 1
@@ -92,7 +97,7 @@ def play_episodes(
 
 
 @dataclass(frozen=True)
-class ScriptedResponder:
+class ScriptedResponder(Responder):
     """Repeats the given tokens of known episodes, whatever the model says. It runs no code of the job."""
 
     script: Sequence[Episode]
@@ -102,18 +107,14 @@ class ScriptedResponder:
         return [episode[0] for episode in self.script]
 
     def reply(self, live: LiveEpisodes) -> NextParts:
-        return read_next_parts(self.script, live)
+        script = self.script
+        return {row: script[row][len(parts)] for row, parts in live.items() if len(parts) < len(script[row])}
 
     def score(self, _episodes: Sequence[Episode]) -> Tensor:
         return self.scores
 
 
-def read_next_parts(script: Sequence[Episode], live: LiveEpisodes) -> NextParts:
-    """Return the part that comes next in the script, for each live episode that has one."""
-    return {row: script[row][len(parts)] for row, parts in live.items() if len(parts) < len(script[row])}
-
-
-class EnvironmentResponder:
+class EnvironmentResponder(Responder):
     """Answers the turns of a batch in the run's environment, if it has one, and grades the episodes.
 
     Args:

@@ -228,7 +228,7 @@ def test_hostile_bodies_are_refused_and_leave_nothing(parties: Parties, start_se
         job=job.id,
         record=job.build_record(),
         signature="0" * 130,
-        drops=(Reason(cause=Cause.REWARD_MISMATCH, details="x" * 1000),) * 25,
+        drops=(Reason(cause=Cause.QUALIFYING_STEP, details="x" * 1000),) * 25,
     )
     table = [
         ("PUT", blob, b"other bytes", 422),

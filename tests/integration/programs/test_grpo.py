@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -19,20 +18,15 @@ from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.progress import SampleReader
 from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.config.spec import ModelSection
-from sentinel_market.train.engine.episodes import EnvironmentResponder
 from sentinel_market.train.rewards.builtin import score_builtin
-from sentinel_market.train.rewards.grading import load_graders
 from sentinel_market.train.rewards.inputs import Completion
 from tests.integration.programs.checks import (
     assert_complete,
     assert_slashed,
-    build_stages,
     dropped_accounts,
-    paid_steps,
-    train_honestly,
 )
 from tests.support.localnet import Party
-from tests.support.market import STAKE, Market, make_spec
+from tests.support.market import Market, make_spec
 
 pytestmark = pytest.mark.chain
 
@@ -42,6 +36,7 @@ SETTINGS = {"objective": "grpo", "sampling": DIGITS_SAMPLING, "batch_size": 16, 
 def run_with_cheat(market: Market, spec: JobSpec, attack: str) -> tuple[Party, list[RoundRecord]]:
     """Let a worker cheat from its second step on, and an honest one finish the job."""
     job_id = market.post(spec, [market.start_verifier().party], corpus=digits_corpus())
+    market.start_answering(job_id, spec, digits_corpus())
     cheat = market.start_worker(trainer=make_cheating_trainer(attack, 2)).party
     market.wait_until(lambda: market.job(job_id).claimed)
     market.start_worker()
@@ -49,32 +44,6 @@ def run_with_cheat(market: Market, spec: JobSpec, attack: str) -> tuple[Party, l
     assert dropped_accounts(market, records) == {cheat.account}
     assert_complete(market, spec, records)
     return cheat, records
-
-
-def closeness(completions: list[str], answer: list[int], **_: object) -> list[float | None]:
-    numbers = [[int(word) for word in text.split()] for text in completions]
-    return [-abs(sum(own) / len(own) - true) if own else None for own, true in zip(numbers, answer, strict=True)]
-
-
-@pytest.mark.live
-def test_a_python_reward_gives_the_bits_of_a_local_run_and_a_liar_is_dropped(
-    market: Market, model: ModelSection
-) -> None:
-    graders = load_graders([(closeness, 0.5), "number"])
-    sampling = replace(DIGITS_SAMPLING, rewards=tuple(grader.reward for grader in graders))
-    spec = make_spec(model, digits_corpus(), audit="all", **(SETTINGS | {"sampling": sampling}))
-    cheat, records = run_with_cheat(market, spec, "false-reward")
-    job_id, stages = records[0].job, build_stages(spec)
-
-    (local,) = train_honestly(spec, records, stages, partial(EnvironmentResponder, graders=graders))
-    assert market.checkpoint(records[-1], stages)[0].digest() == local.digest()
-    (finding,) = market.messages(job_id, FindingMessage)
-    assert finding.message.cursor == 1
-    assert finding.message.trigger is Trigger.REWARD
-    assert paid_steps(records) == 1
-    account = market.chain.vault.get_account(cheat.account)
-    assert account.stake + account.unbonding == 5 * STAKE
-    market.wait_until(lambda: market.messages(job_id, ValidationLossMessage))
 
 
 @pytest.mark.soak
@@ -110,6 +79,7 @@ def test_steps_without_a_gradient_do_not_make_a_machine_slashable(market: Market
 def test_replicas_that_sample_are_merged(market: Market, model: ModelSection) -> None:
     spec = make_spec(model, digits_corpus(), replicas=2, rounds=RoundsSection(steps=2), **(SETTINGS | {"steps": 8}))
     job_id = market.post(spec, [market.start_verifier().party], corpus=digits_corpus())
+    market.start_answering(job_id, spec, digits_corpus())
     for slot in range(2):
         market.start_worker(slot=slot)
     records = market.wait_for_end(job_id)
@@ -121,7 +91,9 @@ def test_replicas_that_sample_are_merged(market: Market, model: ModelSection) ->
 @pytest.mark.soak
 def test_the_submitter_reads_sample_completions(market: Market, model: ModelSection, tmp_path: Path) -> None:
     corpus = digits_corpus()
-    job_id = market.post(make_spec(model, corpus, **SETTINGS), [market.start_verifier().party], corpus=corpus)
+    spec = make_spec(model, corpus, **SETTINGS)
+    job_id = market.post(spec, [market.start_verifier().party], corpus=corpus)
+    market.start_answering(job_id, spec, corpus)
     market.start_worker()
     history = JobHistory(market.chain, market.client, job_id)
     reader = SampleReader(

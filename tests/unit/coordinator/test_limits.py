@@ -77,7 +77,7 @@ def test_the_largest_message_of_each_kind_fits() -> None:
             job=DIGEST,
             record=record,
             signature="0" * 130,
-            drops=(Reason(cause=Cause.REWARD_MISMATCH, details=SENTENCE),) * 17,
+            drops=(Reason(cause=Cause.QUALIFYING_STEP, details=SENTENCE),) * 17,
             ema=(ema.model_copy(update={"points": points[:1]}),) * MAX_EMA_POINTS,
         ),
         FindingMessage(

@@ -29,7 +29,7 @@ VOTE = VoteMessage(
     job=JOB,
     record=make_record(first_leases(0), (0,)),
     signature="0" * 130,
-    drops=(Reason(cause=Cause.REWARD_MISMATCH, details="a"),),
+    drops=(Reason(cause=Cause.QUALIFYING_STEP, details="a"),),
 )
 VALUES = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(),

@@ -379,7 +379,7 @@ def test_a_malformed_update_is_a_drop_that_voids_nothing(start_job: StartJob, fi
     job = start_job()
     job.train(2)
     job.storage.blobs[digest_blob(b"junk")] = b"junk"
-    value = {"blob": digest_blob(b"junk"), "loss": 1, "metrics": ((Trigger.REWARD, 1),)}.get(field, "ab" * 32)
+    value = {"blob": digest_blob(b"junk"), "loss": 1, "metrics": (("reward", 1),)}.get(field, "ab" * 32)
 
     def change(message: UpdateMessage) -> UpdateMessage:
         is_digest = hasattr(message.claim, field)

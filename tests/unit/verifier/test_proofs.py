@@ -69,7 +69,7 @@ def test_a_step_with_a_gradient_is_proven_if_the_last_audit_takes_one_without(
     sampling = replace(DIGITS_SAMPLING, max_tokens=2)
     job = start_job(corpus=digits_corpus(), objective="grpo", sampling=sampling, batch_size=4, microbatch_size=4)
     choose_round_audit(monkeypatch, 4)
-    monkeypatch.setattr("verifier.steps.checker.find_false_scores", lambda *_: None)
+    monkeypatch.setattr("verifier.steps.checker.is_signed_by", lambda *_: True)
     for has_gradient in (1, 1, 1, 1, *gradients):
         scores = has_gradient * torch.eye(4, 2)
         job.train(lies={0: ("scores", lambda true, scores=scores: scores.to(true.dtype))})
