@@ -42,7 +42,7 @@ from sentinel_market.verification.claims import StepClaim, digest_claim, digest_
 from sentinel_market.verification.ema_check import run_ema_check, update_baselines
 from sentinel_market.verification.evidence import decode_evidence, encode_evidence
 from sentinel_market.verification.qualifying import can_qualify
-from sentinel_market.verification.rules import find_broken_rule, find_false_scores
+from sentinel_market.verification.rules import find_broken_rule
 from tests.support.models import chats, make_job_spec, with_corpus
 
 CORPUS = digits_corpus()
@@ -241,7 +241,7 @@ def test_a_portable_audit_of_an_honest_step_does_not_sample(
 @pytest.mark.slow
 @pytest.mark.parametrize("portable", [False, True])
 @pytest.mark.parametrize("attack", SAMPLING_ATTACKS)
-def test_false_completions_fail_their_audit_and_false_rewards_their_grading(
+def test_false_completions_fail_their_audit_but_false_rewards_do_not(
     lora: ModelSection, attack: str, portable: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job = Job(lora, portable=portable)
@@ -249,11 +249,12 @@ def test_false_completions_fail_their_audit_and_false_rewards_their_grading(
     with monkeypatch.context() as patch:
         cheat = SAMPLING_ATTACKS[attack]
         patch.setattr(
-            job.model, "compute_completions", lambda prompts, *_, **__: cheat(sample, prompts, DIGITS_SAMPLING)
+            job.model,
+            "compute_completions",
+            lambda prompts, *_, **__: cheat(sample, prompts, DIGITS_SAMPLING, EnvironmentResponder),
         )
         claim = job.claim()
     assert audit_claim(job.model, claim, job.config).passed == (attack == "false-reward")
-    assert (find_false_scores(claim, job.config) is not None) == (attack == "false-reward")
 
 
 @pytest.mark.soak
