@@ -24,14 +24,13 @@ from pkgutil import resolve_name
 from typing import Any, Final
 from unittest import mock
 
-import torch
 from torch import Tensor
 
 from lab.bench.link import Link
 from lab.bench.programs import VERIFIER, make_model, post_job
 from lab.harness.corpus import ByteCorpus, small_llama, standard_library
 from lab.harness.network import WITHOUT_FEES, LabNetwork
-from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus, grade_completions
+from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus
 from lab.harness.threads import run_threads
 from sentinel_market.network.chain.market import Market
 from sentinel_market.network.transport.http import HttpClient
@@ -53,7 +52,6 @@ from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.batches import Microbatch
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput
-from sentinel_market.train.engine.inputs import train_batch
 from sentinel_market.train.models.layout import flat_size
 from sentinel_market.utils.errors import FatalError
 from sentinel_market.verification.draw import HashChain, list_draws
@@ -296,21 +294,6 @@ def _wrap(stack: ExitStack, target: str, around: Callable[..., Any]) -> None:
     stack.enter_context(mock.patch(target, wrapped))
 
 
-def _measure_grading(model: ScaleModel) -> float:
-    """Return the CPU seconds to grade a step's completions at their greatest length. The quote has only a bound."""
-    training = model.plan.spec.training
-    if training.sampling is None:
-        return 0.0
-    prompts = train_batch(model.spec, model.corpus, 0, 0, position=0).prompts
-    assert prompts is not None
-    tokens = torch.randint(10, 256, (training.batch_size, training.sampling.max_tokens), dtype=torch.int32)
-    began_at = time.thread_time()
-    grade_completions(prompts, tokens, training.sampling)
-    seconds = time.thread_time() - began_at
-    log.info("Grading a step takes %.2f s.", seconds)
-    return seconds
-
-
 def _pace_hosts(stack: ExitStack, model: ScaleModel) -> None:
     """Make everything but the workers' steps last as long as the quote's measured constants say for the full size."""
     workload, spec = model.plan.workload, model.plan.spec
@@ -328,7 +311,7 @@ def _pace_hosts(stack: ExitStack, model: ScaleModel) -> None:
     if not isinstance(workload, SwarmWorkload):
         pace("verifier.rounds.solo.apply_gradient", workload.optimizer_seconds())
         return
-    checking = workload.check_seconds(batch_size, bits) + _measure_grading(model)
+    checking = workload.check_seconds(batch_size, bits)
     pace("sentinel_market.node.catch_up.apply_merged", workload.apply_seconds())
     pace("verifier.rounds.shards.ShardCheck.begin_round", replicas * model.shard_seconds(workload.verifier))
     pace("verifier.steps.tracker.ReplicaTracker.check_next_step", checking)

@@ -8,9 +8,18 @@ from dataclasses import replace
 import httpx
 import pytest
 
+from lab.harness.prompts import DIGITS_SAMPLING
 from sentinel_market.coordinator.app import get_openapi_schema
 from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.messages import EvidenceIndex, StepEvidence, open_envelope, sign_message
+from sentinel_market.protocol.messages import (
+    AnswerMessage,
+    EvidenceIndex,
+    ExchangeId,
+    QuestionMessage,
+    StepEvidence,
+    open_envelope,
+    sign_message,
+)
 from sentinel_market.train.config.manifest import with_manifest
 from sentinel_market.utils.blobs import digest_blob
 from tests.integration.coordinator.support import Parties, PostedJob, Server, get_status, tensor_file, wait_until
@@ -249,3 +258,32 @@ def test_a_paid_checkpoint_that_arrives_late_is_delivered(pipeline: Pipeline) ->
     assert pipeline.list_readers(state) == {"verifier"}
     pipeline.upload(pipeline.verifier, blobs[1])
     assert pipeline.list_readers(state) == MEMBERS
+
+
+def test_only_the_answering_key_answers_and_each_side_reads_what_the_other_sends(
+    parties: Parties, server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answerer, asker, other = parties.outsider, *parties.workers[:2]
+    spec = make_spec(replicas=2, objective="grpo", sampling=DIGITS_SAMPLING, batch_size=4)
+    spec = replace(spec, model=replace(spec.model, digest=DIGEST), answering_key=answerer.key.address).checked()
+    monkeypatch.setattr("tests.integration.coordinator.support.make_spec", lambda: spec)
+    job = parties.post_job()
+    lease, _ = job.claim(asker, 0), job.claim(other, 1)
+    server.client(parties.submitter).put_job_file(job.id, spec.to_bytes())
+    turns, unpaid = (server.client(asker).put_blob(job.id, data) for data in (b"turns", b"an unpaid update"))
+    scores = server.client(answerer).put_blob(job.id, b"scores")
+    fields = {"job": job.id, "exchange": ExchangeId(run=DIGEST, replica=0, cursor=0, position=0)}
+    question = QuestionMessage(**fields, worker=lease, weights=DIGEST, previous=None, task="score", blob=turns)
+    answer = AnswerMessage(**fields, question=question.digest, blob=scores)
+
+    def download(party: Party, digest: str) -> object:
+        return server.client(party).get_blob(job.id, digest, max_bytes=100)
+
+    assert get_status(lambda: server.post(other, question)) == 403
+    assert get_status(lambda: server.post(asker, question.model_copy(update={"worker": None}))) == 403
+    assert get_status(lambda: server.post(parties.verifiers[0], answer)) == 403
+    assert get_status(lambda: server.post(answerer, answer.model_copy(update={"blob": unpaid}))) == 409
+    server.post(asker, question)
+    server.post(answerer, answer)
+    assert (download(answerer, turns), download(asker, scores)) == (b"turns", b"scores")
+    assert get_status(lambda: download(other, turns)) == get_status(lambda: download(answerer, unpaid)) == 403

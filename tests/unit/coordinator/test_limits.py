@@ -66,7 +66,7 @@ def test_the_largest_message_of_each_kind_fits() -> None:
     report = Report(job=DIGEST, accused=WORKER, key=ADDRESS, reporter=ADDRESS, violation=DIGEST, evidence=DIGEST)
     metrics = (("m" * 32, 1 - 2**53),) * 14
     update = make_update(2**32 - 1, 2**53 - 1).model_copy(
-        update={"audit_key": ADDRESS, "metrics": metrics, "grad_norm": 2**53 - 1}
+        update={"audit_key": ADDRESS, "metrics": metrics, "grad_norm": 2**53 - 1, "scores_signature": "0" * 130}
     )
     key = SigningKey(b"k" * 32)
     messages = [

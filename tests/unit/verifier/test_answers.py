@@ -550,6 +550,14 @@ def test_a_failure_on_a_validation_row_reaches_the_user_and_ends_nothing(start: 
     assert job.messages(ValidationLossMessage)[0].reward is not None
 
 
+def test_nonsense_about_a_validation_row_ends_the_job(start: StartJob) -> None:
+    job = start(make_responder=Failing, eval_sequences=2)
+    post_answer(job, b"junk")
+    job.settle()
+
+    assert "an answer of the submitter" in job.failure
+
+
 def test_one_verifier_of_three_cannot_stop_the_submitter(start: StartJob) -> None:
     job = start(num_verifiers=3)
     job.train()

@@ -285,9 +285,11 @@ class ReturningWorker:
     Attributes:
         step_seconds: The time that its next steps take.
         reason: Its reason for leaving a slot, if it has one.
+        steps: The scored and the unscored steps of each lease.
     """
 
     def __init__(self, job: ScriptedJob, participant: Participant) -> None:
+        self.steps = 0, 0
         self.step_seconds = 0.0
         self.reason: Exception | None = None
         self.worker = worker = make_worker(participant, machine=None)
@@ -302,6 +304,7 @@ class ReturningWorker:
 
     def _leave(self, lease_manager: LeaseManager, _presence: object) -> str:
         lease_manager.reason = self.reason
+        lease_manager.num_steps, lease_manager.num_unscored = self.steps
         lease_manager.try_to_leave()
         return ""
 
@@ -309,6 +312,16 @@ class ReturningWorker:
         self._job.clock.advance(seconds)
         offer(self._job)
         return self.worker.serve_best_job()
+
+
+@pytest.mark.parametrize("num_scored", [0, 1])
+def test_a_submitter_that_never_scores_gets_few_samples_for_free(post_job: StartJob, num_scored: int) -> None:
+    job = post_job()
+    returning = ReturningWorker(job, job.add_participant())
+    returning.steps = num_scored, 1
+    claims = [returning.claims_after(40_000) for _ in range(MAX_LOSSES + 2)]
+
+    assert claims == [True] * MAX_LOSSES + [num_scored > 0] * 2
 
 
 def drop_as_laggard(job: ScriptedJob) -> ReturningWorker:
