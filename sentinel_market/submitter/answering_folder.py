@@ -18,6 +18,7 @@ from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.signing import SigningKey
+from sentinel_market.submitter.answering import Answerer
 from sentinel_market.submitter.store import JobStore
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.config.rewards import as_reward
@@ -85,8 +86,6 @@ class AnsweringFolder(JobStore):
         except BlockingIOError as holder:
             log.warning("This command only watches: process %s is running the job's rewards.", holder)
             return time.sleep
-
-        from sentinel_market.submitter.answering import Answerer
 
         key = self.read_key()
         data, reward_data = map(self.read, (spec.data.digest, spec.data.reward_digest))
