@@ -23,6 +23,7 @@ _ENTROPY_STEPS: Final = 3
 _FLAT_STEPS: Final = 5
 _FLAT_SHARE: Final = 0.9
 """A run gets a warning if this share of the groups has equal rewards in each of `_FLAT_STEPS` consecutive steps."""
+_PROBLEM_STEPS: Final = 3
 _PROBLEM_SHARE: Final = 0.3
 _EPISODE_PROBLEMS: Final = {
     "episodes/long_reply_ratio": "Many episodes end at a reply that does not fit; shorten it, or raise --max-tokens.",
@@ -30,7 +31,7 @@ _EPISODE_PROBLEMS: Final = {
     "episodes/turn_limit_ratio": "Many episodes reach the limit on turns; raise --max-tool-calling-iterations.",
     "tools/failure_frequency": "Many tool calls fail; search the saved rollouts for 'error', and check the tools.",
 }
-"""The advice for each metric that exceeds `_PROBLEM_SHARE` in a step."""
+"""The advice for each metric that exceeds `_PROBLEM_SHARE` in `_PROBLEM_STEPS` consecutive steps."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -133,19 +134,20 @@ def warn_of_entropy_collapse(metrics: Mapping[int, StepMetrics]) -> list[str]:
     ]
 
 
-def warn_of_episodes(steps: Collection[StepMetrics]) -> list[str]:
-    """Return a warning for each limit that has ended many episodes of some step, and for tools that often fail."""
-    return [
-        advice
-        for name, advice in _EPISODE_PROBLEMS.items()
-        if any(metrics.get(name, 0) > _PROBLEM_SHARE for metrics in steps)
-    ]
+def warn_of_episodes(steps: Collection[StepMetrics], *, min_steps: int = _PROBLEM_STEPS) -> list[str]:
+    """Return a warning for each limit that keeps ending many episodes, and for tools that keep failing."""
+    warnings = []
+    for name, advice in _EPISODE_PROBLEMS.items():
+        runs = groupby(metrics.get(name, 0) > _PROBLEM_SHARE for metrics in steps)
+        if any(sum(run) >= min_steps for _, run in runs):
+            warnings.append(advice)
+    return warnings
 
 
 def _advise(metrics: StepMetrics) -> str:
     if "reward" not in metrics:
         return "The rewards have skipped every completion; make a function return numbers."
-    problems = warn_of_episodes([metrics])
+    problems = warn_of_episodes([metrics], min_steps=1)
     if problems:
         return " ".join(problems)
     if metrics.get("tools/call_frequency") == 0:

@@ -83,6 +83,7 @@ def call_and_answer(
     _index: int | None,
     _claimed: object = None,
     live: LiveEpisodes | None = None,
+    *_: object,
 ) -> tuple[torch.Tensor, torch.Tensor]:
     """Stand in for sampling: guess 3 in the first turn, and answer in the second."""
     assert config.sampling is not None
@@ -266,7 +267,7 @@ def test_curves_and_advice_name_the_cause(
     rows = csv.DictReader(next(folder.glob("*.csv")).read_text().splitlines())
     assert [row[f"train/{curve}"] for row in rows] == ["1"] * 5
     output = " ".join("".join(capsys.readouterr()).split())
-    assert output.count(advice) == 2  # The advice comes in step 1, and again as the cause of the equal rewards.
+    assert output.count(advice) == 2  # The advice comes in step 3, and again as the cause of the equal rewards.
     assert "raise --temperature" not in output
 
 
