@@ -83,6 +83,8 @@ class JobOnMarket(ScriptedJob):
         self.id = market.post(self.spec, list(parties.values()), corpus=self.corpus)
         self.members = {name: self._join(party) for name, party in parties.items()}
         self._copied_until = 0
+        if self.submitter is not None:
+            self.submitter = market.make_answerer(self.id, self.spec, self.corpus)
 
     def start(self) -> JobOnMarket:
         voters = [IdleJobVoter(self.members[name], self.id, self.spec) for name in CHECKERS]
@@ -117,6 +119,12 @@ class JobOnMarket(ScriptedJob):
         signed = sign_message(sender.key, message)
         sender.coordinator.post_message(self.id, signed.envelope)
         return signed
+
+    def read_blob(self, digest: str) -> bytes:
+        return self.market.blob(self.id, digest)
+
+    def messages(self, kind: type[M]) -> list[M]:
+        return [signed.message for signed in self.market.messages(self.id, kind)]
 
     def rebuild(self) -> list[Checkpoint]:
         source = CheckpointSource(self.members[HONEST].coordinator, self.id, self.spec)

@@ -27,10 +27,9 @@ from unittest import mock
 from torch import Tensor
 
 from lab.bench.link import Link
-from lab.bench.programs import VERIFIER, make_model, post_job
+from lab.bench.programs import VERIFIER, post_job
 from lab.harness.corpus import ByteCorpus, small_llama, standard_library
 from lab.harness.network import WITHOUT_FEES, LabNetwork
-from lab.harness.prompts import DIGITS_SAMPLING, digits_corpus
 from lab.harness.threads import run_threads
 from sentinel_market.network.chain.market import Market
 from sentinel_market.network.transport.http import HttpClient
@@ -94,8 +93,6 @@ class ScaleModel:
     @cached_property
     def corpus(self) -> Corpus:
         """The small job's data."""
-        if self.plan.spec.training.sampling is not None:
-            return digits_corpus(256, _SEQ_LEN)
         text = standard_library().train
         return ByteCorpus(train=text[:2000], validation=text[2000:2100]).corpus(_SEQ_LEN)
 
@@ -107,22 +104,14 @@ class ScaleModel:
         def scale_seconds(seconds: int) -> int:
             return math.ceil(round(seconds / self.time_scale, 3))
 
-        if full.training.sampling is None:
-            sampling, batch_size = None, 1
-            model = small_llama(dim=64, num_layers=1, num_heads=1, num_kv_heads=1, ffn_dim=64, seq_len=_SEQ_LEN)
-        else:
-            sampling, batch_size = DIGITS_SAMPLING, 64  # With a few completions, the EMA check would see mostly noise.
-            model = make_model(60_000, width=64, seq_len=_SEQ_LEN)
+        model = small_llama(dim=64, num_layers=1, num_heads=1, num_kv_heads=1, ffn_dim=64, seq_len=_SEQ_LEN)
         training = TrainingSection(
-            objective=full.training.objective,
-            objective_args=full.training.objective_args,
-            sampling=sampling,
             steps=full.training.steps,
             local_steps=full.training.local_steps,
             eval_steps=full.training.eval_steps,
             eval_sequences=1,
-            batch_size=batch_size,
-            microbatch_size=batch_size,
+            batch_size=1,
+            microbatch_size=1,
             bits=full.training.bits,
             learning_rate=3e-5,
         )

@@ -1,6 +1,6 @@
 """Do the real programs reach the quote's speed? Measure the share of its cards' speed that a swarm keeps.
 
-Each job has the quote's plan for the native class, for full training of 1.1B or for GRPO with LoRA. It runs as a
+Each job has the quote's plan for the native class, for full training of 1.1B. It runs as a
 `lab.bench.scale_model`, which needs SeaweedFS. A short run starts without open draws, so the table also has the draws
 that are open at its end, and a simulation of the whole job.
 
@@ -20,7 +20,7 @@ from statistics import fmean
 from typing import Final
 
 from lab.bench.scale_model import ScaleModel, Trace, run_model
-from lab.bench.swarm_price import ideal_seconds, make_grpo_request, make_scaling_request, simulate_seconds, spread_paces
+from lab.bench.swarm_price import ideal_seconds, make_scaling_request, simulate_seconds, spread_paces
 from lab.harness.tables import print_table
 from sentinel_market.node.estimates.deterrence import relies_on_slash
 from sentinel_market.submitter.quoting.planner import plan_job
@@ -49,7 +49,6 @@ CASES: Final = {
     "4": Case(partial(make_scaling_request, 4), spread_paces(4), round_seconds=40),
     "16": Case(partial(make_scaling_request, 16), spread_paces(16), round_seconds=105),
     "64": Case(partial(make_scaling_request, 64), spread_paces(64), round_seconds=90),
-    "grpo": Case(make_grpo_request, [1.0] * 16, round_seconds=40),
     # Here all take only as many steps as the slowest card can.
     "control": Case(
         partial(make_scaling_request, 16, local_steps=47, round_seconds=1795), spread_paces(16), round_seconds=40

@@ -5,14 +5,10 @@ from __future__ import annotations
 import random
 from typing import Final
 
-from torch import Tensor
-
 from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.data.corpus import Corpus, pack_prompts
 from sentinel_market.train.data.texts import Texts
-from sentinel_market.train.engine.completions import Prompts, unpad_rows
-from sentinel_market.train.engine.episodes import EnvironmentResponder
 from sentinel_market.train.rewards.inputs import RewardRow
 
 DIGITS_SAMPLING: Final = SamplingSection(
@@ -34,9 +30,3 @@ def digits_corpus(vocab_size: int = 272, seq_len: int = 16) -> Corpus:
 
     train, validation = (pack_prompts(make_prompts(count), [SEVEN] * count, seq_len) for count in (64, 10))
     return Corpus(train, validation, Texts.from_list([b"%d " % (token % 10) for token in range(vocab_size)]))
-
-
-def grade_completions(prompts: Prompts, tokens: Tensor, sampling: SamplingSection) -> Tensor:
-    """Return the scores (fp32, shape [C, R]) of completions of a single turn (int32, shape [C, L])."""
-    responder = EnvironmentResponder(prompts, sampling, len(tokens) // len(prompts.tokens))
-    return responder.score([[[], turn] for turn in unpad_rows(tokens)])

@@ -118,6 +118,7 @@ class Market:
         self.submitter = net.party()
         self.client = self.connect(self.submitter)
         self.programs: list[Program] = []
+        self._answering_clients: list[CoordinatorClient] = []
 
     def connect(self, party: Party, url: str | None = None) -> CoordinatorClient:
         return CoordinatorClient(url or self.coordinator.url, self.chain.domain, party.key, account=party.account)
@@ -187,21 +188,26 @@ class Market:
         self.net.admit(party)
         return self.start(party, lambda participant: verifier_service.serve(participant, open_policy(policy)), client)
 
+    def make_answerer(
+        self, job_id: str, spec: JobSpec, corpus: Corpus, make_responder: Any = EnvironmentResponder
+    ) -> Answerer:
+        """Return the submitter's side of a GRPO job, which has nothing but the answering key."""
+        key = ANSWERING_KEY
+        client = CoordinatorClient(self.coordinator.url, self.chain.domain, key, account=key.address)
+        self._answering_clients.append(client)
+        return Answerer(
+            self.chain, job_id, spec, coordinator=client, key=key, corpus=corpus, make_responder=make_responder
+        )
+
     def start_answering(
         self, job_id: str, spec: JobSpec, corpus: Corpus, make_responder: Any = EnvironmentResponder
     ) -> Program:
-        """Answer a GRPO job's questions, with nothing but its answering key."""
-        client = CoordinatorClient(
-            self.coordinator.url, self.chain.domain, ANSWERING_KEY, account=ANSWERING_KEY.address
-        )
-
         def serve(participant: Participant) -> None:
-            parts = {"coordinator": client, "key": ANSWERING_KEY, "corpus": corpus, "make_responder": make_responder}
-            with closing(Answerer(self.chain, job_id, spec, **parts)) as answerer:
+            with closing(self.make_answerer(job_id, spec, corpus, make_responder)) as answerer:
                 while not participant.stopping.is_set():
                     answerer.serve(0.5)
 
-        return self.start(self.submitter, serve, client)
+        return self.start(self.submitter, serve)
 
     def start(
         self, party: Party, serve: Callable[[Participant], None], client: CoordinatorClient | None = None
@@ -283,7 +289,8 @@ class Market:
         for program in self.programs:
             program.thread.join(30)
             program.participant.coordinator.close()
-        self.client.close()
+        for client in (self.client, *self._answering_clients):
+            client.close()
         self.coordinator.stop()
 
 

@@ -626,6 +626,9 @@ class ScriptedJob:
         step = _ScriptedStep(self, own, run, lambda message: message)
         step.send_update(self._stages[0], batch, replace(update, secret=bytes(32)))
 
+    def read_blob(self, digest: str) -> bytes:
+        return self.storage.blobs[digest]
+
     def messages(self, kind: type[M]) -> list[M]:
         return [signed.message for signed in self.storage.feed if isinstance(signed.message, kind)]
 
@@ -760,7 +763,7 @@ class _ScriptedStep:
         self.job.answer()
         for answer in self.job.messages(AnswerMessage):
             if answer.blob and (answer.exchange, answer.question) == (question.exchange, question.digest):
-                return self.job.storage.blobs[answer.blob]
+                return self.job.read_blob(answer.blob)
         raise _OpenQuestionError
 
     def _send_tensors(self, model: Stage, direction: Any, batch: Batch, outputs: Sequence[MicrobatchOutput]) -> None:

@@ -38,6 +38,8 @@ _BRIEF_SECONDS: Final = 30
 """A vote may wait this long for a part of an evaluation, however short the steps are."""
 _ROUND_TRIPS_PER_HOP: Final = 3
 """The round trips to pass a tensor on: its upload, its announcement and its download."""
+_ROUND_TRIPS_PER_QUESTION: Final = 4
+"""The round trips to upload and post a question, and to find and download its answer."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -238,6 +240,8 @@ class JobWorkload(Workload):
         latency = num_tensors * self.worker.round_trip_ms / 1000
         sending = max(self._sending_seconds(batch_size), latency)
         busy = max(self.compute_seconds(batch_size), loading_seconds(self.streaming), sending)
+        if self.sampling is not None:
+            busy += (1 + self.sampling.max_turns) * _ROUND_TRIPS_PER_QUESTION * self.worker.round_trip_ms / 1000
         return busy + self.bubble_seconds(batch_size)
 
     def _sending_seconds(self, batch_size: int) -> float:

@@ -22,9 +22,9 @@ from sentinel_market.utils.errors import Obstacle
 
 MIN_BLOB_BYTES: Final = 4096
 """A smaller blob counts as this much, which bounds the number of files."""
-MESSAGE_BYTES: Final = 2048
+MESSAGE_BYTES: Final = 2304
 """The size limit of most kinds of message, including those of workers."""
-PROOF_BYTES: Final = 3072
+PROOF_BYTES: Final = 3328
 """The size limit of the proof of an audit, which holds a worker's message."""
 KEEP_STEPS_SECONDS: Final = 86_400
 """Updates, evidence and intermediate checkpoints stay this long after a job's end, and while a slash is possible."""

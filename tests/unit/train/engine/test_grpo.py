@@ -16,16 +16,16 @@ from lab.attacks.completions import SAMPLING_ATTACKS
 from lab.bench.grpo_loss import compare_with_trl
 from lab.harness.machines import MACHINES
 from lab.harness.pipeline import train_step
-from lab.harness.prompts import DIGITS_SAMPLING, SEVEN, digits_corpus, grade_completions
+from lab.harness.prompts import DIGITS_SAMPLING, SEVEN, digits_corpus
 from sentinel_market.coordinator.services.blob_kinds import is_update
 from sentinel_market.node.estimates.machines import verifier_seconds, worker_seconds
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.config.rewards import Reward
-from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.config.spec import ModelSection, SamplingSection
 from sentinel_market.train.data.corpus import Corpus, pack_prompts
 from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.engine.checkpoint import Checkpoint
-from sentinel_market.train.engine.completions import PADDING, Completions, Prompts
+from sentinel_market.train.engine.completions import PADDING, Completions, Prompts, unpad_rows
 from sentinel_market.train.engine.episodes import EnvironmentResponder
 from sentinel_market.train.engine.inputs import read_corpus, train_batch, training_config, validation_batch
 from sentinel_market.train.engine.model import StageModel
@@ -146,6 +146,12 @@ def test_each_step_of_each_replica_has_its_own_prompts_and_seed(lora: ModelSecti
     assert len({prompts.index for prompts in steps if prompts}) == 16
     seen = [row for prompts in steps if prompts for row in prompts.rows()]
     assert sorted(seen) == sorted(CORPUS.train.prompt(row) for row in range(64))
+
+
+def grade_completions(prompts: Prompts, tokens: Tensor, sampling: SamplingSection) -> Tensor:
+    """Return the scores (fp32, shape [C, R]) of completions of a single turn (int32, shape [C, L])."""
+    responder = EnvironmentResponder(prompts, sampling, len(tokens) // len(prompts.tokens))
+    return responder.score([[[], turn] for turn in unpad_rows(tokens)])
 
 
 def test_a_completion_is_graded_without_its_stop_token_against_its_own_reference() -> None:
