@@ -24,9 +24,9 @@ from sentinel_market.utils.errors import ConfigError
 from tests.support.agents import guess_settings
 
 
-def agent_request(**options: Any) -> JobRequest:
+def agent_request(name: str = "1.7B", **options: Any) -> JobRequest:
     """Return the usual GRPO job as an agent, with the default limits and 60 s of answers in a step."""
-    request, agent = grpo_request("1.7B", **options), guess_settings()["sampling"]
+    request, agent = grpo_request(name, **options), guess_settings()["sampling"]
     assert request.sampling is not None
     sampling = replace(
         request.sampling,

@@ -1,32 +1,48 @@
 """Calculate how fast an RTX 4090 samples a GRPO step of Qwen3: 32 prompts x 8 completions x 1,024 tokens.
 
-The whole step is sampled on the simulated device, at true size and without values, in the quote's waves. Each kernel
-takes its time from `step_count.time_kernel`. A launch outside a CUDA graph adds 30 microseconds, and so does each
-kernel of a capture. The portable class is counted with the kernels that inductor generates, which needs `make triton`.
+A wave of the quote's size is sampled on the simulated device without values, with one layer and with two. The other
+layers are extrapolated. Each kernel takes its time from `step_count.time_kernel`. A launch outside a CUDA graph adds 30
+microseconds, and so does each kernel of a capture. The portable class is counted with the kernels that inductor
+generates, which needs `make triton`. Its controls round the weights, or everything, for each token.
+The agent's wave has the slowest turns that its cap allows.
 """
 
 from __future__ import annotations
 
 import argparse
+import gc
+import math
 from collections import Counter
 from contextlib import ExitStack
+from dataclasses import replace
+from functools import partial
 from importlib import import_module
 from typing import Final
 from unittest.mock import patch
 
+import numpy as np
+import torch
+
+from lab.bench.rl_price import agent_request
+from lab.harness.machines import MACHINES
 from lab.harness.shapes import PROMPT_TOKENS, grpo_spec
 from lab.harness.step_count import SLOW_LAUNCH_SECONDS, time_kernel
 from lab.harness.tables import print_table
+from sentinel_market.node.estimates.machines import workload_on
 from sentinel_market.protocol.job import JobSpec
+from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.train.compute import fusion, graphs
+from sentinel_market.train.engine import decoder
 from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.train.engine.placement import make_stage
-from sentinel_market.train.estimates.memory import RESIDENT
+from sentinel_market.train.estimates import memory
+from sentinel_market.train.models.architecture import with_architecture
 from tests.support.simulated_cuda import Gpu, Launch, call_on_gpu, trace_kernels
 from tests.support.simulated_cuda.inductor import generate_triton, require_triton
 
 # In deterministic mode, CUDA sorts the indices of an indexed write. That takes about this many small kernels.
 _INDEXED_WRITE_KERNELS: Final = 12
+_AGENT_TURNS: Final = (1000, 904, *[16] * 9)
 
 
 def _time(launch: Launch) -> float:
@@ -38,35 +54,74 @@ def _time(launch: Launch) -> float:
     return time_kernel(launch)
 
 
-def _measure(spec: JobSpec) -> tuple[str, ...]:
-    config, stage = training_config(spec), make_stage(spec, 0, "cuda", group=RESIDENT)
-    assert config.sampling is not None
+def _count_wave(spec: JobSpec, num_layers: int) -> list[float]:
+    """Return the seconds with and without graphs, the kernels of a token, and the peak memory in bytes."""
+    settings = {name: value for name, value in spec.model.settings.items() if name != "layer_types"}
+    spec = replace(spec, model=with_architecture(spec.model, settings | {"num_hidden_layers": num_layers}))
+    gc.collect()
+    config, stage = training_config(spec), make_stage(spec, 0, "cuda", group=memory.RESIDENT)
+    sampling = config.sampling
+    assert sampling is not None
     prompts = [[row] * PROMPT_TOKENS for row in range(config.rows_per_step)]
-    with ExitStack() as stack:
-        for log in (fusion.log, graphs.log):  # A fallback would be counted in place of what is meant.
-            stack.enter_context(patch.object(log, "warning", side_effect=AssertionError))
-        if spec.compute_class.is_portable:
-            fusion.use_implementation(fusion.Implementation(tensor_cores=True, compiled=True), "cuda")
-            stack.enter_context(generate_triton())
-        with trace_kernels() as launches:
-            tokens, _ = stage.sample(prompts, config, 0)
-    assert (tokens >= 0).all(), "a completion has ended early"
+    live: dict[int, list[list[int]]] = {row: [] for row in range(sampling.wave_size)}
+    torch.cuda.reset_peak_memory_stats()
+    with trace_kernels() as launches:
+        for length in _AGENT_TURNS if sampling.environment else [sampling.max_tokens]:
+            tokens, _ = stage.sample(prompts, config, 0, live=live, limits=[length] * len(live))
+            assert (tokens[1:, :length] >= 0).all(), "a completion has ended early"
+            live = {row: [[row]] for row in live} | {0: [[0] * _AGENT_TURNS[0]]}  # One long row pads all others.
 
     # All replays of a graph share its `Launch` objects. So each object was either launched or captured once.
     counts = Counter(map(id, launches))
     distinct = {id(launch): launch for launch in launches}
     kernels = sum(count * _time(distinct[key]) for key, count in counts.items())
     num_replays = sum(launch.name == "graph" for launch in launches)
-    num_syncs = sum(launch.name in ("to_host", "_local_scalar_dense", "equal") for launch in launches)
     with_graphs = kernels + SLOW_LAUNCH_SECONDS * (len(distinct) + num_replays)
     without_graphs = max(kernels, SLOW_LAUNCH_SECONDS * len(launches))  # Here the launches overlap with the kernels.
+    in_token = sum(launch.in_graph for launch in launches) / num_replays
+    return [with_graphs, without_graphs, in_token, torch.cuda.max_memory_allocated()]
+
+
+def _measure(name: str, spec: JobSpec) -> tuple[str, ...]:
+    training, sampling = spec.training, spec.training.sampling
+    assert sampling is not None
+    one, two = (np.array(_count_wave(spec, num_layers)) for num_layers in (1, 2))
+    with_graphs, without_graphs, in_token, peak = one + (spec.model.num_layers - 1) * (two - one)
+    num_waves = math.ceil(training.batch_size / sampling.wave_size)
+    wave_tokens = training.batch_size * sampling.max_tokens / num_waves
+    card = MACHINES["24gb"]
+    quoted = workload_on(spec, card).sampling_seconds(training.rows_per_step, training.batch_size, card)
     return (
-        str(config.sampling.wave_size),
-        f"{sum(launch.in_graph for launch in launches) // num_replays:,}",
-        f"{num_syncs / num_replays:.2f}",
-        f"{tokens.numel() / with_graphs:,.0f}",
-        f"{tokens.numel() / without_graphs:,.0f}",
+        name,
+        str(sampling.wave_size),
+        f"{in_token:,.0f}",
+        f"{wave_tokens / with_graphs:,.0f}",
+        f"{wave_tokens / without_graphs:,.0f}",
+        f"{num_waves * with_graphs:,.0f} ({quoted:,.0f})",
+        f"{(peak + memory.GPU_RUNTIME_BYTES) / 1e9:.1f} ({memory.stage_device_bytes(spec) / 1e9:.1f})",
     )
+
+
+def _measure_class(model: str, name: str) -> list[tuple[str, ...]]:
+    make_spec = partial(grpo_spec, model, compute_class=name)
+    with ExitStack() as stack:
+        for log in (fusion.log, graphs.log):  # A fallback would be counted in place of what is meant.
+            stack.enter_context(patch.object(log, "warning", side_effect=AssertionError))
+        if name == "native":
+            return [_measure(name, make_spec())]
+        fusion.use_implementation(fusion.Implementation(tensor_cores=True, compiled=True), "cuda")
+        stack.enter_context(generate_triton())
+
+        def measure(label: str, spec: JobSpec) -> tuple[str, ...]:
+            _count_wave(spec, 1)  # This compiles the kernels, which must not be counted.
+            return _measure(label, spec)
+
+        rows = [measure(name, make_spec()), _measure("agent", plan_job(agent_request(model, compute_class=name)).spec)]
+        stack.enter_context(patch.object(memory, "_stored_code_bytes", return_value=1 << 40))
+        rows.append(measure("weights on the fly", make_spec()))
+        for module in (memory, decoder):
+            stack.enter_context(patch.object(module, "caches_codes", return_value=False))
+        return [*rows, measure("all on the fly", make_spec())]
 
 
 def main() -> None:
@@ -79,11 +134,11 @@ def main() -> None:
         require_triton()
     rows = []
     for name in arguments.classes:
-        spec = grpo_spec(arguments.model, compute_class=name)
-        rows.append((name, *call_on_gpu(Gpu(has_values=False), _measure, spec)))
-    print_table(("class", "wave", "kernels a token", "syncs a token", "tokens/s", "without graphs"), rows)
+        rows += call_on_gpu(Gpu(has_values=False), _measure_class, arguments.model, name)
+    columns = ("kernels a token", "tokens/s", "without graphs", "step, s (quoted)", "GPU, GB (planned)")
+    print_table(("class", "wave", *columns), rows)
 
 
 if __name__ == "__main__":
-    # The simulated device's process imports `_measure` by the name of its module, which must not be `__main__`.
+    # The simulated device's process imports `_measure_class` by the name of its module, which must not be `__main__`.
     import_module("lab.bench.sampling_speed").main()

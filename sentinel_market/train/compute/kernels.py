@@ -191,6 +191,7 @@ def sqrt(x: Tensor) -> Tensor:
     return x.double().sqrt().float()
 
 
+@_elementwise
 def rsqrt(x: Tensor) -> Tensor:
     """Return 1 / sqrt(x)."""
     return sqrt(x).reciprocal_()

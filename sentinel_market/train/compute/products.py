@@ -154,8 +154,9 @@ def matmul(a: Tensor, b: Tensor) -> Tensor:
 def matmul_stored(
     a: Tensor,
     decode: Callable[[slice, slice], Tensor],
-    center: Tensor,
+    center: Tensor | None,
     *,
+    num_columns: int,
     known_scales: dict[tuple[int, int], Tensor],
     chunk_size: int,
     known_codes: dict[tuple[int, int], Tensor] | None = None,
@@ -164,7 +165,7 @@ def matmul_stored(
 
     Args:
         decode: Returns the block of these rows and columns, in bf16 or fp32.
-        center: fp32, shape [N].
+        center: fp32, shape [N], or None for zeros.
         known_scales: A cache of the matrix's scales, which the first call fills. Reuse it only with the same
             matrix, `center` and `chunk_size`.
         chunk_size: The columns of a block. It changes no bit.
@@ -178,7 +179,8 @@ def matmul_stored(
     def multiply_block(terms: slice, columns: slice) -> Tensor:
         key, inputs = (terms.start, columns.start), a[:, terms].contiguous()
         if known_codes is None or key not in known_codes:
-            block, own_center = _dense(decode(terms, columns)), center[columns]
+            block = _dense(decode(terms, columns))
+            own_center = a.new_zeros(block.shape[1]) if center is None else center[columns]
             if key not in known_scales:
                 known_scales[key] = find_scales(block - own_center, 0).squeeze(0)
             if known_codes is None:
@@ -189,10 +191,10 @@ def matmul_stored(
     def multiply_chunk(columns: slice) -> Tensor:
         return _add_in_order(multiply_block(terms, columns) for terms in split(a.shape[1], MAX_TERMS))
 
-    if len(center) <= chunk_size:
-        return multiply_chunk(slice(0, len(center)))[:num_rows]
-    result = a.new_empty((len(a), len(center)))
-    for columns in split(len(center), chunk_size):
+    if num_columns <= chunk_size:
+        return multiply_chunk(slice(0, num_columns))[:num_rows]
+    result = a.new_empty((len(a), num_columns))
+    for columns in split(num_columns, chunk_size):
         result[:, columns] = multiply_chunk(columns)
     return result[:num_rows]
 

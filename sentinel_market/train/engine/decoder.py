@@ -141,7 +141,9 @@ class Decoder:
                 has_ended |= self._budgets[self._rows.cpu()] <= column
                 if has_ended.all():
                     break
-                has_new_shapes |= self._drop_rows(has_ended, row_multiple)
+                # The portable class has so many kernels that a capture in mid-span takes longer than the ended rows.
+                if not (model.portable and can_capture) or slot + 1 >= self._position.span.stop:
+                    has_new_shapes |= self._drop_rows(has_ended, row_multiple)
             if has_new_shapes:
                 self._position.span = range(slot, min(slot + span_tokens, self._mask.shape[1]))
                 self._position.slots = self._rows.new_empty(1)

@@ -394,7 +394,7 @@ def _pass_bytes(spec: TrainSpec, stage: int, device_type: str, *, group: int = R
 
 
 def _stored_code_bytes(model: ModelSection) -> int:
-    return _CODE_BYTES * (model.num_layers * model.layer_weights + model.vocab_size * model.dim)
+    return _CODE_BYTES * (model.num_layers * (model.layer_weights + model.layer_trained) + model.vocab_size * model.dim)
 
 
 def _group_state_bytes(spec: TrainSpec, group: int, copies: int) -> int:
@@ -458,8 +458,8 @@ def _wave_bytes(model: ModelSection, precision: Precision, *, rows: int, chunk_t
     if portable:  # Its attention holds shifted and rounded copies of a layer's cache.
         temporaries = max(temporaries, 2 * sizes.layer)
     cache = bytes_per_number * rows * (sizes.cache + _LAYER_CACHE_COPIES * temporaries)
-    if caches_codes(model, portable=portable):  # A device without tensor cores casts a part of a layer to fp32.
-        cache = rows * (_CODE_BYTES * sizes.cache + _FLOAT_BYTES * (sizes.scales + sizes.layer))
+    if caches_codes(model, portable=portable):  # Dropping rows copies the codes of one layer.
+        cache = rows * (_CODE_BYTES * (sizes.cache + sizes.layer) + _FLOAT_BYTES * sizes.scales)
     distributions = _FLOAT_BYTES * _DISTRIBUTION_COPIES * max(rows, FORCED_DRAWS) * model.vocab_size
     # Each token of a padded batch has a row of the attention mask.
     token = _token_bytes(model, precision, portable=portable) + _FLOAT_BYTES * model.seq_len

@@ -142,6 +142,15 @@ def test_a_continued_job_keeps_its_rewards(base: Path, tmp_path: Path) -> None:
         continue_from(first, rewards=["exact"])
 
 
+def test_the_options_of_the_loss_reach_the_job_file_and_a_continued_job(base: Path, tmp_path: Path) -> None:
+    options = {"loss_type": "dr_grpo", "scale_rewards": "none", "mask_truncated_completions": True}
+    first = quote(base, write_rows(tmp_path / "sums.jsonl", ROWS), **options)
+    for spec in (first.spec, continue_from(first).spec):
+        training = type(spec).from_bytes(spec.to_bytes()).training
+        assert {name: getattr(training, name) for name in options} == options
+    assert continue_from(first, loss_type="dapo").spec.training.loss_type == "dapo"
+
+
 def sentencepiece_tokenizer(decoder: Any) -> PreTrainedTokenizerFast:
     pieces = [*(f"<0x{byte:02X}>" for byte in range(256)), "▁", "é", "a", "▁a"]
     model = models.BPE({piece: index for index, piece in enumerate(pieces)}, [("▁", "a")], byte_fallback=True)

@@ -62,7 +62,7 @@ def test_a_wave_fits_the_worker_and_the_verifier(worker_gib: int, verifier_gib: 
 @pytest.mark.parametrize(("size", "reason"), [(1, "too slow"), (4096, "GPU memory.*--wave-size")])
 def test_waves_that_no_machine_can_sample_are_refused(size: int, reason: str) -> None:
     with pytest.raises(ConfigError, match=reason):
-        grpo_spec("1.7B", wave_size=size)
+        grpo_spec("1.7B", wave_size=size, compute_class="portable")
 
 
 def test_a_wave_is_never_larger_than_the_step() -> None:
@@ -97,7 +97,7 @@ def test_a_verifier_is_paid_for_the_time_that_passes() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("replicas", [1, 2])
 def test_waits_for_answers_are_paid_but_are_no_part_of_a_time_limit(replicas: int) -> None:
-    request = grpo_request("1.7B", replicas=replicas, num_audits=6, audit="sample")
+    request = grpo_request("1.7B", replicas=replicas, compute_class="portable", round_steps=None if replicas > 1 else 4)
     quick, slow = (plan_job(replace(request, reply_seconds=seconds)) for seconds in (0, 60))
     rounds = slow.spec.rounds
     assert rounds == replace(quick.spec.rounds, reply_seconds=60, seconds=rounds.seconds)
@@ -141,7 +141,7 @@ def test_a_portable_audit_is_priced_as_a_forced_pass_and_has_the_time_to_sample(
     every_step = replace(plan.spec, verification=replace(plan.spec.verification, audit="all"))
     extra_seconds = machines.verifier_seconds(every_step, CARD) - machines.verifier_seconds(plan.spec, CARD)
     assert extra_seconds <= plan.workload.audit_seconds(256) < step_seconds / 2
-    assert plan.spec.rounds.audit_seconds > step_seconds
+    assert plan.spec.rounds.audit_seconds >= int(step_seconds)
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ from __future__ import annotations
 import copy
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from types import MethodType
@@ -60,14 +60,17 @@ def use_exact_products(model: Any) -> None:
 
 @contextmanager
 def store_codes(model: nn.Module) -> Iterator[None]:
-    """Within this block, round each frozen matrix of the portable class once, and keep its codes. No bit changes."""
-    for layer in model.modules():
-        setattr(layer, _CODES, defaultdict(dict))
-    try:
-        yield
-    finally:
+    """Round each matrix of the portable class only once in this block, which must not train. No bit changes."""
+    with ExitStack() as restore:
         for layer in model.modules():
-            delattr(layer, _CODES)
+            setattr(layer, _CODES, defaultdict(dict))
+            restore.callback(delattr, layer, _CODES)
+            # Only trained layers, such as adapters, still have their own `forward`. A single term is never rounded.
+            if type(layer) is nn.Linear and "forward" not in vars(layer) and layer.in_features > 1:
+                weight, rounding = layer.weight.detach(), _Rounding(is_centered=False, codes={})
+                layer.forward = partial(_linear, weight=weight, scales=None, bias=layer.bias, rounding=rounding)  # type: ignore[method-assign]
+                restore.callback(delattr, layer, "forward")
+        yield
 
 
 def split_head(model: Any) -> None:
@@ -200,7 +203,8 @@ class _ExactLinear(torch.autograd.Function):
             outputs = products.matmul_stored(
                 inputs.reshape(-1, width),
                 lambda ins, outs: _decode_block(weight, scales, outs, ins).mT,  # This is a block of the transpose.
-                inputs.new_zeros(len(weight)),
+                None,
+                num_columns=len(weight),
                 known_scales=rounding.forward,
                 known_codes=rounding.codes,
                 chunk_size=_count_columns(width, inputs.device),
@@ -222,7 +226,8 @@ class _ExactLinear(torch.autograd.Function):
             result = products.matmul_stored(
                 rows,
                 partial(_decode_block, weight, scales),
-                rows.new_zeros(width) if rounding.center is None else rounding.center,
+                rounding.center,
+                num_columns=width,
                 known_scales=rounding.backward,
                 chunk_size=_count_columns(len(weight), rows.device),
             )

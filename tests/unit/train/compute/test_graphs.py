@@ -12,6 +12,7 @@ from torch import Tensor
 
 from sentinel_market.train.compute import graphs
 from sentinel_market.train.compute.graphs import GraphedStep
+from sentinel_market.train.planning.speed import check_graphs
 from tests.support.simulated_cuda import Gpu, on_gpu, trace_kernels, use_gpu
 
 pytestmark = pytest.mark.slow
@@ -123,3 +124,10 @@ def test_an_error_outside_a_graph_does_not_turn_graphs_off() -> None:
     with pytest.raises(torch.OutOfMemoryError):
         step()
     assert GraphedStep.is_allowed
+
+
+@pytest.mark.parametrize("is_wrong", [False, True])
+@on_gpu()
+def test_the_benchmark_for_a_listing_finds_graphs_that_fail(is_wrong: bool) -> None:
+    with use_gpu(Gpu(replay_is_wrong=is_wrong)):
+        assert check_graphs("cuda") != is_wrong

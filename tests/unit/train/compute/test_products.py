@@ -137,7 +137,9 @@ def test_the_chunks_of_a_stored_matrix_change_no_bit(chunk_size: int, num_rows: 
     a, b, center = torch.randn(num_rows, MAX_TERMS + 9), torch.randn(MAX_TERMS + 9, 33).bfloat16(), torch.randn(33)
     scales: dict[tuple[int, int], Tensor] = {}
     for _ in range(2):
-        result = products.matmul_stored(a, lambda *block: b[block], center, known_scales=scales, chunk_size=chunk_size)
+        result = products.matmul_stored(
+            a, lambda *block: b[block], center, num_columns=33, known_scales=scales, chunk_size=chunk_size
+        )
         assert same_bits(result, products.matmul(a, b - center))
     assert sum(map(len, scales.values())) == 2 * 33
 

@@ -47,6 +47,10 @@ def test_nor_with_a_window_of_one_token_or_4_bits(tmp_path: Path, window: int, q
     assert_codes_change_no_bit(section)
 
 
+def test_nor_with_adapters_of_rank_1(tmp_path: Path) -> None:
+    assert_codes_change_no_bit(load_test_model(write_model(tmp_path, "gpt-2"), lora_rank=1))
+
+
 @on_gpu()
 def test_codes_take_16_bits_and_are_freed_before_the_training_passes(lora: ModelSection) -> None:
     model = load_model(lora, portable=True, device="cuda")
