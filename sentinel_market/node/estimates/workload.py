@@ -222,8 +222,8 @@ class JobWorkload(Workload):
 
     def _replay_seconds(self, batch_size: int) -> float:
         if self.sampling and self.has_forced_pass:
-            num_passes = self.num_passes + self.sampling.max_turns
-            return num_passes * self.pass_seconds(batch_size, self.verifier)
+            passes = (self.num_passes + 1) * self.pass_seconds(batch_size, self.verifier)
+            return passes + self.rereading_seconds(batch_size, self.verifier)
         return self.compute_seconds(batch_size, self.verifier)
 
     def _step_checking_seconds(self, spec: JobSpec) -> float:

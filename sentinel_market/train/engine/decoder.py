@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from sentinel_market.train.compute.chunks import FORCED_DRAWS
+from sentinel_market.train.compute.chunks import FORCED_DRAWS, SPAN_TOKENS
 from sentinel_market.train.compute.graphs import GraphedStep
 from sentinel_market.train.compute.portable import portable_arithmetic
 from sentinel_market.train.compute.products import split
@@ -34,8 +34,6 @@ RANDOM_BITS: Final = 42
 
 # Probabilities are multiplied by this and rounded down to integers, so that their sums are exact.
 _PROBABILITY_SCALE: Final = 2.0**40
-# A GPU keeps its shapes for this many tokens. A longer span reads more empty slots, and needs fewer captures.
-_SPAN_TOKENS: Final = 256
 # The host looks for stop tokens after this many tokens. Each look waits for the GPU.
 _SYNC_TOKENS: Final = 16
 # A GPU drops ended rows in multiples of a quarter of the wave, and at least this many, to save captures.
@@ -127,7 +125,7 @@ class Decoder:
         model = self._model
         num_rows, prompt_length = self._prompts.shape
         can_capture = is_capturable(model.section)
-        span_tokens, sync_tokens, row_multiple = _SPAN_TOKENS, _SYNC_TOKENS, max(_MIN_ROW_MULTIPLE, num_rows // 4)
+        span_tokens, sync_tokens, row_multiple = SPAN_TOKENS, _SYNC_TOKENS, max(_MIN_ROW_MULTIPLE, num_rows // 4)
         # The portable bits of a recurrent family may depend on the shapes, so every device takes those of a CPU.
         if model.device.type == "cpu" or (model.portable and get_family(model.section).is_recurrent):
             span_tokens = sync_tokens = row_multiple = 1

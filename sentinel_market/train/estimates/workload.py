@@ -10,6 +10,7 @@ import math
 from dataclasses import dataclass
 from typing import Final
 
+from sentinel_market.train.compute.chunks import SPAN_TOKENS
 from sentinel_market.train.config.hardware import Hardware
 from sentinel_market.train.config.objectives import ObjectiveName
 from sentinel_market.train.config.spec import (
@@ -36,8 +37,8 @@ _PORTABLE_LAYER_LAUNCH_SECONDS: Final = 14e-3
 _LAYER_REPLAY_SECONDS: Final = 0.3e-3
 """A CUDA graph replays one token of one layer in at least this time, which is about 5 microseconds for each kernel."""
 _PORTABLE_LAYER_REPLAY_SECONDS: Final = 1.4e-3
-_UNCAPTURED_TOKENS: Final = 16
-"""The captures in one turn of a wave take about as long as this many tokens without a graph."""
+_CAPTURE_TOKENS: Final = 4
+"""The capture and the check of a graph take about as long as this many tokens without a graph."""
 _ROUNDING_READS: Final = 3
 """Rounding a weight on the fly reads it, writes its code, and reads the code."""
 _EXPERT_LAUNCH_SHARE: Final = 0.1
@@ -200,7 +201,6 @@ class Workload:
         reading = _WEIGHT_READING_TOKENS_ON_GPU if machine.has_gpu else _WEIGHT_READING_TOKENS_ON_CPU
         token_flops = forward_flops(self.model, self.model.seq_len) / self.model.seq_len
         num_waves = math.ceil(num_completions / self.sampling.wave_size) or 1  # An evaluation may be empty.
-        later_turns = self.sampling.max_turns - 1
         weights = reading * token_flops / flops
         if not (self.portable and self.sampling.stores_codes):
             weights = weights * (_ROUNDING_READS if self.portable else 1) + self.decoding_seconds(machine)
@@ -209,8 +209,15 @@ class Workload:
         computing = rows + num_waves * self.sampling.max_wave_positions * weights
         num_prefills = num_prompts + num_waves - 1  # A group that spans two waves is prefilled in both.
         prefill = num_prefills * forward_flops(self.model, self.model.seq_len - self.sampling.max_tokens) / flops
-        prefill += later_turns * num_completions * forward_flops(self.model, self.model.seq_len) / flops
+        prefill += self.rereading_seconds(num_completions, machine)
         return prefill + max(computing, num_waves * self._wave_launch_seconds(self.sampling, machine))
+
+    def rereading_seconds(self, num_episodes: int, machine: Hardware) -> float:
+        """Return the time of the prefills after the first turn. Each may read whole sequences, but skips the head."""
+        assert self.sampling is not None
+        model = self.model
+        flops = forward_flops(model, model.seq_len) - 2 * model.seq_len * model.dim * model.vocab_size
+        return (self.sampling.max_turns - 1) * num_episodes * flops / self.flops(machine)
 
     def _wave_launch_seconds(self, sampling: SamplingSection, machine: Hardware) -> float:
         """Return the time to start the kernels of a wave. Its passes are small, so that can dominate on a CPU too."""
@@ -221,7 +228,8 @@ class Workload:
         if machine.graphs_failed or not self.has_graphs:
             return without_graphs
         replays = layer_passes * (_PORTABLE_LAYER_REPLAY_SECONDS if self.portable else _LAYER_REPLAY_SECONDS)
-        return min(without_graphs, replays + sampling.max_turns * _UNCAPTURED_TOKENS * self.launch_seconds(machine))
+        num_spans = math.ceil(sampling.max_wave_positions / SPAN_TOKENS) + sampling.max_turns - 1
+        return min(without_graphs, replays + num_spans * _CAPTURE_TOKENS * self.launch_seconds(machine))
 
     def compute_seconds(self, batch_size: int, machine: Hardware | None = None) -> float:
         """Return how long the largest stage computes a step, by default on `hardware`."""

@@ -97,13 +97,13 @@ def test_a_verifier_is_paid_for_the_time_that_passes() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("replicas", [1, 2])
 def test_waits_for_answers_are_paid_but_are_no_part_of_a_time_limit(replicas: int) -> None:
-    request = grpo_request("1.7B", replicas=replicas, compute_class="portable", round_steps=None if replicas > 1 else 4)
+    request = grpo_request("1.7B", replicas=replicas, compute_class="portable", audit="all", steps=20)
     quick, slow = (plan_job(replace(request, reply_seconds=seconds)) for seconds in (0, 60))
     rounds = slow.spec.rounds
     assert rounds == replace(quick.spec.rounds, reply_seconds=60, seconds=rounds.seconds)
     # The timer of a swarm's round stops while a question is open.
     assert rounds.seconds - quick.spec.rounds.seconds == (60 * rounds.steps if replicas == 1 else 0)
-    assert slow.seconds - quick.seconds == pytest.approx(6000 / replicas, rel=0.1)
+    assert slow.seconds - quick.seconds == pytest.approx(1200 / replicas, rel=0.1)
     for paid, extra in ((machines.worker_seconds, 60), (machines.verifier_seconds, 15 / replicas)):
         assert paid(slow.spec, CARD) - paid(quick.spec, CARD) == pytest.approx(extra, rel=0.1)
 

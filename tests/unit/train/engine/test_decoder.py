@@ -141,7 +141,7 @@ def test_a_gpu_samples_what_a_cpu_does(tmp_path: Path, family: str) -> None:
     config = replace(configure(max_tokens=8, stop_tokens=MANY_STOPS), microbatch_size=2)
     for portable, tolerance in ((False, 1e-3), (True, 0)):
         with (
-            patch.multiple(decoder, _SPAN_TOKENS=3, _SYNC_TOKENS=5, _MIN_ROW_MULTIPLE=1),
+            patch.multiple(decoder, SPAN_TOKENS=3, _SYNC_TOKENS=5, _MIN_ROW_MULTIPLE=1),
             patch.object(attention, "MAX_TOKENS", 11),
             patch.object(graphs.log, "warning", side_effect=AssertionError),
             use_gpu(Gpu(other_rounding=portable)),

@@ -18,7 +18,7 @@ from sentinel_market.verification.qualifying import can_qualify, compute_qualify
 from sentinel_market.verification.rules import find_broken_rule
 from tests.unit.train.engine.test_grpo import CORPUS, Job, grpo_spec
 
-ALWAYS_TRUNCATED = replace(DIGITS_SAMPLING, stop_tokens=(1,), max_tokens=3)
+ALWAYS_TRUNCATED = replace(DIGITS_SAMPLING, stop_tokens=(255,))
 
 
 @pytest.mark.slow
