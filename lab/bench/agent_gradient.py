@@ -69,7 +69,7 @@ def _make_trainer(
     tokenizer = agent_tokenizer()
     template = json.loads(json.dumps(qwen3_template).replace("im_end", "end"))
     tokenizer.response_template = template | {"start_anchor": "<|assistant|>"}
-    rows = [RewardRow.from_bytes(data) for data in prompts.reward_rows.take(range(len(prompts.tokens)))]
+    rows = [RewardRow.from_bytes(data) for data in prompts.reward_rows]
     arguments.reward_weights = None
     arguments.shuffle_dataset = False
     arguments.max_tool_calling_iterations = sampling.max_tool_calling_iterations

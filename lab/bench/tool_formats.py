@@ -21,7 +21,6 @@ from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.data.corpus import IGNORED
 from sentinel_market.train.data.parsing.examples import ChatExample
 from sentinel_market.train.data.parsing.messages import Message
-from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenization.template_header import FIXED_DATE
 from sentinel_market.train.data.tokenization.tools import detect_tool_format, encode_open_prompt
@@ -35,7 +34,7 @@ from sentinel_market.train.rewards.environments import load_environment
 from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.utils.errors import ConfigError, RewardError
 from tests.support.thinking import read_template
-from tests.support.tool_templates import tokenizer_for, tokenizer_json
+from tests.support.tool_templates import tokenizer_for
 
 MAIN_TEMPLATES = ("qwen3", "qwen3_5_think", "qwen3_5_nothink", "llama3_1", "gptoss")
 ORDINARY_REPLIES = ("12", "", "It is late.", '\n  {"city": "東京", "path": "a\\b"} <b>&\n\n')
@@ -124,10 +123,9 @@ class ScriptedAgent:
         row = RewardRow(prompt=[{"role": "user", "content": "Find"}], columns={"text": text})
         prompts = Prompts(
             tokens=pad_rows([prompt]),
-            reward_rows=Texts.from_list([row.to_bytes()]),
+            reward_rows=[row.to_bytes()],
             vocabulary=make_vocabulary(self.tokenizer, len(self.tokenizer)),
             index=0,
-            tokenizer=tokenizer_json(self.tokenizer),
             seeds=[0],
         )
         samples = ((pad_rows([turn]), torch.ones(1, len(turn))) for turn in self.turns)

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Sequence
 from typing import Final
+
+from tokenizers import Regex, Tokenizer, decoders, models
 
 from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.data.corpus import Corpus, pack_prompts
-from sentinel_market.train.data.texts import Texts
+from sentinel_market.train.data.vocabulary import Vocabulary
 from sentinel_market.train.rewards.inputs import RewardRow
 
 DIGITS_SAMPLING: Final = SamplingSection(
@@ -29,4 +32,11 @@ def digits_corpus(vocab_size: int = 272, seq_len: int = 16) -> Corpus:
         return [generator.choices(range(vocab_size), k=generator.randint(1, max_length)) for _ in range(count)]
 
     train, validation = (pack_prompts(make_prompts(count), [SEVEN] * count, seq_len) for count in (64, 10))
-    return Corpus(train, validation, Texts.from_list([b"%d " % (token % 10) for token in range(vocab_size)]))
+    return Corpus(train, validation, word_vocabulary([f"{token % 10} " for token in range(vocab_size)]))
+
+
+def word_vocabulary(words: Sequence[str]) -> Vocabulary:
+    """Return a vocabulary in which each token id decodes to its word. Words may repeat."""
+    tokenizer = Tokenizer(models.WordLevel({f"{word}#{index}": index for index, word in enumerate(words)}))
+    tokenizer.decoder = decoders.Replace(Regex(r"#\d+$"), "")
+    return Vocabulary(tokenizer.to_str().encode(), len(words))

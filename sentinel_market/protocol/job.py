@@ -244,11 +244,6 @@ class JobSpec(TrainSpec):
         return SwarmKind(self) if self.is_swarm else SoloKind(self)
 
     @property
-    def has_code(self) -> bool:
-        """Whether a reward is a Python function."""
-        return self.training.sampling is not None and self.training.sampling.has_code
-
-    @property
     def update_seconds(self) -> int:
         """The time for which a worker may keep its verifiers waiting for an update, with all its local steps."""
         rounds = self.rounds

@@ -17,7 +17,7 @@ from sentinel_market.train.data.vocabulary import make_vocabulary
 from sentinel_market.train.rewards.environments import load_environment
 from sentinel_market.train.rewards.inputs import RewardRow
 from tests.support.models import load_test_model, write_model
-from tests.support.tool_templates import TOOL_FORMAT, tokenizer_json, tool_tokenizer, write_call
+from tests.support.tool_templates import TOOL_FORMAT, tool_tokenizer, write_call
 
 SEQ_LEN = 48
 STOP = 256
@@ -77,7 +77,7 @@ def guess_corpus(noise: int = 9) -> Corpus:
         for number, question in enumerate(questions)
     ]
     train, validation = (pack_prompts(prompts[part], rows[part], SEQ_LEN) for part in (slice(8), slice(8, None)))
-    return Corpus(train, validation, make_vocabulary(tokenizer, 272), tokenizer=tokenizer_json(tokenizer))
+    return Corpus(train, validation, make_vocabulary(tokenizer, 272))
 
 
 def guess_settings(**changes: Any) -> dict[str, Any]:

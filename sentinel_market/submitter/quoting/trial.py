@@ -11,7 +11,6 @@ from typing import Final
 from sentinel_market.protocol.job import MAX_REPLY_SECONDS
 from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.data.corpus import Corpus, Sequences
-from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.engine.completions import Prompts, pad_rows
 from sentinel_market.train.engine.episodes import EnvironmentResponder
 from sentinel_market.train.planning.hyperparameters import GROUPS_PER_STEP
@@ -50,17 +49,15 @@ def _first_prompts(corpus: Corpus, part: Sequences, count: int) -> Prompts:
     return Prompts(
         tokens=pad_rows([part.prompt(row) for row in rows]),
         index=0,
-        reward_rows=Texts.from_list(part.reward_rows.take(rows)),
+        reward_rows=part.reward_rows[:count],
         vocabulary=corpus.vocabulary,
-        tokenizer=corpus.tokenizer,
         seeds=rows,
     )
 
 
 def _time_episode(run: PreparedRun, sampling: SamplingSection, prompts: Prompts) -> float:
     """Play one turn in a group for each prompt, and return the mean seconds of an episode that takes all its turns."""
-    byte_ids = {token[0]: index for index, token in enumerate(prompts.vocabulary.strings) if len(token) == 1}
-    turns = [[byte_ids[byte] for byte in text.encode() if byte in byte_ids] for text in _TEXTS]
+    turns = [prompts.vocabulary.tokenizer.encode(text, add_special_tokens=False).ids for text in _TEXTS]
     turns = [[*turn[: sampling.max_tokens - 1], *sampling.stop_tokens[:1]] for turn in turns]
 
     start = monotonic()

@@ -1,4 +1,4 @@
-"""The description of a reward in a spec, its syntax on the command line, and the limits on its inputs.
+"""The description of a reward in a spec, and its syntax on the command line.
 
 Task metrics are described in the same way. `train.rewards` computes the scores.
 """
@@ -16,12 +16,6 @@ from pydantic import ConfigDict, Field, TypeAdapter, ValidationError, with_confi
 from sentinel_market.utils.errors import ConfigError
 
 MAX_REWARDS: Final = 8
-MAX_ROW_BYTES: Final = 128 * 1024
-"""The largest row of the data that rewards can read, as JSON."""
-MAX_TOKEN_BYTES: Final = 256
-"""The longest text of one token, in a run that samples."""
-MEAN_TOKEN_BYTES: Final = 32
-"""The limit on the mean length of a token's text. Rewards see at most `max_tokens` times this many characters."""
 
 BuiltinKind = Literal["exact", "number", "math", "contains", "json", "format", "length"]
 _Text = Annotated[str, Field(max_length=100)]

@@ -27,7 +27,7 @@ from pydantic import ConfigDict, TypeAdapter
 from torch import Tensor
 
 from sentinel_market.train.config.spec import shard_rows
-from sentinel_market.train.data.texts import NO_TEXTS, Texts
+from sentinel_market.train.data.vocabulary import NO_VOCABULARY, Vocabulary
 from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.utils.blobs import DIGEST_BYTES, split_digests
 from sentinel_market.utils.errors import ConfigError
@@ -36,7 +36,8 @@ IGNORED: Final = -100
 """The target of a position that has no loss: prompts and padding. The same value as in torch and transformers."""
 _PARTS = ("train", "validation")
 _REWARD_DATA: Final = TypeAdapter(
-    tuple[Texts, Texts, Texts, bytes], config=ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
+    tuple[Sequence[bytes], Sequence[bytes], Vocabulary],
+    config=ConfigDict(ser_json_bytes="base64", val_json_bytes="base64"),
 )
 
 
@@ -52,7 +53,7 @@ class Sequences:
 
     tokens: Tensor
     targets: Tensor
-    reward_rows: Texts = NO_TEXTS
+    reward_rows: Sequence[bytes] = ()
 
     def __len__(self) -> int:
         return len(self.tokens)
@@ -91,20 +92,18 @@ class Corpus:
 
     Attributes:
         train: The training rows that are in no shard. They are numbered after the sharded rows.
-        vocabulary: If the sequences are prompts, the bytes of each token id. See `make_vocabulary`.
+        vocabulary: If the sequences are prompts, the tokenizer that decodes their completions.
         reference_adapter: The trained weights of the reference model (fp32, shape [N]), if it is not the base model.
         shards: The digests of the shards.
         read_shard: Returns the rows of the shard with a digest. `engine.inputs.read_corpus` sets it.
-        tokenizer: If the run has an environment, the `tokenizer.json` that encodes its replies.
     """
 
     train: Sequences
     validation: Sequences
-    vocabulary: Texts = NO_TEXTS
+    vocabulary: Vocabulary = NO_VOCABULARY
     reference_adapter: Tensor | None = None
     shards: tuple[str, ...] = ()
     read_shard: Callable[[str], Sequences] | None = None
-    tokenizer: bytes = b""
 
     @property
     def seq_len(self) -> int:
@@ -154,21 +153,19 @@ class Corpus:
 
     @cached_property
     def reward_data(self) -> bytes:
-        """The private file with the reward rows, the vocabulary and the tokenizer. Only prompts have one."""
-        if not self.vocabulary:
+        """The private file with the reward rows and the vocabulary. Only prompts have one."""
+        if not self.vocabulary.size:
             return b""
-        return _REWARD_DATA.dump_json(
-            (self.train.reward_rows, self.validation.reward_rows, self.vocabulary, self.tokenizer)
-        )
+        return _REWARD_DATA.dump_json((self.train.reward_rows, self.validation.reward_rows, self.vocabulary))
 
     def with_reward_data(self, reward_data: bytes) -> Corpus:
         """Return the corpus with the content of its private file, which is trusted and may be empty."""
         if not reward_data:
             return self
-        train_rows, validation_rows, vocabulary, tokenizer = _REWARD_DATA.validate_json(reward_data)
+        train_rows, validation_rows, vocabulary = _REWARD_DATA.validate_json(reward_data)
         train = replace(self.train, reward_rows=train_rows)
         validation = replace(self.validation, reward_rows=validation_rows)
-        return replace(self, train=train, validation=validation, vocabulary=vocabulary, tokenizer=tokenizer)
+        return replace(self, train=train, validation=validation, vocabulary=vocabulary)
 
     @classmethod
     def from_bytes(cls, data: bytes, *, seq_len: int, vocab_size: int, num_shards: int = 0) -> Corpus:
@@ -202,7 +199,7 @@ def pack_prompts(prompts: Sequence[Sequence[int]], rows: Sequence[RewardRow], se
     for row, prompt in enumerate(prompts):
         tokens[row, : len(prompt)] = torch.tensor(prompt)
         targets[row, len(prompt) - 1] = 0
-    return Sequences(tokens, targets, Texts.from_list([row.to_bytes() for row in rows]))
+    return Sequences(tokens, targets, [row.to_bytes() for row in rows])
 
 
 def token_ids(tokens: Tensor) -> Tensor:

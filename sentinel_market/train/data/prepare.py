@@ -47,7 +47,6 @@ from sentinel_market.train.data.splitting import (
     remove_overlap,
     split_off_validation,
 )
-from sentinel_market.train.data.texts import NO_TEXTS
 from sentinel_market.train.data.tokenization.chat_template import TemplateSource
 from sentinel_market.train.data.tokenization.documents import Document, DocumentGroup
 from sentinel_market.train.data.tokenization.encoder import Encoder
@@ -56,6 +55,7 @@ from sentinel_market.train.data.tokenization.template_option import make_saved_t
 from sentinel_market.train.data.tokenization.tools import detect_tool_format
 from sentinel_market.train.data.trained_rows import encode_trained, save_trained, separate_trained
 from sentinel_market.train.data.truncation import choose_seq_len, cut_texts, drop_long_pairs, truncate_examples
+from sentinel_market.train.data.vocabulary import NO_VOCABULARY
 from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.utils.errors import ConfigError
 
@@ -328,9 +328,7 @@ def prepare(
         raise ConfigError(
             f"no row of {get_data_name(data)} has a column {min(missing)} that fits this role; correct --map"
         )
-    corpus = Corpus(sequences, pack_part(validation_groups), task.vocabulary if task else NO_TEXTS, shards=shards)
-    if task and task.sampling.environment:
-        corpus = replace(corpus, tokenizer=tokenizer.backend_tokenizer.to_str().encode())
+    corpus = Corpus(sequences, pack_part(validation_groups), task.vocabulary if task else NO_VOCABULARY, shards=shards)
     save_trained(corpus.digest, trained_blocks)
 
     if is_mixture:

@@ -12,15 +12,14 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from sentinel_market.train.config.rewards import MAX_ROW_BYTES, Reward
+from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.data.corpus import Sequences, pack_prompts
 from sentinel_market.train.data.report import DataReport
-from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.data.tokenization.documents import DocumentGroup
 from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenization.rows import EncodedRow
-from sentinel_market.train.data.vocabulary import read_completion
+from sentinel_market.train.data.vocabulary import Vocabulary, read_completion
 from sentinel_market.train.rewards.builtin import check_reference, score_builtin, shortest_completion
 from sentinel_market.train.rewards.inputs import RewardRow
 from sentinel_market.utils.errors import ConfigError
@@ -33,7 +32,7 @@ class PromptTask:
     """The generation task of the prompts: the length of their completions, and their rewards."""
 
     sampling: SamplingSection
-    vocabulary: Texts
+    vocabulary: Vocabulary
 
     def keep_gradable(
         self, name: str, rows: list[EncodedRow], seq_len: int, *, encoder: Encoder, report: DataReport
@@ -55,7 +54,7 @@ class PromptTask:
                     "lower --max-tokens, or raise --seq-len"
                 )
             else:
-                reason = self._check_row(self._trim_row(document.row.with_columns(report.reward_columns)), encoder)
+                reason = self._check_row(document.row, encoder)
             if not reason:
                 kept.append(group)
                 continue
@@ -79,15 +78,13 @@ class PromptTask:
         return pack_prompts([document.ids[:-1].tolist() for document in documents], rows, seq_len)
 
     def _trim_row(self, row: RewardRow) -> RewardRow:
-        """Remove the parts of a row that no reward reads, so that they are not uploaded to other machines."""
+        """Remove the parts of a row that no reward reads, which may be large or have no JSON form."""
         if not any(reward.needs_reference for reward in self.sampling.rewards):
             row = replace(row, references=())
         return row if self.sampling.has_code else RewardRow(references=row.references)
 
     def _check_row(self, row: RewardRow, encoder: Encoder) -> str:
-        """Return the reason, with a fix, if a row cannot be stored or a built-in reward must be 0, and otherwise ""."""
-        if len(row.to_bytes()) > MAX_ROW_BYTES:
-            return f"its columns have over {MAX_ROW_BYTES:,} bytes; leave out large ones with --map ignore=COLUMN"
+        """Return the reason, with a fix, if a built-in reward must be 0, and otherwise ""."""
         for reward in self.sampling.rewards:
             if reward.needs_reference and not row.references:
                 return f"the reward '{reward}' needs a reference answer; select it with --completion '{{COLUMN}}'"

@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from sentinel_market.train.config.spec import ModelSection, SamplingSection, TrainingSection
-from sentinel_market.train.data.texts import NO_TEXTS, Texts
+from sentinel_market.train.data.vocabulary import NO_VOCABULARY, Vocabulary
 from sentinel_market.train.engine.tensors import require_tensor
 from sentinel_market.train.rewards.grading import sum_scores
 from sentinel_market.train.rewards.inputs import FIRST_STEP, TrainerState
@@ -41,26 +41,23 @@ LiveEpisodes = Mapping[int, Episode]
 class Prompts:
     """The inputs of generation and grading.
 
-    A replay needs only `tokens` and `index`, so no blob holds more. The rows, the vocabulary and the tokenizer are
+    A replay needs only `tokens` and `index`, so no blob holds more. The reward rows and the vocabulary are
     empty on workers and verifiers, which lack `Corpus.reward_data`.
 
     Attributes:
         tokens: int32, shape [P, T], with `PADDING`.
         index: The index of the batch in the run's order. With the run's seed it decides the random numbers.
         reward_rows: The `RewardRow` of each prompt as JSON.
-        vocabulary: The bytes of each token id.
         claimed: The worker's completions, which an audit adds to save time (see `sample_tokens`).
-        tokenizer: `Corpus.tokenizer`.
         seeds: The seed of each prompt's environments. A group shares it, and so its task.
         trainer_state: The run's progress, as rewards get it.
     """
 
     tokens: Tensor
     index: int
-    reward_rows: Texts = NO_TEXTS
-    vocabulary: Texts = NO_TEXTS
+    reward_rows: Sequence[bytes] = ()
+    vocabulary: Vocabulary = NO_VOCABULARY
     claimed: Completions | None = None
-    tokenizer: bytes = b""
     seeds: Sequence[int] = ()
     trainer_state: TrainerState = FIRST_STEP
 

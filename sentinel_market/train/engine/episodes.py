@@ -25,8 +25,7 @@ from torch import Tensor
 
 from sentinel_market.train.config.metrics import EPISODE_ENDS
 from sentinel_market.train.config.spec import SamplingSection
-from sentinel_market.train.data.texts import Texts
-from sentinel_market.train.data.vocabulary import read_completion
+from sentinel_market.train.data.vocabulary import Vocabulary, read_completion
 from sentinel_market.train.engine.completions import (
     Episode,
     LiveEpisodes,
@@ -69,7 +68,7 @@ MakeResponder = Callable[[Prompts, SamplingSection, int], Responder]
 def play_episodes(
     take_turns: Callable[[LiveEpisodes], NextParts], responder: Responder, sampling: SamplingSection
 ) -> list[Episode]:
-    """Run all episodes in lockstep, until they end or `take_turns` returns no turns. Raises RewardError."""
+    """Run all episodes in lockstep, until they end. Raises RewardError."""
     episodes = [[opening] for opening in responder.reset()]
     live = dict(enumerate(episodes))
     turns_left = sampling.max_turns
@@ -82,7 +81,7 @@ def play_episodes(
         # The episodes of a wave that has sampled all its positions end, so a turn that was cut off gets no reply.
         positions_left = count_positions_left(episodes, sampling)
         live = {row: episodes[row] for row in live if positions_left[row] > 0}
-        if not (turns and live and turns_left):
+        if not (live and turns_left):
             break
 
         replies = responder.reply(live)
@@ -143,7 +142,7 @@ class EnvironmentResponder(Responder):
         self._sampling = sampling
         self._graders = graders
         self._group_size = group_size
-        rows = map(RewardRow.from_bytes, prompts.reward_rows.take(range(len(prompts.tokens))))
+        rows = map(RewardRow.from_bytes, prompts.reward_rows)
         self._rows = repeat_each(rows, group_size)
         self._prompt_ids = repeat_each(prompts.rows(), group_size)
         # The keys are a row and its number of parts. An episode's last replies may have been left out of it.
@@ -152,7 +151,10 @@ class EnvironmentResponder(Responder):
         self.environments = None
         if sampling.environment and sampling.tool_format:
             self._encoder = ReplyEncoder(
-                prompts.tokenizer, sampling.tool_format, len(prompts.vocabulary), max_tokens=sampling.max_tokens
+                prompts.vocabulary.tokenizer_json,
+                sampling.tool_format,
+                prompts.vocabulary.size,
+                max_tokens=sampling.max_tokens,
             )
             if environment is None:
                 raise RewardError("the code of the environment is missing; name it with --environment and --tool")
@@ -250,6 +252,6 @@ class EnvironmentResponder(Responder):
         return read_completion(self._prompts.vocabulary.decode, given or self._prompt_ids[row], turn, self._sampling)
 
 
-def decode_episode(vocabulary: Texts, episode: Episode) -> list[tuple[bool, str]]:
+def decode_episode(vocabulary: Vocabulary, episode: Episode) -> list[tuple[bool, str]]:
     """Return each part of an episode as whether the model has sampled it, and its text. It parses nothing."""
     return [(index % 2 == 1, vocabulary.decode(part, keep_special=True)) for index, part in enumerate(episode) if part]

@@ -21,7 +21,6 @@ from sentinel_market.train.data.parsing.examples import ChatExample
 from sentinel_market.train.data.parsing.messages import Message
 from sentinel_market.train.data.parsing.reward_rows import chat_as_row
 from sentinel_market.train.data.prepare import Sample
-from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.data.tokenization.documents import Document
 from sentinel_market.train.data.tokenization.encoder import Encoder, prompt_tokens
 from sentinel_market.train.data.tokenization.tools import detect_tool_format, encode_open_prompt
@@ -252,10 +251,9 @@ class TextGenerator:
         )
         prompts = Prompts(
             pad_rows(tokens),
-            reward_rows=Texts.from_list([sample.row.to_bytes() for sample in samples]),
+            reward_rows=[sample.row.to_bytes() for sample in samples],
             vocabulary=make_vocabulary(self.tokenizer, self.model.vocab_size),
             index=secrets.randbits(32),
-            tokenizer=self.tokenizer.backend_tokenizer.to_str().encode(),
             seeds=range(len(samples)),
         )
         with closing(_UnscoredResponder(prompts, sampling, 1, environment=environment)) as responder:

@@ -82,7 +82,7 @@ def take_sample(
     spreads = [scored.get(rows[-1], 0) - scored.get(rows[0], 0) for rows in ranked]
     group = spreads.index(max(spreads))
     prompt = prompts.rows()[group]
-    own = RewardRow.from_bytes(*prompts.reward_rows.take([group]))
+    own = RewardRow.from_bytes(prompts.reward_rows[group])
 
     question = own.prompt
     if sampling.tool_format and question and isinstance(question, list):  # The tools would hide the question.

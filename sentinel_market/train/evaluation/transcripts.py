@@ -6,12 +6,11 @@ import re
 
 from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.config.tool_format import TOOL_NAME
-from sentinel_market.train.data.texts import Texts
-from sentinel_market.train.data.vocabulary import read_completion
+from sentinel_market.train.data.vocabulary import Vocabulary, read_completion
 from sentinel_market.train.engine.completions import Episode
 
 
-def make_transcript(vocabulary: Texts, prompt: list[int], episode: Episode, sampling: SamplingSection) -> str:
+def make_transcript(vocabulary: Vocabulary, prompt: list[int], episode: Episode, sampling: SamplingSection) -> str:
     """Return an episode with its calls as `name(argument=value)`, and the environment's texts after `->`.
 
     Thoughts are left out, unless the run has no tools. The caller must escape control characters.

@@ -173,7 +173,7 @@ def _prepare_same_data(earlier: EarlierRun, options: TrainOptions) -> PreparedRu
     spec, sampling = earlier.spec, earlier.spec.training.sampling
     corpus = read_corpus(spec, earlier.data) if earlier.data else rebuild_data(spec, earlier.source)
     corpus = corpus.with_reward_data(earlier.reward_data or b"")
-    if sampling and not corpus.vocabulary:
+    if sampling and not corpus.vocabulary.size:
         corpus = prepare_again(spec, earlier.source, reference_adapter=corpus.reference_adapter).corpus
     data = earlier.data or corpus.to_bytes()
     # The data holds the starting adapter only if the first run needed it as its reference model.

@@ -242,7 +242,7 @@ def _require_callable_rewards(run: PreparedRun, spec: TrainSpec) -> None:
         return
     rows = read_corpus(spec, run.data).with_reward_data(run.reward_data).train.reward_rows
     if rows:
-        row = RewardRow.from_bytes(*rows.take([0]))  # Each row has all columns.
+        row = RewardRow.from_bytes(rows[0])  # Each row has all columns.
         if run.environment and run.environment.factory:
             row = row.with_columns(["environments"])
         for function in functions:

@@ -7,16 +7,18 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import islice
-from typing import Any
+from typing import Any, Final
 
 from tokenizers import Tokenizer
 from tokenizers.pre_tokenizers import Metaspace
 
-from sentinel_market.train.config.rewards import MEAN_TOKEN_BYTES
 from sentinel_market.train.config.tool_format import TOOL_NAME, ToolFormat
 from sentinel_market.train.rewards.inputs import Message
 from sentinel_market.utils.errors import RewardError
 from sentinel_market.utils.text import shorten
+
+_MEAN_TOKEN_CHARACTERS: Final = 32
+"""No text is expected to have more characters for each of its tokens."""
 
 
 def render_opening(reset_text: str, tool_format: ToolFormat) -> list[tuple[str, str]]:
@@ -85,7 +87,7 @@ class ReplyEncoder:
 
     def _cut(self, pairs: list[tuple[str, str]]) -> Iterator[tuple[str, str]]:
         """Cut off the text that cannot fit an episode, so that huge replies take little time."""
-        room = MEAN_TOKEN_BYTES * self._max_tokens
+        room = _MEAN_TOKEN_CHARACTERS * self._max_tokens
         for header, text in pairs:
             yield header, text[:room]
             room = max(0, room - len(text))

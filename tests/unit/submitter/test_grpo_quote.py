@@ -18,7 +18,7 @@ from sentinel_market.train.data.vocabulary import make_vocabulary
 from sentinel_market.train.planning.data import rebuild_data
 from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.train.rewards.inputs import RewardRow
-from sentinel_market.utils.errors import ConfigError, UserError
+from sentinel_market.utils.errors import UserError
 from tests.support.models import write_model
 from tests.unit.submitter.support import NETWORK, continue_from, sparse_model, summary_text, write_rows
 
@@ -47,7 +47,7 @@ def test_the_data_has_each_prompt_with_its_reference_answer(base: Path) -> None:
     quoted = quote(base, epochs=2, group_size=4)
     corpus, tokenizer = quoted.read_corpus(), byte_tokenizer()
     found = {
-        tuple(part.prompt(row)): RewardRow.from_bytes(*part.reward_rows.take([row])).references[0]
+        tuple(part.prompt(row)): RewardRow.from_bytes(part.reward_rows[row]).references[0]
         for part in (corpus.train, corpus.validation)
         for row in range(len(part))
         if part.reward_rows
@@ -76,7 +76,7 @@ def test_formats(base: Path, row: dict[str, Any], options: dict[str, Any], refer
     train = quoted.read_corpus().train
     assert train.reward_rows is not None
     assert train.prompt(0) == prompt_tokens(byte_tokenizer(), "Q", chat=True)
-    assert "".join(RewardRow.from_bytes(*train.reward_rows.take([0])).references) == reference
+    assert "".join(RewardRow.from_bytes(train.reward_rows[0]).references) == reference
 
 
 def test_a_row_that_cannot_earn_a_reward_is_dropped(base: Path) -> None:
@@ -167,8 +167,6 @@ def test_the_vocabulary_decodes_like_the_tokenizer() -> None:
         text = "a é\t\U0001f600\u00ad<think>"
         vocabulary = make_vocabulary(tokenizer, 300)
         assert vocabulary.decode([*tokenizer.encode(text), tokenizer.eos_token_id, 299]).strip() == text
-    with pytest.raises(ConfigError):
-        make_vocabulary(sentencepiece_tokenizer(decoders.WordPiece()), 300)
 
 
 def write_reward(folder: Path, body: str, name: str = "rewards.py") -> str:

@@ -105,7 +105,7 @@ class Encoder:
         return str(self._tokenizer.decode(list(ids), **options))
 
     def decode_answer(self, ids: Sequence[int], *, keep_special: bool = False) -> str:
-        """Decode without special tokens, like `Texts.decode`. `keep_special` keeps those of thoughts and calls."""
+        """Decode without special tokens, like `Vocabulary.decode`. `keep_special` keeps those of thoughts and calls."""
         return self.decode(
             [token for token in ids if token not in self._hidden_ids], skip_special_tokens=not keep_special
         )

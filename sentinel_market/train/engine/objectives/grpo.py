@@ -19,7 +19,6 @@ from torch import Tensor
 
 from sentinel_market.train.config.spec import ModelSection, RewardScale, TrainSpec
 from sentinel_market.train.data.corpus import IGNORED, Corpus, Sequences
-from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.engine.batches import Batch, Microbatch
 from sentinel_market.train.engine.codecs.gradients import QuantizedGradient
 from sentinel_market.train.engine.completions import (
@@ -96,10 +95,9 @@ class Grpo(TrainingObjective):
     ) -> Batch:
         prompts = Prompts(
             tokens=pad_rows([part.prompt(row) for row in rows]),
-            reward_rows=Texts.from_list(part.reward_rows.take(rows) if part.reward_rows else ()),
+            reward_rows=[part.reward_rows[row] for row in rows] if part.reward_rows else (),
             vocabulary=corpus.vocabulary,
             index=index,
-            tokenizer=corpus.tokenizer,
         )
         return Batch((), 0, prompts, reference_adapter=corpus.reference_adapter)
 
@@ -208,7 +206,7 @@ def compute_greedy_rewards(
     rewards = []
     for start in range(0, num_prompts, config.batch_size):
         rows = slice(start, start + config.batch_size)
-        reward_rows = Texts(prompts.reward_rows.strings[rows])
+        reward_rows = prompts.reward_rows[rows]
         part = replace(prompts, tokens=prompts.tokens[rows], reward_rows=reward_rows, seeds=prompts.seeds[rows])
         completions = model.compute_completions(part, config, make_responder=make_responder, greedy=True)
         rewards += completions.rewards(config.sampling)

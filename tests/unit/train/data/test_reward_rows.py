@@ -42,7 +42,7 @@ def read_first(rows: Any, reward: Reward, **settings: Any) -> tuple[str, RewardR
     """Return the text that the model continues, and the row as a worker reads it."""
     train = prepare_prompts(rows, reward, **settings).corpus.train
     assert train.reward_rows is not None
-    return str(get_tokenizer("qwen3").decode(train.prompt(0))), RewardRow.from_bytes(*train.reward_rows.take([0]))
+    return str(get_tokenizer("qwen3").decode(train.prompt(0))), RewardRow.from_bytes(train.reward_rows[0])
 
 
 @pytest.mark.parametrize(
@@ -161,7 +161,7 @@ def test_the_row_of_a_metric(row: dict[str, Any], pairs: bool, prompt: Any, colu
 def test_a_column_that_few_rows_have_is_a_keyword_in_every_step() -> None:
     rows = [{"prompt": f"q{number}"} for number in range(9)] + [{"prompt": "q", "hint": "h"}]
     prepared = prepare_prompts(rows, PYTHON, validation=[{"prompt": "a"}, {"prompt": "b", "hint": "h"}])
-    stored = prepared.corpus.train.reward_rows.take(range(10))
+    stored = prepared.corpus.train.reward_rows
     assert [RewardRow.from_bytes(data).columns["hint"] for data in stored].count(None) == 9
     assert {sample.row.columns["hint"] for sample in prepared.samples} == {None, "h"}
 

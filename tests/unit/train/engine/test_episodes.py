@@ -83,7 +83,7 @@ def test_a_judge_needs_no_tokenizer_and_in_the_portable_class_no_sampling(agent:
     config = training_config(spec)
     evidence = decode_evidence(encode_evidence(make_claim(model, spec)), model, config)
     assert max(map(len, evidence.update.completions.episodes())) > 2
-    assert evidence.batch.prompts.tokenizer == b""
+    assert evidence.batch.prompts.vocabulary.tokenizer_json == b""
     with patch.object(Decoder, "sample", side_effect=AssertionError("the audit has sampled")):
         assert audit_claim(model, evidence, config).passed
 

@@ -23,7 +23,6 @@ from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.config.spec import ModelSection, SamplingSection
 from sentinel_market.train.data.corpus import Corpus, pack_prompts
-from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.completions import PADDING, Completions, Prompts, unpad_rows
 from sentinel_market.train.engine.episodes import EnvironmentResponder
@@ -55,8 +54,8 @@ def python_reward(expression: str, weight: float = 1) -> Grader:
     return Grader(Reward(kind="python", file="rewards.py", function="f", weight=weight), function)
 
 
-def reference_rows(*references: str) -> Texts:
-    return Texts.from_list([RewardRow(references=(reference,)).to_bytes() for reference in references])
+def reference_rows(*references: str) -> list[bytes]:
+    return [RewardRow(references=(reference,)).to_bytes() for reference in references]
 
 
 def grpo_spec(section: ModelSection, **settings: Any) -> JobSpec:
@@ -159,14 +158,6 @@ def test_a_completion_is_graded_without_its_stop_token_against_its_own_reference
     prompts = Prompts(torch.ones((2, 1), dtype=torch.int32), 0, reference_rows("7", "5"), CORPUS.vocabulary)
     tokens = torch.tensor([[17, 5], [15, 7], [17, 5], [15, 7]], dtype=torch.int32)
     assert grade_completions(prompts, tokens, DIGITS_SAMPLING).tolist() == [[1, 1], [0, 0], [0, 0], [1, 1]]
-
-
-def test_rewards_see_only_the_start_of_a_completion_of_long_tokens() -> None:
-    sampling = replace(DIGITS_SAMPLING, max_tokens=2, stop_tokens=(2,), rewards=(Reward(kind="contains", text="x"),))
-    vocabulary = Texts.from_list([b"a" * 256, b" x ", b""])
-    prompts = Prompts(torch.ones((1, 1), dtype=torch.int32), 0, reference_rows(""), vocabulary)
-    tokens = torch.tensor([[1, 0], [0, 1]], dtype=torch.int32)
-    assert grade_completions(prompts, tokens, sampling).tolist() == [[1], [0]]
 
 
 def test_the_validation_reward_does_not_depend_on_the_batch_size(lora: ModelSection) -> None:
@@ -417,15 +408,8 @@ def test_prompts_may_have_no_reference_answers(job: Job) -> None:
     assert digest(evidence) == digest(claim)
 
 
-def test_a_tiny_model_with_the_slowest_rewards_pays_for_their_time(lora: ModelSection) -> None:
-    sampling = replace(DIGITS_SAMPLING, max_tokens=1, rewards=(Reward(kind="number"),) * 8)
-    spec = grpo_spec(lora, sampling=sampling, batch_size=4096, microbatch_size=4096, eval_sequences=0)
-    # With reference answers of 4,096 bytes, a CPU grades such a step for about a minute.
-    assert min(seconds(spec, MACHINES["24gb"]) for seconds in (worker_seconds, verifier_seconds)) > 60
-
-
 def test_only_the_reward_data_has_the_rows_and_the_vocabulary(job: Job) -> None:
-    corpus = replace(CORPUS, tokenizer=b"\xff{}")
+    corpus = CORPUS
     public = read_corpus(job.spec, corpus.to_bytes())
     own, seen, restored = (
         train_batch(job.spec, source, 0, 0).prompts
@@ -433,10 +417,6 @@ def test_only_the_reward_data_has_the_rows_and_the_vocabulary(job: Job) -> None:
     )
     assert own and seen and restored
     assert (seen.rows(), seen.index, seen.seeds) == (own.rows(), own.index, own.seeds)
-    assert not (seen.reward_rows or seen.vocabulary or seen.tokenizer)
+    assert not (seen.reward_rows or seen.vocabulary.tokenizer_json)
     assert own.to_tensors().keys() == {"tokens", "index"}
-    assert (restored.reward_rows, restored.vocabulary, restored.tokenizer) == (
-        own.reward_rows,
-        own.vocabulary,
-        own.tokenizer,
-    )
+    assert (restored.reward_rows, restored.vocabulary) == (own.reward_rows, own.vocabulary)

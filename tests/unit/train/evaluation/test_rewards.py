@@ -10,12 +10,11 @@ from pathlib import Path
 import pytest
 import torch
 
-from lab.harness.prompts import DIGITS_SAMPLING
+from lab.harness.prompts import DIGITS_SAMPLING, word_vocabulary
 from sentinel_market.train.config.metrics import ValidationPoint
 from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.config.spec import ModelSection, SamplingSection
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.data.texts import Texts
 from sentinel_market.train.engine.completions import Completions, Prompts, pad_rows
 from sentinel_market.train.evaluation.groups import take_sample, warn_of_flat_rewards
 from sentinel_market.train.evaluation.progress import TrainProgress, add_metrics
@@ -63,8 +62,8 @@ def test_noise_in_the_entropy_is_no_collapse(lora: ModelSection, entropies: list
 def test_progress_shows_rewards_and_the_most_varied_group(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     prompts = Prompts(
         tokens=pad_rows([[0], [1]]),
-        reward_rows=Texts.from_list([RewardRow(references=(text,)).to_bytes() for text in ("one", "two")]),
-        vocabulary=Texts.from_list([b"first?", b"second?", b"good", b"bad\x1b[2J"]),
+        reward_rows=[RewardRow(references=(text,)).to_bytes() for text in ("one", "two")],
+        vocabulary=word_vocabulary(["first?", "second?", "good", "bad\x1b[2J"]),
         index=0,
     )
     tokens = pad_rows([[2], [2], [3], [2, 2, 0]])
