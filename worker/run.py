@@ -279,7 +279,7 @@ class TrainingRun:
         post_and_wait = ask_submitter(session, self._wait_for_input)
 
         def ask(question: QuestionMessage, blob: bytes) -> Blob:
-            self.require_running()  # A late step must not count against the submitter.
+            self.require_running()  # Asking after the run's end would count the step as unscored.
             try:
                 return post_and_wait(question, blob)
             except RunEndedError:

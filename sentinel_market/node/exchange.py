@@ -2,7 +2,7 @@
 
     task     the question's blob          the answer's blob
     reset    nothing                      the opening of each episode
-    reply    each live episode's turn     a reply to each finished turn, which is empty if the episode ends
+    reply    each live episode's turn     a reply to each turn, which is empty if the episode ends
     score    the turns not sent so far    the scores, and the signature that the update carries
 
 A job without an environment asks only for scores. Each question names the answer before it, so an exchange is a hash
@@ -12,12 +12,10 @@ chain. `RemoteResponder` asks, `submitter.answering` answers, and `verifier.roun
 from __future__ import annotations
 
 import json
-import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Annotated, NamedTuple
 
-import torch
 from pydantic import Field
 from torch import Tensor
 
@@ -40,7 +38,7 @@ from sentinel_market.protocol.messages import (
 from sentinel_market.protocol.signing import is_signed_by
 from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.engine.completions import Episode, LiveEpisodes, Prompts
-from sentinel_market.train.engine.episodes import NextParts
+from sentinel_market.train.engine.episodes import NextParts, to_score_tensor
 from sentinel_market.utils.blobs import JsonModel, digest_blob
 from sentinel_market.utils.errors import CoordinatorUnavailableError, MalformedError, RewardError
 from sentinel_market.utils.mapped import Blob
@@ -192,8 +190,7 @@ class RemoteResponder:
         answer = self._request("score", num_parts=0)
         row_lengths = [len(self._sampling.rewards)] * len(episodes)
         _require(list(map(len, answer.scores)) == row_lengths, "it lacks one score for each episode and reward")
-        rows = [[math.nan if score is None else score for score in row] for row in answer.scores]
-        scores = torch.tensor(rows, dtype=torch.float32)
+        scores = to_score_tensor(answer.scores)
         _require(not scores.isinf().any(), "a score is infinite")
         digest = digest_scores(self._job, self._weights, self._exchange, episodes=episodes, scores=scores)
         _require(is_signed_by(self._spec.answering_key, digest, answer.signature or ""), "its signature is false")

@@ -151,7 +151,7 @@ class Feed:
         return cast("AnswerMessage", signed.message) if signed else None
 
     def has_answered_twice(self, signer: str) -> bool:
-        """Return whether a key has given a question two answers, or so many answers that a second could be hidden."""
+        """Return whether a key has given a question two answers, or an evicted answer could hide that it has."""
         answers = [signed.message for signed in self.messages(AnswerMessage) if signed.signer == signer]
         pairs = {(answer.question, answer.blob) for answer in answers if answer.blob}
         return len(pairs) > len(dict(pairs)) or signer in self._steps.evicted_cursors

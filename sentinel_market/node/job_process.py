@@ -29,9 +29,8 @@ from sentinel_market.train.compute.classes import portable_class, probe_native_c
 from sentinel_market.train.compute.device import Devices
 from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.train.engine.batches import Batch, Microbatch
-from sentinel_market.train.engine.completions import Completions, LiveEpisodes, Prompts
+from sentinel_market.train.engine.completions import Completions, LiveEpisodes
 from sentinel_market.train.engine.config import TrainingConfig
-from sentinel_market.train.engine.episodes import EnvironmentResponder, MakeResponder
 from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.self_test import COMPILE_SECONDS, require_implementation, run_self_test
 from sentinel_market.train.engine.stage import Stage
@@ -57,7 +56,7 @@ class RemoteStage(Stage):
 
     Attributes:
         key: The number by which the child knows the stage: its index, or `rank.PORTABLE_KEY`.
-        compute_seconds: The time of all its passes, local steps, tool calls and rewards so far.
+        compute_seconds: The time of all its passes, local steps and sampling so far.
     """
 
     def __init__(self, process: JobProcess, stage: int, specs: Sequence[ParameterSpec]) -> None:
@@ -130,21 +129,10 @@ class RemoteStage(Stage):
         live: LiveEpisodes | None = None,
         limits: Sequence[int] = (),
     ) -> tuple[Tensor, Tensor]:
-        [sampled] = self.process.call(rank.sample, self.key, prompts, config, index, claimed, live, limits)
-        return sampled
-
-    def compute_completions(
-        self,
-        prompts: Prompts,
-        config: TrainingConfig,
-        *,
-        make_responder: MakeResponder = EnvironmentResponder,
-        greedy: bool = False,
-    ) -> Completions:
         start = time.monotonic()
-        completions = super().compute_completions(prompts, config, make_responder=make_responder, greedy=greedy)
+        [sampled] = self.process.call(rank.sample, self.key, prompts, config, index, claimed, live, limits)
         self.compute_seconds += time.monotonic() - start
-        return completions
+        return sampled
 
     def accumulated_gradient(self) -> Tensor:
         gradient, *_ = self.process.call(rank.accumulated_gradient, self.key)

@@ -282,7 +282,7 @@ class QuestionMessage(_JobMessage):
     @property
     def digest(self) -> str:
         """The digest of the weights, the batch and the exchange so far. It is the same for all askers and runs."""
-        batch = self.exchange.replica, self.exchange.cursor, self.exchange.validation_row
+        batch = self.exchange.model_dump(exclude={"run"})
         return digest_blob(json.dumps([self.job, self.weights, batch, self.previous, self.task, self.blob]).encode())
 
 

@@ -83,7 +83,8 @@ class Answerer:
         self._warnings = WarningLog(log)
         self._read_payload = lru_cache(_CACHED_BLOBS)(self._download_payload)
         self._responders: dict[str | None, EnvironmentResponder] = {}  # The key is the digest of their last answer.
-        self._errors: dict[str, RewardError | MalformedError] = {}  # The key is the digest of a refused question.
+        self._errors: dict[str, RewardError] = {}  # The key is the `digest` of a question on which the code failed.
+        self._tried: set[str] = set()  # The digests of the signed messages whose questions this process has refused.
         self._unsent: tuple[AnswerMessage, bytes] | None = None
 
     def serve(self, seconds: float) -> None:
@@ -121,13 +122,14 @@ class Answerer:
             signed, refusal = questions[-1]
             digest = signed.message.digest
             error = self._errors.get(digest)
-            if refusal is None or error is None:  # A new process tries again what an earlier process has refused.
+            # A refused question is tried again after a restart, and when a verifier repeats it with its blobs.
+            if refusal is None or signed.digest not in self._tried:
                 self._unsent = self._respond(questions)
                 self._send_response()
                 has_posted = True
             askers[digest].add(signed.signer)
             is_confirmed = snapshot.count_verifiers(askers[digest]) >= snapshot.job.terms.threshold
-            if is_confirmed and isinstance(error, RewardError):
+            if is_confirmed and error:
                 raise error
         return has_posted
 
@@ -160,9 +162,12 @@ class Answerer:
                 return refusal.model_copy(
                     update={"blob": digest_blob(blob), "metrics": encode_metrics(metrics)[1]}
                 ), blob
-            except (RewardError, MalformedError) as error:
+            except RewardError as error:
                 self._errors[question.digest] = error
                 log.warning("A batch cannot be answered. The verifiers check whether its tokens are true.")
+            except MalformedError as error:
+                log.warning("A question was refused: %s.", error)
+        self._tried.add(questions[-1].signed.digest)
         return refusal, b""
 
     def _send_response(self) -> None:
@@ -171,7 +176,7 @@ class Answerer:
             message, blob = self._unsent
             if blob:
                 self._coordinator.put_blob(self._job_id, blob)
-            else:  # The response was not computed, so it is the same when it is made again.
+            else:  # A refusal or a copied answer can be rebuilt from the feed, so it is not kept for a retry.
                 self._unsent = None
             self._coordinator.post_message(self._job_id, sign_message(self._key, message).envelope)
             self._unsent = None

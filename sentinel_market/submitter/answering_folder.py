@@ -110,7 +110,7 @@ class AnsweringFolder(JobStore):
                 answerer.serve(seconds)
             except RewardError as error:
                 way_out = "correct the code, and run the same command again within a day"
-                raise RewardError(f"{error}. Job {job.number} is suspended, and keeps its steps; {way_out}") from error
+                raise RewardError(f"{error}. Job {job.number} keeps its steps, and waits; {way_out}") from error
 
         return serve
 

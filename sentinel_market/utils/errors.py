@@ -69,7 +69,7 @@ class InsufficientMemoryError(ConfigError):
 
 
 class RewardError(ConfigError):
-    """A reward function has failed. The message names its file, its line and the row, where known."""
+    """The user's reward or environment has failed, or a submitter's answer is malformed."""
 
 
 class SpecError(UserError):

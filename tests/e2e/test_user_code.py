@@ -196,7 +196,7 @@ def test_a_failing_reward_suspends_the_job_and_the_same_command_finishes_it(netw
 
     Path("reward.py").write_text(source.format("True"))
     number = json.loads(sentinel(*command))["job"]
-    assert f"Job {number} is suspended" in output
+    assert f"Job {number} keeps its steps" in output
     assert_has_local_bits("--reward reward.py:f")
     with Client() as client:
         assert not client.history(number).burnt_deposits

@@ -46,14 +46,14 @@ class _PendingEvaluation:
         steps: The steps that the job had done at this checkpoint.
         weights: The trained weights of each pipeline stage.
         measurements: The result of `measure_batch` for each part so far.
-        rewards: In GRPO, the part that waits for an answer of the submitter.
+        paused_part: In GRPO, the part that waits for an answer of the submitter.
     """
 
     checkpoint: str
     steps: int
     weights: Sequence[Tensor]
     measurements: list[Tensor] = field(default_factory=list)
-    rewards: RewardMeasurement | None = None
+    paused_part: RewardMeasurement | None = None
 
 
 class ValidationEvaluator:
@@ -91,7 +91,7 @@ class ValidationEvaluator:
     @property
     def awaits_answer(self) -> bool:
         """Whether the oldest evaluation waits for the submitter."""
-        return any(pending.rewards for pending in self._pending)
+        return any(pending.paused_part for pending in self._pending)
 
     @property
     def best(self) -> str | None:
@@ -154,11 +154,11 @@ class ValidationEvaluator:
         """Score the next part. If that means pausing a replay, score all parts, so that the replay pauses only once."""
         device = self._context.checker.device
         interrupts_replay = device.is_held
-        if interrupts_replay and pending.rewards:  # The loop must not wait for a replay in each iteration.
+        if interrupts_replay and pending.paused_part:  # The loop must not wait for a replay in each iteration.
             return None
         with device:
             message = self._score_part(pending)
-            while interrupts_replay and self._pending and self._pending[0] is pending and not pending.rewards:
+            while interrupts_replay and self._pending and self._pending[0] is pending and not pending.paused_part:
                 message = self._score_part(pending)
         return message
 
@@ -212,17 +212,17 @@ class ValidationEvaluator:
         spec, clock = self._session.spec, self._session.participant.clock
         if batch.prompts is None:
             return measure_batch(self._context.stages, pending.weights, batch, config=training_config(spec))
-        rewards, pending.rewards = pending.rewards, None  # After an error, the part starts again.
+        rewards, pending.paused_part = pending.paused_part, None  # After an error, the part starts again.
         if rewards is None:
             rewards = RewardMeasurement(
                 self._context, batch.prompts, pending.weights[0], checkpoint=pending.checkpoint, steps=pending.steps
             )
-            self._overdue_seconds -= spec.rounds.reply_seconds
+            self._overdue_seconds -= spec.rounds.reply_seconds  # Each part adds credit, so the sum can be negative.
         waited = clock.now() - rewards.paused_at
         num_questions = rewards.num_questions
         measurement = rewards.advance()
         if measurement is None:
-            pending.rewards = rewards
+            pending.paused_part = rewards
             # An answer that has arrived may have waited for this verifier. That counts only if evaluations pile up.
             if rewards.num_questions == num_questions or self.is_behind:
                 self._overdue_seconds += waited
@@ -231,8 +231,8 @@ class ValidationEvaluator:
     def _keep_only(self, steps: int | None) -> None:
         """Give up all evaluations except that of the checkpoint with these steps."""
         for pending in self._pending:
-            if pending.rewards and pending.steps != steps:
-                pending.rewards.close()
+            if pending.paused_part and pending.steps != steps:
+                pending.paused_part.close()
         self._pending = deque(pending for pending in self._pending if pending.steps == steps)
 
     def _count_failure(self) -> None:

@@ -57,7 +57,7 @@ class AnswerCheck:
         return any(self._waited.get(tracker.exchange, 0) >= allowed for tracker in self.open_questions)
 
     @property
-    def holds_up_round(self) -> bool:
+    def blocks_next_round(self) -> bool:
         """Whether the round has stopped waiting for some replica's answer, so that no further round should begin."""
         return self.is_suspended or (self.is_winding_down and bool(self.open_questions))
 
@@ -102,6 +102,7 @@ class AnswerCheck:
             ProcessFailedError, CoordinatorUnavailableError: The call can be repeated.
         """
         is_time_over = self._overdue_seconds >= MAX_OVERDUE_SECONDS
+        # An open question that has a response was refused.
         due = [tracker for tracker, posted in self.open_questions.items() if posted.response or is_time_over]
         if not due or self.is_winding_down:
             return

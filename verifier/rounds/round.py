@@ -95,10 +95,10 @@ class Round(ABC, Generic[TrackerT]):
         if self._state.newcomers.list_awaited(snapshot):
             first_failure = shards.find_failure(QUALIFYING_BATCHES, snapshot.job)
         for tracker in self.trackers:
-            tracker.lacks_data = self._state.is_suspended
+            tracker.awaits_submitter = self._state.is_suspended
             if tracker.is_open:
                 failure = shards.find_failure(tracker.batches, snapshot.job)
-                tracker.lacks_data = failure is not None
+                tracker.awaits_submitter = failure is not None
                 first_failure = first_failure or failure
         # A shard that can still arrive does not end the job.
         self._shard_failure = None if shards.missing else first_failure
@@ -113,7 +113,7 @@ class Round(ABC, Generic[TrackerT]):
             answers.sample_if_due()
         if answers.is_winding_down:
             for tracker in answers.open_questions:
-                tracker.lacks_data = True
+                tracker.awaits_submitter = True
             if not any(map(self._may_earn, self.trackers)):
                 answers.is_suspended = True
 

@@ -46,7 +46,7 @@ class VerifierState:
 
     @property
     def is_winding_down(self) -> bool:
-        """Whether the wait for the submitter's shard or answer is over, so that the finished steps are paid now."""
+        """Whether the verifier has given up waiting for a shard or an answer, and now pays the finished steps."""
         return self.shards.missing is not None or self.answers.is_winding_down
 
     @property

@@ -151,7 +151,7 @@ class SwarmRound(Round["SwarmTracker"]):
     def _find_due_ends(self) -> list[RoundEnd]:
         spec, snapshot = self._session.spec, self._state.snapshot
         summary = self._summarize(pays=not self._has_diverged)
-        if self._state.shards.missing or self._state.answers.holds_up_round:
+        if self._state.shards.missing or self._state.answers.blocks_next_round:
             # Wait only for the replicas that have data, and start no further round: the others would become laggards.
             working = [member for tracker in filter(self._may_earn, self.trackers) for member in tracker.members]
             summary = replace(summary, expected=working, eligible=())
@@ -216,7 +216,7 @@ class SwarmRound(Round["SwarmTracker"]):
             Whether a step was computed.
         """
         checker = self._context.checker
-        tracker = next((tracker for tracker in self.trackers if not tracker.lacks_data), None)
+        tracker = next((tracker for tracker in self.trackers if not tracker.awaits_submitter), None)
         if tracker is None or not checker.suspects_divergence or self._has_diverged:
             return False
         try:

@@ -70,7 +70,7 @@ class ReplicaTracker(ABC):
         compute_ms: The milliseconds that each worker states for its newest accepted step.
         fault: The refused step, or None.
         failure: The reason to end the job, if the next step fails or is too slow on this machine too.
-        lacks_data: Whether the round goes on without the next step, for want of the submitter's shard or answer.
+        awaits_submitter: Whether the round goes on without the next step, for want of the submitter's shard or answer.
         reports_nan: Whether its worker says that its local steps have diverged, which counts as no update.
     """
 
@@ -94,7 +94,7 @@ class ReplicaTracker(ABC):
         self.compute_ms: dict[LeaseId, int] = {}
         self.fault: StageFault | None = None
         self.failure: Reason | None = None
-        self.lacks_data = False
+        self.awaits_submitter = False
         self.reports_nan = False
         # The values of `awaited_message` at which the incomplete step was last decoded, audited and computed here.
         self._decoded_at: tuple[int, int] | None = None
@@ -130,7 +130,7 @@ class ReplicaTracker(ABC):
         """Whether a further step could be accepted in this round."""
         if self._inbox and self.steps:  # A swarm's replica delivers one update, however few steps that has.
             return False
-        is_stopped = self.fault is not None or self.failure is not None or self.lacks_data or self.reports_nan
+        is_stopped = self.fault is not None or self.failure is not None or self.awaits_submitter or self.reports_nan
         return self.steps < self.replica_plan.steps and not is_stopped
 
     @property
@@ -273,7 +273,7 @@ class ReplicaTracker(ABC):
             return StepStatus.FAILED
         if self.audit_awaited_inputs() is StepStatus.REFUSED:
             return StepStatus.REFUSED
-        reason = "it said that training has diverged, but the step is finite"
+        reason = "it said that training has diverged or that an answer is malformed, but the step works"
         return self._refuse(StageFault(stage=stage, cursor=self.cursor, reason=reason))
 
     def read_questions(self) -> list[PostedQuestion]:

@@ -59,7 +59,7 @@ TensorPrefix = Literal["", "model.language_model.", "language_model.model."] | N
 ModuleName = Annotated[str, Field(pattern=r"^[a-z0-9_]{1,64}$")]
 MAX_TRAINABLE_TOKENS: Final = 64
 MAX_SAMPLED_TOKENS: Final = 1 << 20
-"""The most tokens that one step may sample. It bounds the time to grade a step."""
+"""The most tokens that one step may sample. It bounds the size of a step's completions and questions."""
 MAX_UPDATE_TOKENS: Final = 1 << 27
 """The most tokens in the local steps of one update. The evidence against a false update must include all of them."""
 GradientBits = Literal[2, 4, 8, 32]
@@ -258,7 +258,7 @@ class SamplingSection:
         max_tokens: The most tokens of a completion, with its stop token.
         stop_tokens: The ids of the tokens that end a completion.
         rewards: The reward of a completion is the weighted sum of their scores.
-        environment: The code that answers tool calls, or None if a completion is a single turn.
+        environment: The names of the code that replies to the turns, or None if a completion is a single turn.
         max_tool_calling_iterations: The most turns of an episode whose calls are answered. With None, only
             `max_tokens` limits them.
         tool_format: How calls and replies are written, if the prompts show tools.

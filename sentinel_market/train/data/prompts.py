@@ -107,17 +107,16 @@ class PromptTask:
             )
         tokens = [*encoder.tokenize(shortest_completion(reward, reference)), self.sampling.stop_tokens[0]]
 
-        def score(max_tokens: int) -> float:
-            sampling = replace(self.sampling, max_tokens=max_tokens)
-            completion = read_completion(self.vocabulary.decode, (), tokens[:max_tokens], sampling)
+        def score(ids: list[int]) -> float:
+            completion = read_completion(self.vocabulary.decode, (), ids, self.sampling)
             return score_builtin(reward, completion, references)
 
         max_tokens = self.sampling.max_tokens
-        if not score(max(len(tokens), max_tokens)):
+        if not score(tokens):
             return (
                 f"no completion satisfies the reward '{reward}', which sees only the final answer, without reasoning "
                 "and special tokens; choose other markers, or write the reward in Python"
             )
-        if not score(max_tokens):
+        if not score(tokens[:max_tokens]):
             return f"no completion of {max_tokens} tokens satisfies the reward '{reward}'; raise --max-tokens"
         return ""

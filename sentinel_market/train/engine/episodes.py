@@ -15,7 +15,7 @@ Tokens are only appended, and nothing is encoded twice. So a step trains on exac
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from typing import Protocol
@@ -38,7 +38,7 @@ from sentinel_market.train.rewards.batches import EpisodeEnvironment
 from sentinel_market.train.rewards.environments import LoadedEnvironment
 from sentinel_market.train.rewards.grading import Grader
 from sentinel_market.train.rewards.inputs import Completion, Message, RewardRow
-from sentinel_market.train.rewards.replies import ReplyEncoder
+from sentinel_market.train.rewards.replies import ReplyEncoder, render_opening, render_replies
 from sentinel_market.utils.errors import RewardError
 
 NextParts = Mapping[int, list[int]]
@@ -118,7 +118,7 @@ class EnvironmentResponder(Responder):
 
     Args:
         group_size: The episodes of each prompt.
-        graders: The graders of `sampling.rewards`. Built-in rewards and `get_reward` need none.
+        graders: One grader for each of `sampling.rewards`, in order. It may be empty if no reward is a function.
         environment: The code of `sampling.environment`.
 
     Attributes:
@@ -150,12 +150,9 @@ class EnvironmentResponder(Responder):
         self.metrics: dict[str, float] = {}
         self.environments = None
         if sampling.environment and sampling.tool_format:
-            self._encoder = ReplyEncoder(
-                prompts.vocabulary.tokenizer_json,
-                sampling.tool_format,
-                prompts.vocabulary.size,
-                max_tokens=sampling.max_tokens,
-            )
+            self._format = sampling.tool_format
+            vocabulary = prompts.vocabulary
+            self._encoder = ReplyEncoder(vocabulary.tokenizer_json, vocabulary.size, max_tokens=sampling.max_tokens)
             if environment is None:
                 raise RewardError("the code of the environment is missing; name it with --environment and --tool")
             self._task_check = environment.task_check
@@ -164,7 +161,7 @@ class EnvironmentResponder(Responder):
     def reset(self) -> list[list[int]]:
         if self.environments is None:
             return [[] for _ in self._rows]
-        openings = self._encoder.encode_openings(self.environments.reset())
+        openings = [self._encoder.encode(render_opening(text, self._format)) for text in self.environments.reset()]
         for row, opening in zip(self._rows, openings, strict=True):
             if len(opening) >= self._sampling.max_tokens:
                 raise RewardError(
@@ -183,10 +180,10 @@ class EnvironmentResponder(Responder):
         messages = {
             row: turn.messages[0] for row, turn in turns.items() if turn.finished or "tool_calls" in turn.messages[0]
         }
-        replies = self.environments.answer(messages)
+        replies = self.environments.reply(messages)
         for row, episode in live.items():
             self._replies[row, len(episode)] = replies.get(row, [])
-        return dict(zip(replies, self._encoder.encode_replies(list(replies.values())), strict=True))
+        return {row: self._encoder.encode(render_replies(reply, self._format)) for row, reply in replies.items()}
 
     def read(self, episodes: Sequence[Episode]) -> list[Completion]:
         """Return the finished episodes as rewards get them. The text and the answer are those of the last turn."""
@@ -201,10 +198,7 @@ class EnvironmentResponder(Responder):
                 for grader in self._graders or map(Grader, self._sampling.rewards)
             ]
             self.metrics = self.measure(episodes)
-        scores = []
-        for row_scores in zip(*columns, strict=True):
-            scores.append([math.nan if score is None else score for score in row_scores])
-        return torch.tensor(scores, dtype=torch.float32)
+        return to_score_tensor(zip(*columns, strict=True))
 
     def measure(self, episodes: Sequence[Episode]) -> dict[str, float]:
         """Return the `metrics` of the finished episodes. Without an environment there are none."""
@@ -235,7 +229,7 @@ class EnvironmentResponder(Responder):
             return "token_limit"
         if (row, len(episode)) in self._replies:
             return "long_reply" if self._replies[row, len(episode)] else "answered"
-        if not environment.can_answer(turn.messages[0]):
+        if not environment.can_reply(turn.messages[0]):
             return "answered"
         return "turn_limit" if len(episode) == 2 * self._sampling.max_turns else "token_limit"
 
@@ -250,6 +244,11 @@ class EnvironmentResponder(Responder):
         *_, given, turn = episode
         # The generation prompt tells whether the turn begins inside a thought. With tools it ends the given tokens.
         return read_completion(self._prompts.vocabulary.decode, given or self._prompt_ids[row], turn, self._sampling)
+
+
+def to_score_tensor(rows: Iterable[Sequence[float | None]]) -> Tensor:
+    """Return the scores of C episodes and R rewards as fp32, shape [C, R]. A skipped score becomes NaN."""
+    return torch.tensor([[math.nan if score is None else score for score in row] for row in rows], dtype=torch.float32)
 
 
 def decode_episode(vocabulary: Vocabulary, episode: Episode) -> list[tuple[bool, str]]:

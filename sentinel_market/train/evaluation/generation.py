@@ -150,7 +150,8 @@ class TextGenerator:
         self.encoder = Encoder(self.tokenizer)
         self.max_length = max_seq_len(self.model)
         self.tool_format = self.source.tool_format
-        self.max_tool_calling_iterations = (self.sampling or TrainOptions()).max_tool_calling_iterations
+        trained_limit = self.sampling and self.sampling.max_tool_calling_iterations
+        self.max_tool_calling_iterations = trained_limit or TrainOptions().max_tool_calling_iterations
         ends = generation_config(self.tokenizer, self.stop_ids, chat=self.source.chat)["eos_token_id"]
         self._stop_tokens = tuple(token for token in ends + self.encoder.call_end_ids if token < self.model.vocab_size)
         self._strips_answers = self.source.chat and not self.encoder.template.is_raw

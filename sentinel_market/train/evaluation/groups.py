@@ -64,11 +64,7 @@ def is_sample_due(spec: TrainSpec, step: int, last_step: int) -> bool:
 def take_sample(
     prompts: Prompts, completions: Completions, sampling: SamplingSection, *, step: int, folder: Path
 ) -> SampledGroup:
-    """Save a step's rollouts in a folder, and return the group whose rewards differ most.
-
-    Raises:
-        RewardError: The group's row is malformed.
-    """
+    """Save a step's rollouts in a folder, and return the group whose rewards differ most."""
     file = folder / f"step-{step}.jsonl"
     save_rollouts(file, prompts, completions, sampling=sampling, step=step)
 

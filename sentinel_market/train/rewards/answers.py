@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import string
 from typing import Final, NamedTuple
 
 _THINK_BLOCKS: Final = {"<think>": "</think>", "[THINK]": "[/THINK]", "<|channel>": "<channel|>"}
@@ -54,4 +53,4 @@ def split_reasoning(completion: str, prompt: str = "") -> Response:
 
 
 def _stripped(reasoning: str, answer: str) -> Response:
-    return Response(reasoning.strip(string.whitespace), answer.strip(string.whitespace))
+    return Response(reasoning.strip(), answer.strip())

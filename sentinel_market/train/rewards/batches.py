@@ -74,7 +74,7 @@ class EpisodeEnvironment:
         """Whether the instance has ended the episode with `self.done = True`."""
         return getattr(self.instance, "__dict__", {}).get("done") is True
 
-    def can_answer(self, turn: Message) -> bool:
+    def can_reply(self, turn: Message) -> bool:
         """Return whether a turn of the model goes to a tool or to `respond`."""
         return "tool_calls" in turn or hasattr(type(self.instance), "respond")
 
@@ -96,9 +96,9 @@ class EpisodeEnvironment:
                 self.row = replace(self.row, prompt=[*earlier, last | {"content": content + text}])
         return text or ""
 
-    def answer(self, turn: Message) -> list[Message]:
+    def reply(self, turn: Message) -> list[Message]:
         """Return a tool message for each call of a turn, or the user's next message, or nothing if the episode ends."""
-        if self.is_done or not self.can_answer(turn):
+        if self.is_done or not self.can_reply(turn):
             return []
         if "tool_calls" not in turn:
             text = self._call_for_text(self.instance.respond, turn["content"])
@@ -201,9 +201,9 @@ class EnvironmentBatch:
         """Start each episode, and return the text that it adds to its prompt."""
         return self._run({episode: episode.reset for episode in self.episodes})
 
-    def answer(self, turns: Mapping[int, Message]) -> dict[int, list[Message]]:
+    def reply(self, turns: Mapping[int, Message]) -> dict[int, list[Message]]:
         """Answer the turns of some episodes by their indices. An episode that ends is left out of the result."""
-        calls = {self.episodes[index]: partial(self.episodes[index].answer, turn) for index, turn in turns.items()}
+        calls = {self.episodes[index]: partial(self.episodes[index].reply, turn) for index, turn in turns.items()}
         return {index: replies for index, replies in zip(turns, self._run(calls), strict=True) if replies}
 
     def get_rewards(self) -> list[float | None]:

@@ -1,14 +1,12 @@
 """The built-in rewards, which score the final answer of a completion from 0 to 1.
 
-A score is the same on every machine. Only ASCII counts as a digit, a space or a capital, because Python's Unicode
-tables change with its version. Each comparison runs in time linear in the length of the texts.
+Each comparison runs in time linear in the length of the texts, because a worker can send any text.
 """
 
 from __future__ import annotations
 
 import json
 import re
-import string
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from typing import Final
@@ -17,9 +15,6 @@ from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.rewards.answers import split_reasoning
 from sentinel_market.train.rewards.inputs import Completion
 from sentinel_market.train.rewards.latex import are_equivalent, inside_braces, unbox
-
-MAX_JSON_CONTAINERS: Final = 256
-"""JSON with more opening brackets counts as invalid. This keeps the parser far from Python's recursion limit."""
 
 # The groups are the minus sign, the digits with any commas and decimals, and a denominator such as "/3".
 _NUMBER: Final = re.compile(r"((?<![\w)])-\\?\$?)?((?:\d+(?:,\d{3}(?!\d))*)(?:\.\d+)?|\.\d+)(/\d+)?", re.ASCII)
@@ -35,7 +30,6 @@ _OPERATOR_CHARACTERS: Final = 8
 _AFTER_OPERAND: Final = re.compile(r" ?(\\pi|π|\}\{|[²³]|(hundred|thousand|[mb]illion)\b)", re.ASCII)
 # This matches a word, a number or a symbol. The Unicode range covers scripts with spaces, from accented Latin to Indic.
 _WORD: Final = re.compile(r"(?:(?<!\w)-(?=\d))?(?:[\w\u00c0-\u0dff]|(?<=\d)[.,/](?=\d))+|\S", re.ASCII)
-_LOWER_CASE: Final = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
 _PROSE: Final = re.compile(r"[^{]*?[a-z]{2} [a-z]{2,20} [a-z]{2}")
 """This matches three words in a row. They must come before the first brace, so a unit in `\\text{}` does not match."""
 
@@ -70,7 +64,7 @@ def check_reference(reward: Reward, reference: str) -> str:
             return "it is an expression, which needs the reward math"
     if reward.kind == "math":
         math_answer = _math_answer(expected)
-        if not math_answer.strip(string.whitespace):
+        if not math_answer.strip():
             return r"its last \boxed{} is empty or not closed"
         if math_answer == expected and _PROSE.match(expected):
             return r"it is a text without \boxed{}"
@@ -103,13 +97,13 @@ def _find_answer(reward: Reward, text: str) -> str:
         text, marker, _ = text.partition(reward.end)
         if not marker:
             return ""
-    return text.strip(string.whitespace)
+    return text.strip()
 
 
 def _expected(reward: Reward, reference: str) -> str:
     """Return the expected answer. A reference may have reasoning and the markers, or be the bare answer."""
     answer = split_reasoning(reference).answer
-    return reward.text or _find_answer(reward, answer) or answer.strip(string.whitespace)
+    return reward.text or _find_answer(reward, answer) or answer.strip()
 
 
 def _plain_numbers(text: str) -> str:
@@ -146,7 +140,7 @@ def _is_same_math(answer: str, expected: str) -> bool:
 
 def _has_words(answer: str, expected: str) -> bool:
     """Compare whole words and numbers, so that neither "12" nor "1.5" contains "1"."""
-    words, expected_words = (" ".join(_WORD.findall(text.translate(_LOWER_CASE))) for text in (answer, expected))
+    words, expected_words = (" ".join(_WORD.findall(text.lower())) for text in (answer, expected))
     return f" {expected_words} " in f" {words} "
 
 
@@ -162,7 +156,7 @@ def _unfence(text: str) -> str:
     """Return the content of the last fenced code block, or else the whole text."""
     parts = text.rsplit("```", 2)
     is_fenced = len(parts) == 3 and not text.startswith(("{", "["))
-    return parts[1].removeprefix("json").strip(string.whitespace) if is_fenced else text
+    return parts[1].removeprefix("json").strip() if is_fenced else text
 
 
 def _read_fields(text: str) -> dict[tuple[str, ...], object]:
@@ -172,11 +166,11 @@ def _read_fields(text: str) -> dict[tuple[str, ...], object]:
         return (Decimal(digits),)  # The tuple keeps the number 1 from comparing equal to `true`.
 
     text = _unfence(text)
-    if not text.startswith(("{", "[")) or text.count("{") + text.count("[") > MAX_JSON_CONTAINERS:
+    if not text.startswith(("{", "[")):
         return {}
     try:  # `int` refuses NaN and Infinity.
         return dict(_flatten(json.loads(text, parse_int=read_number, parse_float=read_number, parse_constant=int)))
-    except (ValueError, ArithmeticError):
+    except (ValueError, ArithmeticError, RecursionError):
         return {}
 
 

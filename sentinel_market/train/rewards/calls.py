@@ -45,42 +45,14 @@ class CallError(Exception):
         return RewardError(f"{description} failed{place}: it {self.reason}")
 
 
-def collect_scores(
-    call: Callable[[Keywords], object],
-    rows: Sequence[RewardRow],
-    completions: Sequence[Completion],
-    *,
-    describe: Callable[[int | None], str],
-    instances: list[Any] | None,
-) -> list[float | None]:
-    """Call a function with TRL's keywords, and check its result.
-
-    Args:
-        call: Calls the function with a copy of each cell, and raises CallError.
-        describe: Names the function, its file and the given line. With None, it names the line of the definition.
-        instances: The keyword `environments`, if the run has a factory.
-
-    Raises:
-        RewardError: The call has failed. To find the row, it was repeated on single completions.
-    """
+def make_keywords(rows: Sequence[RewardRow], completions: Sequence[Completion]) -> Keywords:
+    """Return TRL's keywords that have a cell for each completion."""
     keywords: Keywords = {name: [row.columns.get(name) for row in rows] for name in _column_names(rows)}
     turns = [_as_turn(row, completion) for row, completion in zip(rows, completions, strict=True)]
     keywords["prompts"] = [prompt for prompt, _ in turns]
     keywords["completions"] = [completion for _, completion in turns]
     keywords["completion_ids"] = [list(completion.tokens) for completion in completions]
-    if instances:
-        keywords["environments"] = instances
-
-    def score(indices: Sequence[int]) -> list[float | None]:
-        chosen = {name: [cells[index] for index in indices] for name, cells in keywords.items()}
-        return check_scores(call(chosen), len(indices))
-
-    try:
-        return score(range(len(rows))) if rows else []
-    except CallError as failure:
-        index = find_row(score, len(rows), failure)
-        row = None if index is None else rows[index]
-        raise failure.explain(describe(failure.line), row) from failure.__cause__
+    return keywords
 
 
 def wrong_arguments(error: str, keywords: Keywords) -> CallError:

@@ -1,6 +1,6 @@
 """Parses the tool calls in a model's turn, in the formats of Qwen3, Qwen3.5, Llama 3.1 and gpt-oss (Harmony).
 
-A model can write anything, so parsing takes linear time and gives the same result on every machine.
+A model can write anything, so parsing takes linear time.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ import threading
 import traceback
 from collections import UserList
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from copy import deepcopy
 from functools import partial
 from itertools import takewhile
@@ -19,7 +19,14 @@ from pathlib import Path
 from types import FrameType, ModuleType
 from typing import Any, Final
 
-from sentinel_market.train.rewards.calls import LOGGERS, CallError, Keywords, collect_scores, wrong_arguments
+from sentinel_market.train.rewards.calls import (
+    LOGGERS,
+    CallError,
+    check_scores,
+    find_row,
+    make_keywords,
+    wrong_arguments,
+)
 from sentinel_market.train.rewards.concurrency import run_coroutine
 from sentinel_market.train.rewards.inputs import FIRST_STEP, Completion, RewardRow, TrainerState
 from sentinel_market.train.rewards.retries import call_with_retries, is_transient
@@ -123,19 +130,21 @@ def call_function(
     Raises:
         RewardError: It has raised an exception, or not returned a finite number or None for each completion.
     """
+    keywords = make_keywords(rows, completions)
     environments = _WatchedList()
 
-    def attempt(keywords: Keywords) -> object:
-        shared: dict[str, object] = dict.fromkeys(LOGGERS, lambda *_, **__: None)
+    def attempt(indices: Sequence[int]) -> object:
+        copies: dict[str, Any] = {
+            name: [deepcopy(cells[index]) for index in indices] for name, cells in keywords.items()
+        }
         if instances:
-            environments.data = keywords["environments"]
-            shared["environments"] = environments
-        copies = {name: list(map(deepcopy, cells)) for name, cells in keywords.items() if name not in shared}
+            environments.data = [instances[index] for index in indices]
+            copies["environments"] = environments
         try:
-            result = function(**copies, **shared, trainer_state=trainer_state)
+            result = function(**copies, **dict.fromkeys(LOGGERS, lambda *_, **__: None), trainer_state=trainer_state)
         except TypeError as error:
             if len(traceback.extract_tb(error.__traceback__)) == 1:  # The call has not entered the function.
-                raise wrong_arguments(_describe_error(error), keywords) from None
+                raise wrong_arguments(_describe_error(error), copies) from None
             raise
         if inspect.iscoroutine(result):
             result = run_coroutine(result)
@@ -143,22 +152,24 @@ def call_function(
             return list(result)
         return result.tolist() if hasattr(result, "tolist") else result
 
-    def call(keywords: Keywords) -> object:
-        # The search for a failing row must not run an environment again, so its calls succeed without running.
-        if environments.was_read:
-            return [None]
+    def score(indices: Sequence[int]) -> list[float | None]:
         try:
-            if len(keywords["prompts"]) < len(rows):  # Neither does the search wait for a service.
-                return attempt(keywords)
-            return call_with_retries(partial(attempt, keywords), is_transient)
+            if len(indices) < len(rows):  # The search for a failing row does not wait for a service.
+                return check_scores(attempt(indices), len(indices))
+            return check_scores(call_with_retries(partial(attempt, indices), is_transient), len(rows))
         except CallError:
             raise
         except USER_ERRORS as error:
             raise explain_exception(function, error, environments.position) from error
 
-    describe = partial(describe_function, function)
     with warn_when_slow(function, rows):
-        return collect_scores(call, rows, completions, describe=describe, instances=instances)
+        try:
+            return score(range(len(rows))) if rows else []
+        except CallError as failure:
+            # The search for the failing row must not run an environment again.
+            index = failure.index if environments.was_read else find_row(score, len(rows), failure)
+            row = None if index is None else rows[index]
+            raise failure.explain(describe_function(function, failure.line), row) from failure.__cause__
 
 
 class _WatchedList(UserList[Any]):
@@ -190,26 +201,22 @@ def explain_exception(function: Callable[..., Any], error: BaseException, index:
     return CallError(f"raised {_describe_error(error)}{advice}", line, index=index)
 
 
+@contextmanager
 def warn_when_slow(
     function: Callable[..., Any], rows: Sequence[RewardRow], *, role: str = "reward function"
-) -> AbstractContextManager[None]:
-    """Return a context that logs the function's current line and the rows if it takes long."""
+) -> Iterator[None]:
+    """Log the function's current line and the rows, once, if the block takes long."""
+    thread = threading.get_ident()
 
-    def warn(frame: FrameType | None) -> None:
+    def warn() -> None:
+        frame = sys._current_frames().get(thread)
         namespace, _ = find_global(function)
         line = _last_line(reversed(list(traceback.walk_stack(frame))), namespace)
         description = describe_function(function, line, role=role)
         places = shorten("; ".join(dict.fromkeys(row.location for row in rows)))
         logger.warning("%s is still running after %.0f s on %s. Ctrl-C stops it.", description, _SLOW_SECONDS, places)
 
-    return _when_slow(warn)
-
-
-@contextmanager
-def _when_slow(report: Callable[[FrameType | None], None]) -> Iterator[None]:
-    """Report this thread's frame once if the block takes long."""
-    thread = threading.get_ident()
-    timer = threading.Timer(_SLOW_SECONDS, lambda: report(sys._current_frames().get(thread)))
+    timer = threading.Timer(_SLOW_SECONDS, warn)
     timer.daemon = True
     with ExitStack() as stack:
         if threading.current_thread() is threading.main_thread():

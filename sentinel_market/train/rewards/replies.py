@@ -53,28 +53,18 @@ def render_replies(replies: Sequence[Message], tool_format: ToolFormat) -> list[
 class ReplyEncoder:
     """Encodes the texts of an environment, which never make an added token. Any thread may use it.
 
-    Both methods raise RewardError if the tokenizer fails.
-
     Args:
         vocab_size: The model's. A higher token id is a failure.
         max_tokens: The limit of an episode. A result is cut to this length, at which it leaves no room for a turn.
     """
 
-    def __init__(self, tokenizer_json: bytes, tool_format: ToolFormat, vocab_size: int, *, max_tokens: int) -> None:
+    def __init__(self, tokenizer_json: bytes, vocab_size: int, *, max_tokens: int) -> None:
         self._tokenizer_json = tokenizer_json
         self._vocab_size = vocab_size
         self._max_tokens = max_tokens
-        self._format = tool_format
 
-    def encode_openings(self, reset_texts: Sequence[str]) -> list[list[int]]:
-        """Return for each episode the text of `reset`, the end of the user's turn, and the generation prompt."""
-        return [self._encode(render_opening(text, self._format)) for text in reset_texts]
-
-    def encode_replies(self, replies: Sequence[Sequence[Message]]) -> list[list[int]]:
-        """Return for each episode the tokens between the stop token of its turn and its next turn."""
-        return [self._encode(render_replies(messages, self._format)) for messages in replies]
-
-    def _encode(self, pairs: list[tuple[str, str]]) -> list[int]:
+    def encode(self, pairs: list[tuple[str, str]]) -> list[int]:
+        """Return the token ids of a result of `render_opening` or `render_replies`. Raises RewardError."""
         try:
             tokens = list(islice(_load_tokenizer(self._tokenizer_json).encode(self._cut(pairs)), self._max_tokens))
             if max(tokens, default=0) >= self._vocab_size:

@@ -568,3 +568,26 @@ def test_one_verifier_of_three_cannot_stop_the_submitter(start: StartJob) -> Non
         job.post(verifier, junk)
         job.settle()
     assert job.submitter_error
+
+
+def test_a_question_whose_blob_was_lost_is_answered_when_a_verifier_repeats_it(start: StartJob) -> None:
+    job = start()
+    submitter, job.submitter = job.submitter, None
+    job.train()
+    (question,) = job.messages(QuestionMessage)
+    blob = job.storage.blobs.pop(question.blob)
+    job.submitter = submitter
+    job.answer()
+    store(job, blob)
+    job.post(job.verifiers[0].participant, question.model_copy(update={"worker": None}))
+    job.answer()
+    assert [bool(answer.blob) for answer in job.messages(AnswerMessage)] == [False, True]
+
+
+def test_a_verifier_cannot_choose_the_trainer_state_of_a_workers_answer(start: StartJob) -> None:
+    job = start()
+    job.train()
+    (question,) = job.messages(QuestionMessage)
+    for change, is_same in (({"run": "0" * 64}, True), ({"position": 9}, False)):
+        other = question.model_copy(update={"exchange": question.exchange.model_copy(update=change)})
+        assert (other.digest == question.digest) == is_same

@@ -117,8 +117,8 @@ def _encode_file(
     first_row: Row = {}
     has_layout = False
     template_problem = ""
-    # Row locations are uploaded with the data. Leave out the folder, which is private and would change the digest.
-    public_name = Path(file.name).name if Path(file.name).is_file() else file.name
+    # A row's location leaves out the folder, so that moving the file does not change the reward data's digest.
+    base_name = Path(file.name).name if Path(file.name).is_file() else file.name
     file_rows = iter(file.rows)
     first_rows = list(islice(file_rows, 1 if file.is_plain_file else _INSPECTED_ROWS))
     if column_map.is_optional and column_map.main.keys().isdisjoint(chain(*first_rows)):
@@ -161,7 +161,7 @@ def _encode_file(
             report.drop("it is nested too deeply", location)
             continue
         stored = file_row.stored if isinstance(file_row, ArrowRow) else file_row
-        source = RewardRow(columns=stored, location=f"row {number} of {public_name}")
+        source = RewardRow(columns=stored, location=f"row {number} of {base_name}")
         group = _with_reward_rows(group, row, layout, source=source, column_map=column_map, report=report)
         yield replace(encoded, group=group, is_plain_file=file.is_plain_file)
         report.unused_columns |= full_row.keys() & column_map.ignored

@@ -69,7 +69,7 @@ def call(name, **arguments):
 
 
 def answer(batch, calls):
-    return batch.answer({index: {"tool_calls": own} for index, own in calls.items()})
+    return batch.reply({index: {"tool_calls": own} for index, own in calls.items()})
 
 
 def replies(batch, *calls):

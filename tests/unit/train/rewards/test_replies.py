@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import json
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
 from tokenizers import Tokenizer, models, normalizers, pre_tokenizers
 
 from sentinel_market.train.config.tool_format import TOOL_NAME
-from sentinel_market.train.rewards.replies import ReplyEncoder, ReplyTokenizer, render_replies
+from sentinel_market.train.rewards.replies import ReplyEncoder, ReplyTokenizer, render_opening, render_replies
 from sentinel_market.utils.errors import RewardError
 from tests.support.hostile_tools import FAILING_TOKENIZERS, HARMLESS_TOKENIZERS, HONEST_TOKENIZER, replacing
 from tests.support.tool_templates import TOOL_FORMAT, tokenizer_json, tool_tokenizer
@@ -18,8 +17,12 @@ from tests.support.tool_templates import TOOL_FORMAT, tokenizer_json, tool_token
 TOKENIZER = tool_tokenizer("<think>")
 
 
-def make_encoder(data: bytes = HONEST_TOKENIZER) -> ReplyEncoder:
-    return ReplyEncoder(data, TOOL_FORMAT, 260, max_tokens=64)
+def encode_opening(text: str, data: bytes = HONEST_TOKENIZER) -> list[int]:
+    return ReplyEncoder(data, 260, max_tokens=64).encode(render_opening(text, TOOL_FORMAT))
+
+
+def encode_replies(replies: list[dict[str, str]], data: bytes = HONEST_TOKENIZER) -> list[int]:
+    return ReplyEncoder(data, 260, max_tokens=64).encode(render_replies(replies, TOOL_FORMAT))
 
 
 def encode(data: bytes, text: str) -> list[int]:
@@ -68,35 +71,26 @@ def test_a_file_cannot_turn_on_unigram_sampling() -> None:
 
 @pytest.mark.parametrize("name", HARMLESS_TOKENIZERS)
 def test_settings_for_whole_sequences_are_ignored(name: str) -> None:
-    assert make_encoder(HARMLESS_TOKENIZERS[name]).encode_openings(["abc"]) == [
-        TOKENIZER.encode("abc<|end|><|assistant|>")
-    ]
+    assert encode_opening("abc", HARMLESS_TOKENIZERS[name]) == TOKENIZER.encode("abc<|end|><|assistant|>")
 
 
 @pytest.mark.parametrize("name", FAILING_TOKENIZERS)
 def test_a_broken_tokenizer_fails_like_a_reward(name: str) -> None:
     with pytest.raises(RewardError, match=r"tokenizer\.json"):
-        make_encoder(FAILING_TOKENIZERS[name]).encode_openings(["abc"])
+        encode_opening("abc", FAILING_TOKENIZERS[name])
 
 
 def test_a_huge_reply_is_cut_to_the_length_of_an_episode() -> None:
-    (tokens,) = make_encoder().encode_replies([[{"name": "f", "content": "a" * 50_000_000}]])
+    tokens = encode_replies([{"name": "f", "content": "a" * 50_000_000}])
     assert len(tokens) == 64
 
 
 def test_the_replies_of_a_turn_are_cut_together() -> None:
     replies = [{"name": "f", "content": text} for text in ("a" * 1500, "a" * 1500, "b")]
-    (tokens,) = make_encoder(replacing(("a", ""))).encode_replies([replies])
+    tokens = encode_replies(replies, replacing(("a", "")))
     assert TOKENIZER.decode(tokens, skip_special_tokens=True) == ""
 
 
 def test_a_lone_surrogate_is_replaced() -> None:
-    (tokens,) = make_encoder().encode_openings(["a\ud800"])
+    tokens = encode_opening("a\ud800")
     assert TOKENIZER.decode(tokens) == "a?<|end|><|assistant|>"
-
-
-def test_threads_get_their_own_answers() -> None:
-    batches = [[str(number)] for number in range(200)]
-    with ThreadPoolExecutor(8) as pool:
-        results = list(pool.map(make_encoder().encode_openings, batches))
-    assert [TOKENIZER.decode(rows, skip_special_tokens=True) for rows in results] == batches
