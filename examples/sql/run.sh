@@ -20,5 +20,5 @@ sentinel tune "$MODEL" "$OUT/data/demonstrations.jsonl" --chat-template "$here/.
 sentinel tune "$MODEL" "$OUT/data/train.jsonl" --validation "$OUT/data/validation.jsonl" --adapter "$OUT/sft" \
   --objective grpo --environment "$here/shop.py:Shop" \
   --reward "$here/shop.py:success" --metric "$here/shop.py:success" --eval-sequences 4 \
-  --max-tool-calling-iterations 1 --max-tokens 72 --group-size 4 --batch-size 16 \
+  --max-tool-calling-iterations 1 --max-tokens 96 --group-size 4 --batch-size 16 \
   --learning-rate 3e-4 --steps "$STEPS" --out "$OUT/grpo" --local --yes

@@ -169,7 +169,7 @@ def test_a_judge_behind_an_openai_compatible_endpoint(network, monkeypatch):
 
 def test_a_simulated_user(network):
     flags = f"--environment {CODE}:Customer --reward {CODE}:divisors --max-tool-calling-iterations 2"
-    assert "<|user|>More" in train(network, flags, calls="user")
+    assert "More<|end|>" in train(network, flags, calls="user")
 
 
 def test_a_closure_from_python_runs_in_the_main_thread():
