@@ -104,13 +104,14 @@ def test_waves_on_a_gpu_pass_forced_audits_with_the_bits_of_a_local_run(tmp_path
         network.wait_until_listed()
         options = Options(audit="all", step_seconds=600, timeout_seconds=600, **settings)
         number = client.post(client.quote(base, chat_rows(40), options))
+        following = client.follow(number)  # It also runs the reward.
         while network.exit_code("cheat") is None:
             network.require_alive(except_for=["cheat"])
-            time.sleep(0.5)
+            next(following)
         assert "is banned" in network.get_log_file("cheat").read_text()
 
         gpu = join_with_gpu(network, tmp_path, cleanup)
-        for _ in client.follow(number):
+        for _ in following:
             assert gpu.poll() is None, gpu.log.read_text()
         client.result(number, tmp_path / "remote")
 
