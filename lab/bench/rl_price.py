@@ -65,6 +65,9 @@ def main() -> None:
     rows.append(_describe("on cards whose graphs fail", slow_job))
     rows.append(_describe("agent", agent))
     rows.append(_describe("agent without waits", replace(agent, reply_seconds=0)))
+    rows.append(
+        _describe("agent with 5 replies", agent_request(compute_class="portable", max_tool_calling_iterations=5))
+    )
     with patch.object(SamplingSection, "max_wave_positions", property(lambda own: own.max_turns * own.max_tokens)):
         rows.append(_describe("agent without the cap", agent))
     rows.append(_describe("agent in a native class", agent_request()))

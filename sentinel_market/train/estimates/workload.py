@@ -36,7 +36,7 @@ _PORTABLE_LAYER_LAUNCH_SECONDS: Final = 14e-3
 """The same in the portable class, which has more kernels."""
 _LAYER_REPLAY_SECONDS: Final = 0.3e-3
 """A CUDA graph replays one token of one layer in at least this time, which is about 5 microseconds for each kernel."""
-_PORTABLE_LAYER_REPLAY_SECONDS: Final = 1.4e-3
+_PORTABLE_LAYER_REPLAY_SECONDS: Final = 1.1e-3
 _CAPTURE_TOKENS: Final = 4
 """The capture and the check of a graph take about as long as this many tokens without a graph."""
 _ROUNDING_READS: Final = 3

@@ -42,7 +42,7 @@ def test_stored_codes_change_no_bit(tmp_path: Path, family: str) -> None:
 @pytest.mark.soak
 @pytest.mark.parametrize(("window", "quantization"), [(1, "none"), (4, "nf4")])
 def test_nor_with_a_window_of_one_token_or_4_bits(tmp_path: Path, window: int, quantization: Any) -> None:
-    with patch.dict(ALL_CONFIGS["gemma-3"], sliding_window=window, hidden_size=64):
+    with patch.dict(ALL_CONFIGS["gemma-3"], sliding_window=window, hidden_size=64, intermediate_size=64, head_dim=32):
         section = load_test_model(write_model(tmp_path, "gemma-3"), quantization=quantization, seq_len=16)
     assert_codes_change_no_bit(section)
 
