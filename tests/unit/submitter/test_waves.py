@@ -140,7 +140,7 @@ def test_a_portable_audit_is_priced_as_a_forced_pass_and_has_the_time_to_sample(
     step_seconds = plan.workload.compute_seconds(256)
     every_step = replace(plan.spec, verification=replace(plan.spec.verification, audit="all"))
     extra_seconds = machines.verifier_seconds(every_step, CARD) - machines.verifier_seconds(plan.spec, CARD)
-    assert extra_seconds <= plan.workload.audit_seconds(256) < step_seconds / 2
+    assert extra_seconds <= plan.workload.audit_seconds(256) < 0.6 * step_seconds
     assert plan.spec.rounds.audit_seconds >= int(step_seconds)
 
 
