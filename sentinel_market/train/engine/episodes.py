@@ -53,6 +53,7 @@ class Responder(Protocol):
 
     def note_turns(self, turns: NextParts) -> None:
         """Take note of all new turns, including those that get no reply. Only a remote responder needs them."""
+        del turns
 
     def reply(self, live: LiveEpisodes) -> NextParts:
         """Answer the newest turn of these episodes. An episode that gets no reply ends."""

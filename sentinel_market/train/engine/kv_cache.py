@@ -49,7 +49,7 @@ def make_cache(config: Any, position: CachePosition, shape: torch.Size, dtype: t
     for index, layer in enumerate(cache.layers):
         if isinstance(layer, DynamicLayer):
             window = None if portable else getattr(layer, "sliding_window", None)
-            cache.layers[index] = make_layer(position=position, shape=shape, dtype=dtype, window=window)  # type: ignore[no-untyped-call]
+            cache.layers[index] = make_layer(position=position, shape=shape, dtype=dtype, window=window)
     return cache
 
 

@@ -108,7 +108,7 @@ class EpisodeEnvironment:
             name = call["function"]["name"]
             content = self._call_tool(name, call["function"]["arguments"], position)
             if self.is_done:
-                return []
+                return []  # type: ignore[unreachable]  # The tool has set it.
             replies.append({"role": "tool", "name": name, "content": content})
         return replies
 

@@ -122,7 +122,7 @@ def _get_matrix(layer: Any, name: str) -> tuple[Tensor, Tensor | None]:
 
 
 def _get_rounding(layer: Any, key: object) -> _Rounding | None:
-    roundings = vars(layer).get(_ROUNDINGS)
+    roundings: dict[object, _Rounding] | None = vars(layer).get(_ROUNDINGS)
     if roundings is not None and _CODES in vars(layer):
         return replace(roundings[key], codes=vars(layer)[_CODES][key])
     return None if roundings is None else roundings[key]
