@@ -28,6 +28,8 @@ from sentinel_market.utils.errors import ConfigError
 
 NATIVE: Final = "native"
 PORTABLE: Final = "portable"
+DEFAULT_MAX_TOKENS: Final = 256
+DEFAULT_EPISODE_TOKENS: Final = 1024
 LENGTH_OPTIONS: Final = ("steps", "epochs", "tokens")
 """The options that say how long a run trains."""
 

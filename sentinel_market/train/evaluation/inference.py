@@ -14,7 +14,13 @@ from typing import Any
 from sentinel_market.train.config.fields import require_names, validate_values
 from sentinel_market.train.config.keywords import require_model_name
 from sentinel_market.train.config.metrics import average_metrics
-from sentinel_market.train.config.options import EVALUATE_OPTIONS, ONLY_FOR_GRPO, TrainOptions
+from sentinel_market.train.config.options import (
+    DEFAULT_EPISODE_TOKENS,
+    DEFAULT_MAX_TOKENS,
+    EVALUATE_OPTIONS,
+    ONLY_FOR_GRPO,
+    TrainOptions,
+)
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.data.loading.sources import Data, DataSource, open_source
 from sentinel_market.train.data.parsing.columns import ColumnMap
@@ -31,7 +37,6 @@ from sentinel_market.train.evaluation.task_metrics import name_graders, score_an
 from sentinel_market.train.models.base_model import identify_weights, require_base_model, resolve_model
 from sentinel_market.train.models.initialization import make_initial_weights
 from sentinel_market.train.output.record import RECORD_FILE, RunSources
-from sentinel_market.train.planning.sampling import DEFAULT_EPISODE_TOKENS, DEFAULT_MAX_TOKENS
 from sentinel_market.train.rewards.environments import LoadedEnvironment, load_environment
 from sentinel_market.train.rewards.grading import Grader, load_graders
 from sentinel_market.train.rewards.inputs import Completion

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from sentinel_market.train.config.objectives import OBJECTIVES
-from sentinel_market.train.config.options import TrainOptions, given_or
+from sentinel_market.train.config.options import DEFAULT_EPISODE_TOKENS, DEFAULT_MAX_TOKENS, TrainOptions, given_or
 from sentinel_market.train.config.rewards import as_reward
 from sentinel_market.train.config.spec import ModelSection, SamplingSection
 from sentinel_market.train.config.tool_format import ToolFormat
@@ -21,8 +21,6 @@ from sentinel_market.utils.text import escape_controls
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-DEFAULT_MAX_TOKENS: Final = 256
-DEFAULT_EPISODE_TOKENS: Final = 1024
 _MAX_STOP_TOKENS: Final = 8
 
 
