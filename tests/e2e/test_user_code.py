@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import base64
 import json
+import os
+import re
 import shlex
 import socket
 import subprocess
 import sys
 import threading
-from contextlib import suppress
+import time
+from contextlib import ExitStack, suppress
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
@@ -224,3 +227,61 @@ def test_job_watch_answers_also_without_the_wallet(machine, monkeypatch):
         assert "step 3/3" in sentinel("job", "watch", str(number), *flags)
     sentinel("job", "pull", str(number), "out")
     assert_has_local_bits(f"--reward length --reward {reward}")
+
+
+STUCK_GAME = """
+import os, pathlib, time
+from tests.support.agents import Guess
+
+class Game(Guess):
+    def guess(self, number: int) -> str:
+        '''Guess the number.
+
+        Args:
+            number: From 0 to 2.
+        '''
+        if os.environ.get("STICKS") and self.points and pathlib.Path("scored").exists():
+            pathlib.Path("stuck").touch()
+            time.sleep(900)
+        return super().guess(number)
+
+def note_step(completions, trainer_state, **_):
+    if trainer_state.global_step == 1:
+        pathlib.Path("scored").touch()
+    return [0] * len(completions)
+"""
+
+
+def test_tune_is_killed_in_mid_episode_and_one_of_two_watchers_finishes_the_job():
+    Path("game.py").write_text(STUCK_GAME)
+    flags = "--environment game.py:Game --reward game.py:note_step --max-tool-calling-iterations 2"
+    with ExitStack() as cleanup:
+
+        def start(command: str, log: str, **variables: str) -> subprocess.Popen[bytes]:
+            output = cleanup.enter_context(Path(log).open("w"))
+            arguments = [sys.executable, "-m", "sentinel_market", *shlex.split(command)]
+            environment = os.environ | variables | {"PYTHONPATH": str(CODE.parents[2])}
+            process = cleanup.enter_context(subprocess.Popen(arguments, stdout=output, stderr=output, env=environment))
+            cleanup.callback(process.kill)
+            return process
+
+        tune = start(f"{TUNE} {flags} --open-tools --config job.toml --out out", "tune.log", STICKS="1")
+        while not Path("stuck").exists():
+            assert tune.poll() is None, Path("tune.log").read_text()
+            time.sleep(0.2)
+        tune.kill()
+        tune.wait()
+        (number,) = re.findall(r"Job (\d+) trains only", Path("tune.log").read_text())
+
+        Path("wrong").mkdir()
+        refused = CliRunner().invoke(cli, ["job", "watch", number, "--answer-from", "wrong"])
+        assert (refused.exit_code, "has no answering key" in " ".join(refused.output.split())) == (2, True)
+
+        watchers = {log: start(f"job watch {number}", log) for log in ("first.log", "second.log")}
+        for log, watcher in watchers.items():
+            assert watcher.wait() == 0, Path(log).read_text()
+    assert sum("only watches" in Path(log).read_text() for log in watchers) == 1
+    sentinel("job", "pull", number, "out")
+    assert_has_local_bits(flags)
+    with Client() as client:
+        assert not client.history(int(number)).burnt_deposits

@@ -224,6 +224,8 @@ class JobVerifier:
             kept = state.evaluator.list_candidates() + [step.checkpoint for step in drawn]
             state.checkpoints.keep_only([digest_blob(state.checkpoints.newest), *kept])
             clear_spool(session, drawn)
+            # Winding down takes only one early record, because each record costs the verifiers gas.
+            state.answers.is_suspended = state.answers.is_winding_down
         session.outbox.release(obsolete_labels)  # This also deletes the files that an earlier process has left.
         drawn_workers = [worker for step in drawn for worker in step.plan.members]
         state.context.qualifying_steps.keep_only([*snapshot.leases, *drawn_workers], state.newcomers.evidence)

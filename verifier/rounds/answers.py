@@ -112,7 +112,8 @@ class AnswerCheck:
         for tracker in due[:_MAX_SAMPLED]:
             questions += tracker.sample_questions()
             if tracker.has_false_question or tracker.failure:
-                self._overdue_seconds = 0.0
+                if len(self.open_questions) == 1:  # Other workers would give up if their wait began again.
+                    self._overdue_seconds = 0.0
                 return
         for question, blob in questions:
             self._session.publish(question, label=SEND_ONCE, blobs=[blob])

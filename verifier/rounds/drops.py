@@ -162,7 +162,8 @@ class DropCheck:
     def _may_be_job_fault(self, tracker: ReplicaTracker, wait: Wait) -> bool:
         """Return whether the job itself may be why a worker is overdue, for example because steps are too slow."""
         has_other_delivered = any(other.result().steps for other in self._trackers if other is not tracker)
-        if has_other_delivered or tracker.has_tried_awaited_step:
+        # In GRPO the submitter answers each replica by itself, so another replica's update shows nothing.
+        if (has_other_delivered and not tracker.read_questions()) or tracker.has_tried_awaited_step:
             return False
         if wait.deadline.cause is not Cause.LOST_CONTACT:
             return True

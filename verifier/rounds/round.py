@@ -95,7 +95,9 @@ class Round(ABC, Generic[TrackerT]):
         if self._state.newcomers.list_awaited(snapshot):
             first_failure = shards.find_failure(QUALIFYING_BATCHES, snapshot.job)
         for tracker in self.trackers:
-            tracker.awaits_submitter = self._state.is_suspended
+            # An answer can still reach a worker after the suspension, and the finished step must be paid.
+            lacks_answer = self._state.answers.is_suspended and not tracker.has_posted_update
+            tracker.awaits_submitter = shards.is_suspended or lacks_answer
             if tracker.is_open:
                 failure = shards.find_failure(tracker.batches, snapshot.job)
                 tracker.awaits_submitter = failure is not None

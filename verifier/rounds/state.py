@@ -47,7 +47,7 @@ class VerifierState:
     @property
     def is_winding_down(self) -> bool:
         """Whether the verifier has given up waiting for a shard or an answer, and now pays the finished steps."""
-        return self.shards.missing is not None or self.answers.is_winding_down
+        return self.shards.missing is not None or (self.answers.is_winding_down and not self.answers.is_suspended)
 
     @property
     def is_suspended(self) -> bool:

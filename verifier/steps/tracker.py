@@ -145,6 +145,11 @@ class ReplicaTracker(ABC):
         return self.replica_plan.exchange(self.cursor)
 
     @property
+    def has_posted_update(self) -> bool:
+        """Whether the feed has the first stage's update of the next step."""
+        return StepSource.find(self._source, ExpectedMessage(0, "update")) is not None
+
+    @property
     def has_false_question(self) -> bool:
         """Whether this verifier has sampled the next step's turns, and a question of the worker has other tokens."""
         return self.exchange in self._context.checker.false_questions

@@ -502,6 +502,77 @@ def test_an_exchange_starts_again_after_a_lost_feed(start_agent: StartJob) -> No
     assert (job.paid_steps(), job.dropped) == (1, set())
 
 
+# A party times or aims its messages.
+
+
+@pytest.mark.parametrize(("replicas", "num_verifiers"), [(1, 1), (2, 1), pytest.param(1, 3, marks=pytest.mark.slow)])
+def test_a_step_that_is_answered_after_the_suspension_is_paid(
+    start: StartJob, replicas: int, num_verifiers: int
+) -> None:
+    job = start(replicas=replicas, num_verifiers=num_verifiers, make_responder=Failing)
+    job.train_round()
+    assert is_suspended(job)
+    answer_with(job, Ranking)
+    job.train(settle=False)
+    post_answer(job, b"{}")
+    job.settle()
+
+    assert (job.records[-1].last, job.paid_steps(), job.dropped) == (True, 1, set())
+
+
+def test_false_questions_do_not_prolong_the_wait_of_an_honest_worker(start: StartJob) -> None:
+    job = start(replicas=2)
+    job.submitter = None
+    cheat(job, "plant-phrase")
+    job.train(replica=1)
+    job.wait(PATIENCE + 5)
+
+    assert (is_suspended(job), job.dropped) == (True, {FIRST})
+
+
+def test_one_verifier_cannot_choose_the_trainer_state_of_a_workers_scores(start: StartJob) -> None:
+    class Curriculum(Ranking):
+        def score(self, episodes: Any) -> Any:
+            return super().score(episodes) - 100 * self._prompts.trainer_state.global_step
+
+    def ask_first(message: Any) -> Any:
+        if isinstance(message, QuestionMessage):
+            exchange = message.exchange.model_copy(update={"position": 1})
+            job.post(job.parties[0], message.model_copy(update={"worker": None, "exchange": exchange}))
+        return message
+
+    job = start(replicas=2, steps=2, make_responder=Curriculum)
+    job.train(change=ask_first)
+
+    assert dict(job.messages(UpdateMessage)[0].metrics)["reward"] > 0
+
+
+@pytest.mark.parametrize("blob", [b"", b" " * 10**5, b"junk"], ids=["empty", "too large", "no JSON"])
+def test_nonsense_for_one_replica_burns_no_deposit_and_counts_as_unscored(start: StartJob, blob: bytes) -> None:
+    job = start(replicas=2, rounds=replace(SHORT_ROUNDS, seconds=120))
+    job.train(replica=1)
+    job.submitter._run_call = lambda *_: SimpleNamespace(to_bytes=lambda: blob)
+    job.storage.uploads.add((ANSWERING_KEY.address, store(job, blob)))
+    holder = Holder(job)
+    holder.train(partial(job.wait, 5))
+
+    assert (job.dropped, holder.lease_manager.num_unscored, job.paid_steps(SECOND)) == (set(), 1, 1)
+    assert "an answer of the submitter" in job.failure
+
+
+def test_one_refusal_does_not_make_the_verifiers_pay_for_a_record_in_each_step(start: StartJob) -> None:
+    job = start(rounds=replace(SHORT_ROUNDS, seconds=900))
+    job.train()
+    answer_with(job, Failing)
+    job.train(settle=False)
+    job.verifiers[0].poll(0)
+    answer_with(job, Ranking)
+    for _ in range(4):
+        job.train()
+
+    assert [record.total_steps for record in job.records if record.work] == [1, 5]
+
+
 # Validation.
 
 
