@@ -56,7 +56,7 @@ def _name_curves(spec: TrainSpec) -> dict[str, str]:
     if spec.training.sampling is None:
         return {"loss": "loss", "grad_norm": "grad_norm"}
     names = {name: name for name in ("reward", "reward_std", *_COMPLETION_METRICS, *_AGENT_METRICS, "grad_norm")}
-    labels = [re.sub(r"\W", "", reward.name) for reward in spec.training.sampling.rewards]
+    labels = [re.sub(r"\W", "", reward.name.replace(".", "_")) for reward in spec.training.sampling.rewards]
     for index, label in enumerate(labels):
         suffix = f"-{index + 1}" if labels.count(label) > 1 else ""
         names[f"rewards/{index}/mean"] = f"rewards/{label}{suffix}/mean"

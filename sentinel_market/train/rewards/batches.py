@@ -92,6 +92,9 @@ class EpisodeEnvironment:
         text = self._call_for_text(self.instance.reset, **columns)
         self._was_reset = True
         match self.row.prompt:
+            case [{"content": ""}] if not text:
+                reason = "returned no text, and the row has no prompt; return the task, or add a column `prompt`"
+                raise self._explain(self.instance.reset, CallError(reason))
             case [*earlier, {"content": str(content)} as last] if text:
                 self.row = replace(self.row, prompt=[*earlier, last | {"content": content + text}])
         return text or ""

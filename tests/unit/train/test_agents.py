@@ -134,6 +134,16 @@ def test_copies_of_a_row_without_a_prompt_are_separate_tasks(row: dict[str, Any]
     assert TOKENIZER.decode(planned.samples[0].prompt_tokens) == "<|system|>guess<|end|><|user|>"
 
 
+def test_an_episode_without_any_task_is_refused() -> None:
+    rows = [{"question": "Guess.", "secret": 3}]
+    options: dict[str, Any] = {"environment_factory": "env.py:Guess", "max_tokens": 100}
+    assert sentinel_market.evaluate("base", rows, **options).metrics["reward"] == 1
+    edit_source('return " Go."', "return None")
+    assert sentinel_market.evaluate("base", rows, prompt="{question}", **options).metrics["reward"] == 1
+    with pytest.raises(RewardError, match=r"row 1 .* has no prompt"):
+        sentinel_market.evaluate("base", rows, **options)
+
+
 def test_a_prompt_is_shown_whatever_the_case_of_its_column() -> None:
     planned = plan([{"Messages": [{"role": "user", "content": "Go."}]}] * 20)
     assert TOKENIZER.decode(planned.samples[0].prompt_tokens).endswith("Go.")
@@ -266,6 +276,7 @@ def test_curves_and_advice_name_the_cause(
     folder = sentinel_market.tune("base", ROWS, validation=0, **AGENT | {"steps": 5}).folder
     rows = csv.DictReader(next(folder.glob("*.csv")).read_text().splitlines())
     assert [row[f"train/{curve}"] for row in rows] == ["1"] * 5
+    assert "train/rewards/Guess_get_reward/mean" in (rows.fieldnames or ())
     output = " ".join("".join(capsys.readouterr()).split())
     assert output.count(advice) == 2  # The advice comes in step 3, and again as the cause of the equal rewards.
     assert "raise --temperature" not in output
