@@ -282,7 +282,7 @@ def test_only_one_question_for_each_turn_of_a_due_batch_is_answered_or_stops_the
 # The submitter is away, slow or broken.
 
 
-@pytest.mark.parametrize(("replicas", "num_verifiers"), [(1, 1), (2, 1), pytest.param(2, 3, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("replicas", "num_verifiers"), [(1, 1), (2, 3)])
 def test_a_job_without_answers_pays_its_steps_and_waits_without_workers(
     start: StartJob, replicas: int, num_verifiers: int
 ) -> None:
