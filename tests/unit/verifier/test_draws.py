@@ -103,7 +103,7 @@ def test_a_cheat_that_chooses_each_blocks_hash_is_drawn_all_the_same(start_job: 
 
 
 def test_a_verifier_reveals_the_last_records_link_and_is_overdue_without_it(start_job: StartJob) -> None:
-    job = start_job(replicas=2, steps=4, num_audits=1)
+    job = start_job(replicas=4, steps=8, num_audits=1)  # The draw must leave out one of the last updates.
     for _ in range(2):
         job.train_round()
     assert not job.verifiers[0].is_active
