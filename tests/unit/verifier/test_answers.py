@@ -584,7 +584,7 @@ def test_the_validation_reward_is_the_local_one_although_audits_come_between_its
     job = start_agent(make_responder=partial(Counting, **play().keywords), steps=1, batch_size=4, eval_sequences=6)
     (state,) = job.train(settle=False)
     for _ in range(30):
-        job._stages[0].load_weights(state.weights + 1)
+        job.verifiers[0].stages[0].load_weights(state.weights + 1e30)
         job._poll(0)
     batch, config = validation_batch(job.spec, job.corpus), training_config(job.spec)
     local = evaluate(job.build_stages(), [state.weights], batch, config=config, make_responder=job.make_responder)
