@@ -19,7 +19,6 @@ from sentinel_market.protocol.messages import (
     sign_message,
 )
 from sentinel_market.train.engine.codecs.gradients import digest_block_sums
-from sentinel_market.train.engine.step import measure_batch
 from sentinel_market.verification.audit import AuditResult
 from sentinel_market.verification.proofs import derive_audit_key
 from verifier.rounds.votes import sign_record
@@ -42,7 +41,8 @@ class ForwardOnly(StepChecker):
     def replay(self, claim: SignedStepClaim, **_: Any) -> AuditResult:
         stage, step, message = self._stages[claim.stage], claim.claim, claim.signed.message
         if step.batch.prompts:
-            measure_batch([stage], [step.weights], step.batch, config=self._config)
+            stage.load_weights(step.weights)
+            stage.sample(step.batch.prompts.rows(), self._config, step.batch.prompts.index)
         else:
             stage.load_weights(step.weights)
             batches = step.batch.local_steps.batches(self._config) if step.batch.local_steps else [step.batch]

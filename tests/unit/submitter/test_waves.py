@@ -94,7 +94,6 @@ def test_a_verifier_is_paid_for_the_time_that_passes() -> None:
     assert 100 * machines.verifier_seconds(plan.spec, CARD) == pytest.approx(expected, rel=0.02)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [1, 2])
 def test_waits_for_answers_are_paid_but_are_no_part_of_a_time_limit(replicas: int) -> None:
     request = grpo_request("1.7B", replicas=replicas, compute_class="portable", audit="all", steps=20)
