@@ -139,7 +139,7 @@ class LeaseManager:
             return False  # The worker has not chosen to leave, so it was dropped or the job has ended.
         # The verifiers drop a worker, such as a neighbour that holds this stage up, after waiting this long.
         drop_seconds = spec.update_seconds + max(spec.rounds.timeout_seconds, self._contact_seconds)
-        if spec.training.sampling is not None:  # Their clock stands still while a question is open.
+        if spec.training.sampling is not None:  # The verifiers do not count the time in which a question is open.
             drop_seconds += spec.rounds.reply_seconds + MAX_OVERDUE_SECONDS
         if job.is_closed:  # A swarm's last record pays the round that has begun.
             is_round_open = spec.round_kind.finishes_round_after_close and not job.has_ended

@@ -198,7 +198,8 @@ class TrainingRun:
         except (NonFiniteError, RewardError) as error:
             number = number_step(self._session.spec, self._replica.replica, self.cursor)
             log.warning("Job %d: step %d has failed: %s.", self._lease_manager.job.number, number, error)
-            self._lease_manager.num_unscored += self.config.sampling is not None  # The samples stay unpaid.
+            if self.config.sampling is not None:  # The step's samples stay unpaid.
+                self._lease_manager.num_unscored += 1
             self._session.publish(DivergedMessage(**self._step_fields()), label=self._step_id())
             while True:  # Unlike `wait_for_end`, this keeps the unpaid step's uploads, which the verifiers need.
                 self._wait()

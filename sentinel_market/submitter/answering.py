@@ -84,7 +84,7 @@ class Answerer:
         self._read_payload = lru_cache(_CACHED_BLOBS)(self._download_payload)
         self._responders: dict[str | None, EnvironmentResponder] = {}  # The key is the digest of their last answer.
         self._errors: dict[str, RewardError] = {}  # The key is the `digest` of a question on which the code failed.
-        self._tried: set[str] = set()  # The digests of the signed messages whose questions this process has refused.
+        self._refused: set[str] = set()  # The digests of the signed questions that this process has refused.
         self._unsent: tuple[AnswerMessage, bytes] | None = None
 
     def serve(self, seconds: float) -> None:
@@ -123,7 +123,7 @@ class Answerer:
             digest = signed.message.digest
             error = self._errors.get(digest)
             # A refused question is tried again after a restart, and when a verifier repeats it with its blobs.
-            if refusal is None or signed.digest not in self._tried:
+            if refusal is None or signed.digest not in self._refused:
                 self._unsent = self._respond(questions)
                 self._send_response()
                 has_posted = True
@@ -167,7 +167,7 @@ class Answerer:
                 log.warning("A batch cannot be answered. The verifiers check whether its tokens are true.")
             except MalformedError as error:
                 log.warning("A question was refused: %s.", error)
-        self._tried.add(questions[-1].signed.digest)
+        self._refused.add(questions[-1].signed.digest)
         return refusal, b""
 
     def _send_response(self) -> None:
@@ -192,7 +192,7 @@ class Answerer:
         question = questions[-1].signed.message
         prompts, group_size = self._read_prompts(question.exchange)
         transcript = _Transcript(self._spec, questions, self._read_payload, len(prompts.tokens) * group_size)
-        *earlier_calls, open_call = transcript.list_calls(self._sampling)
+        *earlier_calls, open_call = transcript.list_calls()
         kept = self._responders.pop(question.previous, None)
         responder = kept or self._make_responder(prompts, self._sampling, group_size)
         try:
@@ -263,18 +263,19 @@ class _Transcript(Responder):
     def __init__(
         self, spec: JobSpec, questions: Sequence[PostedQuestion], read: Callable[[str], Payload], num_episodes: int
     ) -> None:
+        assert spec.training.sampling is not None
         self._spec = spec
+        self._sampling = spec.training.sampling
         self._questions = questions
         self._read = read
         self._num_episodes = num_episodes
         self._calls: list[_Call] = []
         self._turns: list[list[int]] = []  # The turns since the last call.
 
-    def list_calls(self, sampling: SamplingSection) -> list[_Call]:
+    def list_calls(self) -> list[_Call]:
         """Return the call of each question. Raises MalformedError unless the turn loop asks these questions."""
-        self._sampling = sampling
         try:
-            self.score(play_episodes(self._take_turns, self, sampling))
+            self.score(play_episodes(self._take_turns, self, self._sampling))
         except _OpenQuestionError:
             return self._calls
 

@@ -18,7 +18,6 @@ from sentinel_market.protocol.job import JobSpec, RoundsSection, VerificationSec
 from sentinel_market.protocol.listing import ANY_SUBMITTER
 from sentinel_market.protocol.market import Job, RoundRecord, Terms
 from sentinel_market.protocol.messages import Message, Signed
-from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.submitter.answering import Answerer
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.config.spec import (
@@ -35,7 +34,7 @@ from sentinel_market.train.engine.model import StageModel
 from sentinel_market.verification.cases import Case, collect_cases
 from tests.support.coordinator import RunningCoordinator
 from tests.support.localnet import UNIT, LocalNet, Party, TestNetwork
-from tests.support.models import chats, cpu_class
+from tests.support.models import ANSWERING_KEY, chats, cpu_class
 from verifier import service as verifier_service
 from worker import service as worker_service
 from worker.trainer import StageTrainer
@@ -47,7 +46,6 @@ STAKE = 2 * UNIT
 DEPOSIT = UNIT // 100
 PRICE = UNIT // 100
 VERIFIER_PRICE = UNIT // 1000
-ANSWERING_KEY = SigningKey(b"a" * 32)
 _LARGE = 1 << 30
 
 

@@ -14,6 +14,7 @@ import torch
 from lab.harness.corpus import standard_library
 from lab.harness.workloads import store_weights
 from sentinel_market.protocol.job import JobSpec, RoundsSection
+from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.train.compute.classes import identify_class
 from sentinel_market.train.config.spec import (
     ComputeClass,
@@ -28,6 +29,7 @@ from sentinel_market.train.models.families import FAMILIES
 from sentinel_market.train.models.layout import get_parameter_specs
 from sentinel_market.train.models.store import store_folder
 
+ANSWERING_KEY = SigningKey(b"a" * 32)
 _SIZES = {
     "hidden_size": 32,
     "num_hidden_layers": 4,

@@ -91,7 +91,7 @@ from sentinel_market.verification.ledger import AuditLedger, AuditTally, is_conv
 from sentinel_market.verification.proofs import derive_audit_key, open_proof
 from sentinel_market.verification.qualifying import compute_qualifying_claim
 from tests.support.in_memory import JOB, ManualClock, MemoryChain, MemoryCoordinator, Storage
-from tests.support.models import chats, make_job_spec, with_corpus
+from tests.support.models import ANSWERING_KEY, chats, make_job_spec, with_corpus
 from verifier.jobs.loop import JobVerifier
 from verifier.rounds.votes import IdleJobVoter
 from verifier.steps.checker import StepChecker
@@ -109,7 +109,6 @@ Lie = tuple[str, Callable[[Tensor], Tensor]]
 ROUNDS = RoundsSection(steps=4, seconds=900, step_seconds=100, timeout_seconds=120)
 PRICE = 1000
 FIRST = LeaseId(0, 1)
-ANSWERING_KEY = SigningKey(b"a" * 32)
 
 
 def scale(factor: float) -> Callable[[Tensor], Tensor]:

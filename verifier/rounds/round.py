@@ -254,7 +254,8 @@ class Round(ABC, Generic[TrackerT]):
         for tracker in self.trackers:
             if tracker.failure is not None:
                 return tracker.failure
-        if self._session.feed.has_answered_twice(self._session.spec.answering_key):
+        answering_key = self._session.spec.answering_key
+        if answering_key and self._session.feed.has_answered_twice(answering_key):
             return Reason.from_error(TWO_ANSWERS)
         if not self.can_compute:
             return Reason.from_error(f"a verifier cannot replay its steps: {self.process_failures[-1]}")

@@ -147,6 +147,7 @@ class ReplicaTracker(ABC):
     @property
     def has_posted_update(self) -> bool:
         """Whether the feed has the first stage's update of the next step."""
+        # `Inbox.find` would miss an update that the inbox has not taken in yet.
         return StepSource.find(self._source, ExpectedMessage(0, "update")) is not None
 
     @property

@@ -153,7 +153,7 @@ class MessageRepository(Repository):
 
     def find_holders(self, job_id: str, digests: Iterable[str]) -> dict[str, Party]:
         """For each of these blobs that a message still names, return the author of the first such message."""
-        # A true question or answer has no tensors, so its blob is never released.
+        # The blob of an honest question or answer is never discarded here, so those messages need not keep any.
         query = select(MESSAGES.c.kind, MESSAGES.c.party).where(
             _NAMES_BLOB, MESSAGES.c.kind.not_in(["question", "answer"])
         )

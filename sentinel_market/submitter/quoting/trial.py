@@ -18,7 +18,7 @@ from sentinel_market.train.planning.plan import PreparedRun
 from sentinel_market.utils.errors import RewardError
 
 _TEXTS: Final = ("42", "", 'I think it is -3.5.\n{"a": [1, null]} <answer>caf\u00e9', "!!! ((")
-"""The made-up turns. None is a tool call, because a tool may have side effects."""
+"""The made-up turns. They call no tool, because a tool may have side effects."""
 _MARGIN: Final = 2
 _ROUND_TRIP_SECONDS: Final = 1.0
 _HANDLING_SECONDS: Final = 0.25

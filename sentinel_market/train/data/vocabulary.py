@@ -42,12 +42,17 @@ class Vocabulary:
 
     @cached_property
     def _hidden_ids(self) -> set[int]:
-        added = self.tokenizer.get_added_tokens_decoder()
-        return {index for index, token in added.items() if token.special and token.content not in MARKERS}
+        return find_hidden_ids(self.tokenizer)
 
 
 NO_VOCABULARY: Final = Vocabulary(b"", 0)
 """The vocabulary of workers and verifiers, which decode nothing."""
+
+
+def find_hidden_ids(tokenizer: Tokenizer) -> set[int]:
+    """Return the ids of the special tokens that mark no thought and no call. A decoded completion never has them."""
+    added = tokenizer.get_added_tokens_decoder()
+    return {index for index, token in added.items() if token.special and token.content not in MARKERS}
 
 
 def make_vocabulary(tokenizer: PreTrainedTokenizerBase, vocab_size: int) -> Vocabulary:

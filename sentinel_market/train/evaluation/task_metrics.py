@@ -123,7 +123,7 @@ def evaluate_result(
         generator.weights = torch.empty(0)  # The open context would keep the trained weights in memory.
         generator = _starting_model(generator, record, start_blobs)
         before = stack.enter_context(generator.answer(samples, environment, max_tokens))
-        return _score_and_save(folder, samples, (before, after), graders=graders, options=options)
+        return _score_and_save(folder, samples, (before, after), record=record, graders=graders, options=options)
 
 
 def _score_and_save(
@@ -131,10 +131,10 @@ def _score_and_save(
     samples: Sequence[Sample],
     answers: tuple[Answers, Answers],
     *,
+    record: RunRecord,
     graders: Sequence[Grader],
     options: TrainOptions,
 ) -> list[AnswerComparison]:
-    record = read_record(folder)
     before, after = answers
     state = TrainerState(record.end.steps, record.end.steps)  # Both models are scored by the same rule.
     comparisons = list(map(_compare, samples, before.completions, after.completions))

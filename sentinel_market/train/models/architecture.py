@@ -33,6 +33,7 @@ from sentinel_market.train.models.families import (
     WIDTH_SETTINGS,
     count_experts,
     declared_settings,
+    get_family,
     get_rope_groups,
     make_build_error,
     parse_config,
@@ -169,7 +170,7 @@ def cache_sizes(model: ModelSection) -> CacheSizes:
 
 def caches_codes(model: ModelSection, *, portable: bool) -> bool:
     """Return whether the KV cache holds codes in fp16. Some recurrent families read their keys outside attention."""
-    return portable and not FAMILIES[model.settings["model_type"]].is_recurrent
+    return portable and not get_family(model).is_recurrent
 
 
 def read_size(model: ModelSection, name: str) -> int:

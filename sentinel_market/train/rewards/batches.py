@@ -111,7 +111,7 @@ class EpisodeEnvironment:
             name = call["function"]["name"]
             content = self._call_tool(name, call["function"]["arguments"], position)
             if self.is_done:
-                return []  # type: ignore[unreachable]  # The tool has set it.
+                return []  # type: ignore[unreachable]  # The tool has set `done`.
             replies.append({"role": "tool", "name": name, "content": content})
         return replies
 
@@ -235,7 +235,8 @@ class EnvironmentBatch:
                 future.cancel()
             if isinstance(error, KeyboardInterrupt):
                 self.close(max_seconds=5)
-            self.close()
+            else:
+                self.close()
             raise
         return results
 

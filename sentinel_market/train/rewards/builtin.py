@@ -16,6 +16,9 @@ from sentinel_market.train.rewards.answers import split_reasoning
 from sentinel_market.train.rewards.inputs import Completion
 from sentinel_market.train.rewards.latex import are_equivalent, inside_braces, unbox
 
+MAX_JSON_CONTAINERS: Final = 256
+"""JSON with more opening brackets counts as invalid. This keeps the parser far from Python's recursion limit."""
+
 # The groups are the minus sign, the digits with any commas and decimals, and a denominator such as "/3".
 _NUMBER: Final = re.compile(r"((?<![\w)])-\\?\$?)?((?:\d+(?:,\d{3}(?!\d))*)(?:\.\d+)?|\.\d+)(/\d+)?", re.ASCII)
 _LATEX_FRACTION: Final = re.compile(r"(?<!\d)\\[dt]?frac\{(\d+)\}\{(\d+)\}", re.ASCII)
@@ -166,11 +169,11 @@ def _read_fields(text: str) -> dict[tuple[str, ...], object]:
         return (Decimal(digits),)  # The tuple keeps the number 1 from comparing equal to `true`.
 
     text = _unfence(text)
-    if not text.startswith(("{", "[")):
+    if not text.startswith(("{", "[")) or text.count("{") + text.count("[") > MAX_JSON_CONTAINERS:
         return {}
     try:  # `int` refuses NaN and Infinity.
         return dict(_flatten(json.loads(text, parse_int=read_number, parse_float=read_number, parse_constant=int)))
-    except (ValueError, ArithmeticError, RecursionError):
+    except (ValueError, ArithmeticError):
         return {}
 
 

@@ -18,7 +18,7 @@ from sentinel_market.utils.errors import RewardError
 from sentinel_market.utils.text import shorten
 
 _MEAN_TOKEN_CHARACTERS: Final = 32
-"""No text is expected to have more characters for each of its tokens."""
+"""An upper estimate of the mean characters per token, by which a text is cut before it is tokenized."""
 
 
 def render_opening(reset_text: str, tool_format: ToolFormat) -> list[tuple[str, str]]:

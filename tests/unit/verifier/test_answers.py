@@ -38,8 +38,8 @@ from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import CoordinatorUnavailableError, RewardError
 from tests.support.agents import SEQ_LEN, Guess, guess_corpus, guess_settings, load_agent
 from tests.support.in_memory import CONTACT_SECONDS, JOB, MemoryCoordinator
+from tests.support.models import ANSWERING_KEY
 from tests.support.scripted_job import (
-    ANSWERING_KEY,
     FIRST,
     ROUNDS,
     SMALL_LIE,

@@ -22,7 +22,8 @@ from sentinel_market.train.data.parsing.messages import Message
 from sentinel_market.train.data.parsing.reward_rows import chat_as_row
 from sentinel_market.train.data.tokenization.chat_template import KNOWN_END_TOKENS, ChatTemplate, strip_end_tokens
 from sentinel_market.train.data.tokenization.documents import Document, EncodedExample
-from sentinel_market.train.rewards.answers import MARKERS, PROMPT_END_TOKENS, Response, split_reasoning
+from sentinel_market.train.data.vocabulary import find_hidden_ids
+from sentinel_market.train.rewards.answers import PROMPT_END_TOKENS, Response, split_reasoning
 from sentinel_market.utils.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -85,8 +86,7 @@ class Encoder:
         self.end_of_answer_id = self.tokenize(self.template.end_of_answer)[-1]
         self.call_end_ids = self.tokenize("".join(self.template.call_end_tokens))
         self._end_ids = {self.tokenize(token)[-1] for token in self.template.end_tokens}
-        added = tokenizer.added_tokens_decoder.items()
-        self._hidden_ids = {index for index, token in added if token.special and token.content not in MARKERS}
+        self._hidden_ids = find_hidden_ids(tokenizer.backend_tokenizer)
         self._vocab_size = max(tokenizer.get_vocab().values()) + 1
         # "(?!)" matches nothing. It is for a tokenizer without special tokens.
         self._special_token = re.compile("|".join(map(re.escape, sorted(self.template.special_tokens))) or "(?!)")

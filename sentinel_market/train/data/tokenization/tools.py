@@ -51,12 +51,15 @@ def detect_tool_format(
         ConfigError: No format fits the template.
     """
     chat = ChatExample((), tuple(tools), template_kwargs)
-    for name in get_args(FormatName):
-        # The last two errors come from a malformed schema, which a stranger's result can hold.
-        with suppress(DropRowError, RefuseDataError, ValueError, KeyError, TypeError):
-            return _probe(name, encoder, chat) if tools else _probe_conversation(encoder, chat)
+    # The last two errors come from a malformed schema, which a stranger's result can hold.
+    mismatches = (DropRowError, RefuseDataError, ValueError, KeyError, TypeError)
     if not tools:
+        with suppress(*mismatches):
+            return _probe_conversation(encoder, chat)
         raise ConfigError("the chat template cannot continue a chat; use a chat model, or add --chat-template FILE")
+    for name in get_args(FormatName):
+        with suppress(*mismatches):
+            return _probe(name, encoder, chat)
     raise ConfigError(
         "the chat template does not write these tools, their calls and their replies as Qwen3, Qwen3.5, Llama 3.1 or "
         "gpt-oss does; use such a model, or add --chat-template FILE"

@@ -104,6 +104,12 @@ def test_long_hostile_texts_are_graded(piece: str) -> None:
         assert 0 <= score(reward, text, text[: len(text) // 2] + "b") <= 1
 
 
+@pytest.mark.parametrize(("depth", "expected"), [(256, 1), (257, 0)])
+def test_json_has_a_fixed_limit_on_its_containers(depth: int, expected: int) -> None:
+    text = "[" * depth + "]" * depth
+    assert score("json", text, text) == expected
+
+
 def test_json_may_have_more_digits_than_python_converts() -> None:
     text = '{"a": ' + "1" * 5000 + "}"
     assert score("json", text, text) == 1
