@@ -209,7 +209,7 @@ class Client:
         Args:
             earlier: The checkpoint, from `read_checkpoint` or `fetch_checkpoint`.
             **changes: The options that should differ from the earlier job. By default its remaining steps are done.
-                `data` or `seq_len` begins a second stage, which reads its data from the start.
+                `data` or `seq_len` begins a second stage, which reads first what no earlier stage has read.
 
         Returns:
             The quote of the new job.

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import chain, dropwhile, groupby
+from itertools import chain, dropwhile, groupby, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
 
@@ -53,7 +53,7 @@ from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenization.rows import EncodedRow, encode_files
 from sentinel_market.train.data.tokenization.template_option import make_saved_template
 from sentinel_market.train.data.tokenization.tools import detect_tool_format
-from sentinel_market.train.data.trained_rows import encode_trained, save_trained, separate_trained
+from sentinel_market.train.data.trained_rows import TrainedRows, encode_trained, save_trained
 from sentinel_market.train.data.truncation import choose_seq_len, cut_texts, drop_long_pairs, truncate_examples
 from sentinel_market.train.data.vocabulary import NO_VOCABULARY
 from sentinel_market.train.rewards.inputs import RewardRow
@@ -79,7 +79,7 @@ _MAX_PRETRAINING_SEQ_LEN: Final = 8192
 """The longest default. A configuration with a longer context describes a model that was extended after pretraining."""
 
 _Row = TypeVar("_Row", EncodedRow, DocumentGroup)
-_Truncate: TypeAlias = "Callable[[str, list[EncodedRow], int], list[DocumentGroup]]"
+_Truncate: TypeAlias = "Callable[..., list[DocumentGroup]]"
 
 
 @dataclass(frozen=True)
@@ -131,25 +131,26 @@ class _Source:
         validation: Data | float,
         column_map: ColumnMap,
         *,
+        reopen: Callable[[], DataSource],
         share: float,
         size: float,
         encoder: Encoder,
         report: DataReport,
     ) -> None:
         report.left_out += files.left_out
-        self.reader = encode_files(files.name, files.train, column_map=column_map, encoder=encoder, report=report)
+        self._encode = partial(encode_files, files.name, column_map=column_map, encoder=encoder)
+        self.reader = self._encode(files.train, report=report)
         rows = _take_block(self.reader, size)
         if not _has_training_rows(rows):  # Test rows may come first, and fill the block of a small budget.
             rows += _take_block(self.reader, share * BLOCK_TOKENS)
-        # The later blocks are smaller, so that little is read beyond the budget.
-        later_blocks: Iterator[list[EncodedRow]] = iter(partial(_take_block, self.reader, size / 16), [])
+        self._num_first_rows = len(rows)
+        self._has_splits = _has_training_rows(rows)
         ppm = parse_share(validation)
         validation_rows = _read_validation(
             files, validation if ppm is None else None, column_map, encoder=encoder, report=report
         )
-        if _has_training_rows(rows):
+        if self._has_splits:
             rows, validation_rows = _apply_split_column(rows, validation_rows, report, may_validate=ppm is None)
-            later_blocks = (_drop_other_splits(block, report) for block in later_blocks)
         else:
             report.unused_columns.add("split")  # It would leave no training row.
         if column_map.has_reset:
@@ -160,23 +161,35 @@ class _Source:
         self.rows = rows
         self.validation_rows = validation_rows
         self.validation_from = report.validation_from if validation_rows else files.name
-        self._later_blocks = later_blocks
+        self._reopen = reopen
+        self._block_tokens = size / 16  # The later blocks are smaller, so that little is read beyond the budget.
+        self._is_read = self._has_later_blocks = False
         self._ppm = DEFAULT_VALIDATION_PPM if ppm is None else ppm
         self._column_map = column_map
         self._report = report
         self._train: list[DocumentGroup] = []
 
-    def split(self, truncate: _Truncate, seq_len: int, seed: int, earlier_data: Sequence[str]) -> list[DocumentGroup]:
-        """Return the validation groups, and keep the rest of the first block for `read_train`."""
+    def split(self, truncate: _Truncate, seq_len: int, seed: int, earlier: TrainedRows) -> list[DocumentGroup]:
+        """Return the validation groups, and keep the rest of the first block for `read_epoch`."""
         groups = self._train = truncate(self.name, self.rows, seq_len)
         if self.validation_rows:
             groups = truncate(self.validation_from, self.validation_rows, seq_len)
-            return separate_trained(groups, earlier_data, self._report)[1]
-        if not self._ppm:
+        elif not self._ppm:
             return []
+        if earlier.missing:
+            raise ConfigError(
+                f"{earlier.missing[0]} is missing or damaged, so the rows on which an earlier stage has trained are "
+                "unknown; repeat that stage's command with a new --out until it shows its plan, or start a new stage "
+                "with --validation 0"
+            )
+        trained, untrained = earlier.separate(groups)
+        if trained:
+            note = "an earlier stage has trained on the text, so it cannot serve for validation"
+            self._report.notes[note] += len(trained)
+        if self.validation_rows:
+            return untrained
 
         # The source has no validation set of its own, so one is split off its untrained groups.
-        trained, untrained = separate_trained(groups, earlier_data, self._report)
         wanted = max(1, count_tokens(groups) * self._ppm // PPM)
         self._train, validation = split_off_validation(untrained, wanted, seed, trained=trained)
         if trained:  # The report explains why the validation set may be small or empty.
@@ -188,15 +201,39 @@ class _Source:
             raise ConfigError(f"{self.name} is too small for a validation split; provide {more}, or add --validation 0")
         return validation
 
-    def read_train(self, truncate: _Truncate, seq_len: int, validation: list[DocumentGroup]) -> Iterator[DocumentGroup]:
-        """Yield the training groups of all blocks, except those that are in the validation set of any source."""
-        report = self._report
+    def read_epoch(
+        self, truncate: _Truncate, seq_len: int, validation: list[DocumentGroup], earlier: TrainedRows
+    ) -> Iterator[DocumentGroup]:
+        """Yield each training group once. The groups of earlier stages come last, and the report counts them."""
+        read_blocks = partial(self._read_blocks, truncate, seq_len, validation)
+        has_trained = False
+        for trained, untrained in map(earlier.separate, read_blocks()):
+            has_trained |= bool(trained)
+            yield from cut_texts(untrained, seq_len)
+        if has_trained:
+            for trained, _ in map(earlier.separate, read_blocks()):
+                for group in cut_texts(trained, seq_len):
+                    self._report.repeated_tokens += group.num_tokens
+                    yield group
+
+    def _read_blocks(
+        self, truncate: _Truncate, seq_len: int, validation: list[DocumentGroup]
+    ) -> Iterator[list[DocumentGroup]]:
+        """Yield the training groups of each block, except those that are in the validation set of any source."""
+        report = DataReport() if self._is_read else self._report  # Only the first pass reports what it drops.
+        rows: Iterator[EncodedRow] = self.reader
+        if self._has_later_blocks:  # The reader has ended, and only the first block is still in memory.
+            rows = islice(self._encode(self._reopen().train, report=report), self._num_first_rows, None)
+        self._is_read = True
         # A lone source that has split its own validation set off has no overlap with it.
         may_overlap = self.share < 1 or self.validation_rows
-        yield from _drop_overlap(self._train, validation, report) if may_overlap else self._train
-        for block in self._later_blocks:
+        yield _drop_overlap(self._train, validation, report) if may_overlap else self._train
+        while block := _take_block(rows, self._block_tokens):
+            self._has_later_blocks = True
+            if self._has_splits:
+                block = _drop_other_splits(block, report)
             with suppress(ConfigError):  # No row of this block is left, which the report shows.
-                yield from _drop_overlap(truncate(self.name, block, seq_len), validation, report)
+                yield _drop_overlap(truncate(self.name, block, seq_len, report=report), validation, report)
 
 
 def prepare(
@@ -223,7 +260,8 @@ def prepare(
     Args:
         data: A file, a folder, a pattern such as `part-*.jsonl`, a data set of the hub, rows in memory, or a list of
             such sources.
-        weights: The relative share of the tokens for each source. The data then ends with the first source that ends.
+        weights: The relative share of the tokens for each source. A source that ends is then repeated up to `tokens`.
+            Without `tokens`, the data ends with the first source that ends.
         tokens: The number of training tokens after which to stop reading. By default everything is read.
         mapping: The `--map` option, which assigns columns to fields, as in `prompt=question,completion=answer`.
         prompt: The template of `--prompt`, such as `{story} {question}`.
@@ -232,7 +270,8 @@ def prepare(
         max_seq_len: The model's context length.
         validation: The validation data, or the share of the tokens to split off for it, which may be 0. By default it
             is the data's own validation or test split, or else 5 %.
-        earlier_data: The digests of the corpora of earlier stages. Their training rows stay out of the validation set.
+        earlier_data: The digests of the corpora of earlier stages. Their training rows are read last, and stay out of
+            the validation set.
         pairs: Whether each row is a preference pair. It then gets a sequence of its own; see docs/train.md.
         packing: Whether documents may share a sequence. Turn it off for recurrent layers, which leak state across them.
         from_scratch: Whether the model has no weights. Text then fills its sequences, by default to the context length.
@@ -255,14 +294,33 @@ def prepare(
     opened = open_sources(data)
     is_mixture = len(opened) > 1
     column_map = replace(column_map, is_optional=is_mixture and not column_map.templates)
-    sources = []
-    for files, share in zip(opened, _normalize_weights(weights, len(opened)), strict=True):
-        if is_mixture:
-            require_no_validation_file(files)
+
+    def shuffle(files: DataSource) -> DataSource:
         if tokens:  # The budget may end before the last file, and files are often sorted by topic or date.
             random.Random(seed).shuffle(files.train)
+        return files
+
+    def reopen(index: int) -> DataSource:
+        return shuffle(open_sources(data)[index])
+
+    sources = []
+    for index, share in enumerate(_normalize_weights(weights, len(opened))):
+        files = shuffle(opened[index])
+        if is_mixture:
+            require_no_validation_file(files)
         size = min(share * block_tokens, max(share * (tokens or math.inf), _MIN_FIRST_BLOCK))
-        sources.append(_Source(files, validation, column_map, share=share, size=size, encoder=encoder, report=report))
+        sources.append(
+            _Source(
+                files,
+                validation,
+                column_map,
+                reopen=partial(reopen, index),
+                share=share,
+                size=size,
+                encoder=encoder,
+                report=report,
+            )
+        )
         if parse_share(validation) is None and get_data_name(validation):
             validation = 0  # The user's validation set has been read with the first source, and serves all.
 
@@ -277,18 +335,19 @@ def prepare(
     truncate = partial(drop_long_pairs if pairs else truncate_examples, max_seq_len=max_seq_len, report=report)
     if task:
         truncate = partial(task.keep_gradable, encoder=encoder, report=report)
+    earlier = TrainedRows(earlier_data)
     validation_streams = []
     for source in sources:
-        part = source.split(truncate, seq_len, seed, earlier_data)
+        part = source.split(truncate, seq_len, seed, earlier)
         if part:
-            validation_streams.append(Stream(source.validation_from, cut_texts(part, seq_len), source.share))
+            validation_streams.append(Stream(source.validation_from, partial(cut_texts, part, seq_len), source.share))
     if is_mixture:
         report.validation_from = ", ".join(stream.name for stream in validation_streams)
     validation_groups = list(interleave(validation_streams, keep_shares=bool(weights)))
-    streams = []
-    for source in sources:
-        groups = cut_texts(source.read_train(truncate, seq_len, validation_groups), seq_len)
-        streams.append(Stream(source.name, groups, source.share))
+    streams = [
+        Stream(source.name, partial(source.read_epoch, truncate, seq_len, validation_groups, earlier), source.share)
+        for source in sources
+    ]
     mixture = interleave(streams, keep_shares=bool(weights), tokens=tokens)
 
     # Step 6: pack.
@@ -333,8 +392,12 @@ def prepare(
 
     if is_mixture:
         report.sources = [(stream.name, stream.tokens) for stream in streams]
+    report.epochs = [
+        (stream.name, stream.tokens / stream.epoch_tokens) for stream in streams if stream.tokens > stream.epoch_tokens
+    ]
+    report.knows_earlier_rows = not earlier.missing
     if weights and not tokens:
-        report.left_out.append("what remains of the other sources when the first one ends")
+        report.left_out.append("what remains of the other sources when the first one ends; --tokens repeats that one")
     report.fills_budget = tokens is not None and report.tokens >= tokens
     report.seq_len = seq_len
     report.sequences = corpus.num_rows

@@ -42,6 +42,9 @@ class DataReport:
         tokens: The number of tokens in one epoch, without padding.
         fills_budget: Whether the reading stopped at `--tokens`, so that the data may have more.
         sources: If there are several, the name of each source and its part of `tokens`.
+        epochs: For each source that is repeated to fill its share, its name and how often `tokens` contains it.
+        repeated_tokens: The part of `tokens` that was in the training set of an earlier stage too.
+        knows_earlier_rows: Whether the training sets of all earlier stages are known on this machine.
         trained_tokens: The number of tokens in one epoch that have a loss.
         sequences: The number of sequences in one epoch, each of `seq_len` positions.
         validation_sequences: The number of validation sequences.
@@ -63,6 +66,9 @@ class DataReport:
     tokens: int = 0
     fills_budget: bool = False
     sources: list[tuple[str, int]] = field(default_factory=list)
+    epochs: list[tuple[str, float]] = field(default_factory=list)
+    repeated_tokens: int = 0
+    knows_earlier_rows: bool = True
     trained_tokens: int = 0
     validation_tokens: int = 0
     validation_sequences: int = 0
@@ -154,14 +160,26 @@ class DataReport:
         return f"The validation set has {size}{origin}."
 
     def warnings(self) -> list[str]:
-        """Return a warning if the size of the validation split is likely a mistake."""
+        """Return warnings if text is repeated, or if the size of the validation split is likely a mistake."""
+        warnings = [
+            f"{name} is smaller than its share, so it is read {epochs:,.2f} times." for name, epochs in self.epochs
+        ]
+        if self.repeated_tokens:
+            warnings.append(
+                f"This stage repeats data: {100 * self.repeated_tokens / self.tokens:.3g} % of its tokens were in an "
+                "earlier stage's training set, because a source has no more new text."
+            )
+        if not self.knows_earlier_rows:
+            warnings.append("This stage may repeat data, because an earlier stage's rows are unknown on this machine.")
         percent = 100 * self.validation_tokens / (self.tokens + self.validation_tokens)
         problem = f"{percent:.3g} % of the tokens are in the validation set"
         if self.misses_share:
-            return [f"{problem}, because rows and their duplicates are never split. Pass a file or 0 to --validation."]
-        if self.validation_from and self.validation_tokens > self.tokens and not self.fills_budget:
-            return [f"{problem}, which is more than is trained on. Check that the splits are not swapped."]
-        return []
+            warnings.append(
+                f"{problem}, because rows and their duplicates are never split. Pass a file or 0 to --validation."
+            )
+        elif self.validation_from and self.validation_tokens > self.tokens and not self.fills_budget:
+            warnings.append(f"{problem}, which is more than is trained on. Check that the splits are not swapped.")
+        return warnings
 
     def example_lines(self, width: int) -> list[str]:
         """Return the example in lines of at most `width` characters, each span labeled as masked or trained."""

@@ -40,6 +40,7 @@ class RunSources:
         data: The path or Hub name of the examples, or one for each source.
         data_weights: The weights of the sources, if any.
         tokens: The budget up to which the sources were read, if any.
+        fills_budget: Whether the reading stopped at that budget, so that the sources may have more.
         map: The column mapping.
         prompt: The field template of `--prompt`, which has built the prompts from columns, if any.
         completion: The same for the completions.
@@ -58,6 +59,7 @@ class RunSources:
     data: str | tuple[str, ...] = ""
     data_weights: tuple[float, ...] = ()
     tokens: int | None = None
+    fills_budget: bool = False
     map: str = ""
     prompt: str = ""
     completion: str = ""

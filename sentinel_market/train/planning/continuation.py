@@ -1,8 +1,8 @@
 """Prepares a run that continues from the checkpoint of an earlier one.
 
 The weights and the optimizer state are kept, and the learning rate goes on from where it was. So does the position in
-the data, except in a *second stage*, which has other data or another sequence length. Each option's `inherit` says
-whether it is kept too.
+the data, except in a *second stage*, which has other data, another sequence length, or more tokens than the earlier
+budget. Each option's `inherit` says whether it is kept too.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, fields, is_dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -136,18 +137,19 @@ def prepare_continuation(
     values, start = _plan_schedule(earlier, inherited, changes, is_second_stage=is_second_stage)
     options = options_class(**values)
 
+    wanted_sequences = (options.steps or 0) * changes.get("batch_size", spec.training.batch_size)
+    prepare_stage = partial(_prepare_second_stage, earlier, data, values, wanted_sequences, options=options)
     if is_second_stage:
-        if data is None:
-            data = earlier.source.data
-            if not data:
-                raise ConfigError("the source of the earlier run's data is unknown; name it with --data")
-            values = {name: getattr(earlier.source, name) for name in _SOURCE_OPTIONS} | values
-            # These values serve only to read the data. Without the earlier budget, a stream might never end.
-            values |= {"steps": None, "epochs": None, "tokens": options.tokens or earlier.source.tokens}
-        run = _prepare_second_stage(earlier, data, options_class(**values))
-        start = replace(start, sequences=0)
+        run = prepare_stage()
     else:
         run = _prepare_same_data(earlier, options)
+        shape = run.request.shape
+        end = start.sequences + (wanted_sequences or (options.tokens or 0) // shape.mean_length)
+        if earlier.source.fills_budget and changes.keys() & LENGTH_OPTIONS and end > shape.sequences:
+            with suppress(ConfigError):  # Without the sources, the run repeats its data, and `complete_plan` warns.
+                run = prepare_stage()
+    if run.report:  # The data is new.
+        start = replace(start, sequences=0)
     request = run.request
     # A step keeps its number of sequences, but the option counts examples.
     batch_size = changes.get("batch_size", request.shape.examples_in(spec.training.batch_size))
@@ -155,9 +157,26 @@ def prepare_continuation(
     return replace(run, request=request, start_blobs=earlier.blobs)
 
 
-def _prepare_second_stage(earlier: EarlierRun, data: Data, options: TrainOptions) -> PreparedRun:
-    """Tokenize the data as for a new run, but keep the model to which the checkpoint belongs."""
+def _prepare_second_stage(
+    earlier: EarlierRun, data: Data | None, values: dict[str, Any], num_sequences: int, *, options: TrainOptions
+) -> PreparedRun:
+    """Tokenize `data`, or else the earlier sources, as for a new run, but keep the model of the checkpoint.
+
+    Args:
+        values: The given values of `options`.
+        num_sequences: The sequences that the stage's steps read, or 0 if its length is in another unit.
+    """
     source, model = earlier.source, earlier.spec.model
+    budget = options.tokens
+    if source.tokens and num_sequences:  # A larger corpus would mix the next text with text that is trained already.
+        budget = num_sequences * (options.seq_len or model.seq_len)
+    if data is None:
+        data = source.data
+        if not data:
+            raise ConfigError("the source of the earlier run's data is unknown; name it with --data")
+        values = {name: getattr(source, name) for name in _SOURCE_OPTIONS} | values
+        budget = budget or source.tokens  # Without a budget, a stream might never end.
+    options = type(options)(**values | {"steps": None, "epochs": None, "tokens": budget})  # These only read the data.
     if options.objective != "sft":
         raise ConfigError(f"{options.objective} cannot change --data or --seq-len; start a new run with --adapter")
     if not source.model:

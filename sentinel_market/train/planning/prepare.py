@@ -118,6 +118,7 @@ def prepare_run(
         data=absolute_name(data),
         data_weights=tuple(options.data_weights),
         tokens=options.tokens,
+        fills_budget=prepared.report.fills_budget,
         map=options.map,
         prompt=options.prompt,
         completion=options.completion,
@@ -187,10 +188,10 @@ def complete_plan(run: PreparedRun, spec: TrainSpec) -> TrainPlan:
         spec = replace(spec, start=StartSection(checkpoint=digest_blob(run.start_blobs[-1])))
     warnings = [*run.warnings, *check_metrics(spec.model, run.samples, options, may_call=not run.environment)]
     sequences_read = spec.start.sequences + spec.training.steps * spec.training.batch_size
-    if spec.start.steps and run.source.tokens and sequences_read > run.request.shape.sequences:
+    if spec.start.steps and run.source.fills_budget and sequences_read > run.request.shape.sequences:
         warnings.append(
             f"This run repeats data, because the sources were read only up to a budget of {run.source.tokens:,} "
-            "tokens. Use --data for other files."
+            "tokens. Name the sources with --data to read on."
         )
     try:
         answer_bytes = require_answer_memory(spec, choose_answered(spec.model, run.samples, options), options)

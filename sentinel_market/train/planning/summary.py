@@ -114,6 +114,9 @@ def _describe_training(spec: TrainSpec, shape: DataShape) -> list[str]:
         sentences.append("Each example is one pair.")
     if spec.start.steps:
         sentences.append(f"It resumes from the checkpoint after step {spec.start.steps:,}.")
+    if spec.start.sequences:
+        earlier_epochs = epochs * spec.start.sequences / (training.steps * training.batch_size)
+        sentences.append(f"Earlier runs have trained on this data for {earlier_epochs:.2f} epochs.")
     return sentences
 
 

@@ -18,10 +18,10 @@ import pytest
 
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.data.corpus import IGNORED, Sequences
+from sentinel_market.train.data.corpus import IGNORED, Corpus, Sequences
 from sentinel_market.train.data.loading.files import read_rows
 from sentinel_market.train.data.prepare import PreparedData, prepare
-from sentinel_market.train.data.shards import write_shards
+from sentinel_market.train.data.shards import make_shard_reader, open_local_shards, write_shards
 from sentinel_market.train.planning.data import rebuild_data
 from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.train.planning.tiny_model import tiny_model
@@ -58,6 +58,10 @@ def measure_shares(part: Sequences) -> dict[str, float]:
     return {letter: count / counts.total() for letter, count in counts.items()}
 
 
+def read_shard(corpus: Corpus, digest: str) -> Sequences:
+    return make_shard_reader(open_local_shards(corpus), seq_len=64, vocab_size=len(TOKENIZER))(digest)
+
+
 def zstd(text: str) -> bytes:
     return bytes(pyarrow.compress(text.encode(), "zstd"))
 
@@ -91,11 +95,25 @@ def test_a_row_that_is_longer_than_the_budget_gets_only_its_share() -> None:
     assert run(sources, tokens=1280, validation=0).report.sources == [("book.jsonl", 640), ("b.jsonl", 640)]
 
 
-def test_a_source_that_ends_early_is_named_only_if_it_has_a_share_of_a_budget() -> None:
-    sources = [write("a.jsonl", jsonl(make_rows("a", 100))), write("b.jsonl", jsonl(make_rows("b", 20)))]
-    with pytest.raises(ConfigError, match=r"b\.jsonl ends after 1,216 .* 2,000"):
-        run(sources, weights=[1, 1], tokens=4000)
+@pytest.mark.parametrize("block_tokens", [600, 1 << 25])
+def test_a_source_below_its_share_is_repeated_evenly(block_tokens: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sentinel_market.train.data.prepare.BLOCK_TOKENS", block_tokens)
+    write("b/1.jsonl", jsonl([*make_rows("b", 10), {"text": ""}]))
+    write("b/2.jsonl", jsonl(make_rows("c", 10)))
+    sources = [write("a.jsonl", jsonl(make_rows("a", 100))), "b"]
+    prepared = run(sources, weights=[1, 1], tokens=2 * 3 * 19 * 64, validation=make_rows("c", 1))
+    corpus = replace(prepared.corpus, read_shard=lambda digest: read_shard(prepared.corpus, digest))
+    texts = Counter(marked_texts(corpus.load(list(range(corpus.num_rows)))[0], TOKENIZER))
 
+    assert Counter(texts.values()) == {1: 3 * 19, 3: 19}
+    assert texts.keys().isdisjoint(marked_texts(corpus.validation, TOKENIZER))
+    assert prepared.report.epochs == [("b", 3)]
+    assert "3.00 times" in prepared.report.warnings()[0]
+    assert [len(locations) for locations in prepared.report.dropped.values()] == [1, 1]
+
+
+def test_a_source_that_ends_is_not_repeated_without_weights_and_a_budget() -> None:
+    sources = [write("a.jsonl", jsonl(make_rows("a", 100))), write("b.jsonl", jsonl(make_rows("b", 20)))]
     assert dict(run(sources).report.sources) == {"a.jsonl": 95 * 64, "b.jsonl": 19 * 64}
     assert dict(run(sources, tokens=60 * 64).report.sources) == {"a.jsonl": 41 * 64, "b.jsonl": 19 * 64}
     assert measure_shares(run(sources, weights=[3, 1]).corpus.train)["a"] == pytest.approx(0.75, abs=0.01)

@@ -116,7 +116,7 @@ def test_no_stage_validates_on_a_trained_token(stages: list[dict[str, Any]], sha
         if options["validation"] in sources:
             options["validation"] = ""
         weight = options.pop("first_weight")
-        weights = [weight] + [1] * (len(sources) - 1) if weight and options["tokens"] != 5000 else []
+        weights = [weight] + [1] * (len(sources) - 1) if weight else []
         with patch("sentinel_market.train.data.prepare.BLOCK_TOKENS", options.pop("block_tokens")):
             earlier.append(run_stage(sources, earlier, weights=weights, **options))
         trained |= find_targets(*list_train_parts(earlier[-1].corpus))
@@ -145,6 +145,29 @@ def test_a_row_stays_on_its_side_of_the_split_under_another_prompt(change: dict[
     assert find_targets(second.corpus.validation) == find_targets(first.corpus.validation) != set()
 
 
+@pytest.mark.parametrize("block_tokens", [130, 1 << 25])
+@pytest.mark.parametrize("source", SOURCES)
+def test_a_stage_goes_on_in_each_source_and_says_what_it_repeats(
+    source: str, block_tokens: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sentinel_market.train.data.prepare.BLOCK_TOKENS", block_tokens)
+    write("more.txt", " ".join(WORDS[1300:2200] if source in ("book.txt", "folder", "stream") else WORDS[:900]))
+    options = {"weights": [1, 1], "tokens": 160, "seq_len": 32, "validation": 0.05}
+    stages: list[PreparedData] = []
+    trained: set[int] = set()
+    for _ in range(2):
+        stages.append(run_stage([source, "more.txt"], stages, **options))
+        targets = find_targets(*list_train_parts(stages[-1].corpus))
+        assert trained.isdisjoint(targets)
+        assert not stages[-1].report.repeated_tokens
+        trained |= targets
+
+    whole = run_stage([source, "more.txt"], stages, seq_len=32, validation=0).report
+    assert whole.tokens == run_stage([source, "more.txt"], [], seq_len=32, validation=0).report.tokens
+    assert whole.repeated_tokens == pytest.approx(sum(stage.report.tokens for stage in stages), rel=0.2)
+    assert "repeats data" in whole.warnings()[0]
+
+
 def test_a_new_source_is_validated_beside_one_that_was_trained_in_full() -> None:
     first = run_stage(["book.txt"], [], validation=0)
     second = run_stage(["book.txt", "texts.jsonl"], [first])
@@ -167,8 +190,10 @@ def test_a_stage_that_cannot_know_the_trained_rows_refuses_to_validate() -> None
 
     with pytest.raises(ConfigError, match=first.corpus.digest):
         run_stage(["book.txt"], [first])
-    assert run_stage(["book.txt"], [first], validation=0).report.tokens == 601
-    run_stage(["book.txt"], [])  # This is the dry run that the message advises.
+    report = run_stage(["book.txt"], [first], validation=0).report
+    assert report.tokens == 601
+    assert "may repeat" in report.warnings()[0]
+    run_stage(["book.txt"], [])  # The message advises this.
     assert run_stage(["book.txt"], [first]).report.validation_tokens == first.report.validation_tokens
 
 

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 import sentinel_market
+from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.inputs import training_config
@@ -30,6 +31,7 @@ from sentinel_market.utils.settings import load_settings
 from tests.support.command_line import CommandLine
 from tests.support.variants import soak
 from tests.unit.submitter.support import chat_rows, plan, quote, sparse_model, summary_text, write_rows
+from tests.unit.train.data.support import marked_texts
 
 pytestmark = pytest.mark.slow
 
@@ -100,9 +102,30 @@ def test_text_from_scratch_gets_one_epoch_of_full_sequences_at_the_configs_lengt
     assert "(3.0 epochs)" in summary_text(chats)
 
 
-def test_a_run_that_continues_past_the_first_budget_is_warned_of_repeated_data() -> None:
+def list_texts(planned: LocalPlan) -> set[str]:
+    return set(marked_texts(planned.read_corpus().train, byte_tokenizer()))
+
+
+@pytest.mark.parametrize(
+    "changes", [{"tokens": 640}, {"steps": 10}, {"steps": 10, "data": "a.jsonl", "validation": 0}, {"seq_len": 64}]
+)
+def test_a_cool_down_on_the_same_source_reads_new_text(changes: dict[str, Any]) -> None:
     first = plan_first(tokens=640)
-    assert not plan_after(first, 4).warnings
+    second = plan_after(first, 10, **changes)
+
+    assert len(list_texts(second)) == 80
+    assert list_texts(second).isdisjoint(list_texts(first))
+    assert (second.spec.start.sequences, second.warnings) == (0, ())
+    assert rebuild_data(second.spec, second.source).to_bytes() == second.data
+
+
+def test_a_continuation_says_when_it_repeats_data() -> None:
+    first = plan_first(tokens=640)
+    for within_budget in (plan_after(first, 4), plan_after(first, 4, steps=6)):
+        assert (within_budget.data, within_budget.warnings) == (first.data, ())
+    assert "for 0.40 epochs" in summary_text(plan_after(first, 4))
+    assert "repeats data: 20 %" in summary_text(plan_after(first, 4, tokens=3200))
+    Path("a.jsonl").unlink()
     assert "repeats data" in summary_text(plan_after(first, 4, tokens=640))
     assert not plan_after(first, 4, tokens=256, data="b.txt", validation=0).warnings
 
@@ -220,7 +243,8 @@ def test_another_length_alone_reads_the_earlier_sources_for_an_epoch() -> None:
     mixture = RECIPE | {"rows": ["a.jsonl", "b.txt"], "data_weights": [3, 1], "tokens": 640}
     first = plan("base", **mixture)
     second = plan_after(first, first.spec.training.steps, seq_len=64)
-    assert second.data == plan("base", **mixture, seq_len=64).data
+    assert second.report.tokens == pytest.approx(640, abs=64)
+    assert [count / second.report.tokens for _, count in second.report.sources] == pytest.approx([0.75, 0.25], abs=0.1)
     assert second.spec.training.steps == math.ceil(second.request.shape.sequences / 2)
 
 
