@@ -69,6 +69,8 @@ class TextExample:
     """Raw text without a chat template, as segments of (text, whether it has a loss)."""
 
     segments: tuple[tuple[str, bool], ...]
+    may_quote: bool = False
+    """Whether it may be a found text, such as a web page, which only quotes its special tokens."""
 
 
 @dataclass(frozen=True)
@@ -117,7 +119,7 @@ class RowReader:
         if "segments" in fields:
             return self._read_segments()
         if "text" in fields:
-            return TextExample(((self._read_plain("text"), True),))
+            return TextExample(((self._read_plain("text"), True),), may_quote=True)
         return self._read_chat()
 
     def read_prompt(self) -> tuple[ChatExample, Message | None]:
@@ -352,7 +354,7 @@ class RowReader:
             )
         if isinstance(cell, list | dict) and not _is_text_parts(cell):
             raise DropRowError(f"the column {column} holds a {type(cell).__name__}, not a string")
-        text = self._messages.read_content(cell)
+        text = read_text(cell) if isinstance(cell, str) else self._messages.read_content(cell)
         if not text:
             raise DropRowError(f"the column {column} is empty")
         return text

@@ -170,8 +170,8 @@ def _map(text: str) -> str:
 def _first_filled(row: Row, names: Iterable[str]) -> str:
     """Try `names` in order, and return the first column that holds text, a number or messages, or else ""."""
     spelled = by_lower_name(row)
-    for name in names:
-        cell = row[spelled[name]] if name in spelled else None
+    for name in filter(spelled.__contains__, names):
+        cell = row[spelled[name]]
         if not is_empty(cell) and (isinstance(cell, str | int | float) or as_message_list(cell)):
             return spelled[name]
     return ""

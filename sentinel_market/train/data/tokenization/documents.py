@@ -44,6 +44,10 @@ class Document:
     """The message before the first answer."""
     row: RewardRow = field(default_factory=RewardRow)
     """The dataset row, for rewards and metrics. Its `references` are set only for GRPO prompts."""
+    pending_text: str = ""
+    """A text that belongs before `ids`, and that `Encoder.tokenize_pending` has yet to tokenize."""
+    has_quote: bool = False
+    """Whether `pending_text` quotes a special token, which is then tokenized as plain text."""
 
     def __len__(self) -> int:
         return len(self.ids) - 1
@@ -52,6 +56,11 @@ class Document:
     def has_prompt(self) -> bool:
         """Whether some tokens are masked from the loss. The first token is never a target, so it does not count."""
         return not self.learned[1:].all()
+
+    @property
+    def fingerprint(self) -> bytes:
+        """A hash of the tokens."""
+        return blake3(self.ids.tobytes()).digest()
 
     def piece(self, start: int, length: int) -> Document:
         """Return at most `length` positions, from `start` on. The piece of a document with a start token has one too.
@@ -96,7 +105,7 @@ class DocumentGroup:
     def from_example(cls, documents: list[Document], location: str, example: Example) -> DocumentGroup:
         """Make the group of an example's documents."""
         if not isinstance(example, ChatExample):
-            return cls(documents, (blake3(documents[0].ids.tobytes()).digest(),), location)
+            return cls(documents, (documents[0].fingerprint,), location)
         hasher = blake3()
         fingerprints = []
         for message in example.messages:

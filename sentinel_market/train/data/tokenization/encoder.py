@@ -1,22 +1,25 @@
 """Tokenizes one example (a chat, a text or token ids), and computes its loss mask.
 
-`Encoder.encode` returns its documents, and notes that tell the user about anything surprising. `prompt_tokens` formats
-a new prompt in the same way, for generation.
+`Encoder.encode` returns its documents, and notes that tell the user about anything surprising. A text without a mask
+stays pending, so that `Encoder.tokenize_pending` can tokenize many at once. `prompt_tokens` formats a new prompt in the
+same way, for generation.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import accumulate, pairwise
+from itertools import accumulate, chain, groupby, islice, pairwise
 from typing import TYPE_CHECKING, Final
 
 import numpy as np
 from numpy.typing import NDArray
 
 from sentinel_market.train.data.errors import DropRowError, RefuseDataError
+from sentinel_market.train.data.loading.files import Row
 from sentinel_market.train.data.parsing.examples import ChatExample, Example, TextExample, TokenizedExample
 from sentinel_market.train.data.parsing.messages import Message
 from sentinel_market.train.data.parsing.reward_rows import chat_as_row
@@ -36,6 +39,7 @@ _TOOL_RESPONSE: Final = re.compile(r"\A\s*<tool_response>\s*(.*\S)\s*</tool_resp
 _PREFILL: Final = "\ue000"
 _EMPTY_THOUGHT: Final = re.compile(r"<think>\s*(</think>\s*)?\Z")
 _NOTHING_TO_LEARN: Final = "all its tokens are masked"
+UNMASKED_CHAT: Final = "a conversation is already formatted, so the loss includes user turns; use messages to mask them"
 _KNOWN_MARKERS: Final = (*KNOWN_END_TOKENS, "<|im_start|>", "<|start_header_id|>", "<start_of_turn>", "[INST]")
 """These show that a text was formatted for a certain family of models."""
 
@@ -85,11 +89,14 @@ class Encoder:
         self.end_id: int = tokenizer.eos_token_id
         self.end_of_answer_id = self.tokenize(self.template.end_of_answer)[-1]
         self.call_end_ids = self.tokenize("".join(self.template.call_end_tokens))
-        self._end_ids = {self.tokenize(token)[-1] for token in self.template.end_tokens}
+        self._end_ids = {token: self.tokenize(token)[-1] for token in self.template.end_tokens}
+        self._eos_token = str(tokenizer.eos_token)
         self._hidden_ids = find_hidden_ids(tokenizer.backend_tokenizer)
         self._vocab_size = max(tokenizer.get_vocab().values()) + 1
         # "(?!)" matches nothing. It is for a tokenizer without special tokens.
         self._special_token = re.compile("|".join(map(re.escape, sorted(self.template.special_tokens))) or "(?!)")
+        # Some templates begin with a tag that is no special token, such as Zephyr's <|user|>.
+        self._formatted_start = re.compile(rf"\s*({self._special_token.pattern}|<\|\w+\|>|\[INST\])")
         turn_starts = self._special_token.findall(self.template.prompt_suffix)
         self._turn_tokens = sorted(self.template.end_tokens.union(turn_starts) - {"<think>", "</think>"})
         self._foreign_markers = [marker for marker in _KNOWN_MARKERS if not self._is_own_marker(marker)]
@@ -116,7 +123,7 @@ class Encoder:
         return split_reasoning(decode(completion), decode(prompt[-PROMPT_END_TOKENS:]))
 
     def encode(self, example: Example) -> EncodedExample:
-        """Tokenize an example, and compute its loss mask.
+        """Tokenize an example, and compute its loss mask. A text without a mask still needs `tokenize_pending`.
 
         Raises:
             DropRowError: All tokens are masked, or the template rejects the example.
@@ -129,6 +136,39 @@ class Encoder:
         if any(message.role == "user" and self._is_formatted_prompt(message.content) for message in example.messages):
             return self._encode_formatted_prompt(example)
         return self._encode_chat(example)
+
+    def tokenize_pending(self, documents: Iterable[Document]) -> Iterator[Document]:
+        """Yield the documents with tokens in place of their pending texts, which are tokenized together on all cores.
+
+        A document has length 0 if the tokenizer has removed all of its text.
+        """
+        backend = self._tokenizer.backend_tokenizer
+        for has_quote, run in groupby(documents, key=lambda document: document.has_quote):
+            batch = list(run)
+            chunks = [_TEXT_CHUNK.findall(document.pending_text) for document in batch]
+            backend.encode_special_tokens = has_quote  # transformers sets this anew in each of its own calls.
+            encodings = iter(backend.encode_batch_fast(list(chain(*chunks)), add_special_tokens=False))
+            for document, parts in zip(batch, chunks, strict=True):
+                yield self._with_tokens(document, [part.ids for part in islice(encodings, len(parts))])
+
+    def split_documents(self, rows: Iterable[Row], notes: Counter[str]) -> Iterator[Row]:
+        """Cut the chunks of a text file at its end tokens, and yield each document as a row."""
+        separator = re.compile(f"(?:{'|'.join(map(re.escape, self.template.end_tokens))})\n*")
+        rest = ""
+        is_chat = False
+        for row in rows:
+            text, rest = rest + row["text"], ""
+            is_chat = self._is_formatted_chat(text) and (is_chat or bool(self._formatted_start.match(text)))
+            if is_chat:  # Its end tokens end turns.
+                yield {"segments": [{"text": text, "label": True}]}
+            elif found := separator.search(text):
+                *documents, rest = separator.split(text)
+                notes[f"{found[0].strip()} in a text file ends a document"] += len(documents)
+                yield from ({"text": document} for document in documents if document.strip())
+            else:
+                yield {"text": text}
+        if rest.strip():
+            yield {"text": rest}
 
     def encode_prompt(self, chat: ChatExample) -> list[int]:
         """Return the tokens up to where the model continues. Raises DropRowError or RefuseDataError.
@@ -217,23 +257,49 @@ class Encoder:
         pieces = [piece for piece, _ in example.segments]
         text = "".join(pieces)
         notes = self._foreign_marker_notes([text])
-        is_chat = self._is_formatted_chat(text)
+        is_formatted = not example.may_quote or bool(self._formatted_start.match(text))
+        is_chat = is_formatted and self._is_formatted_chat(text)
         if is_chat and text.rstrip().endswith(self.template.prompt_suffix):
             raise DropRowError("the text ends where an answer should begin; format it with add_generation_prompt=False")
-        end_token = self.template.end_of_answer if is_chat else str(self._tokenizer.eos_token)
-        ended = self.template.with_one_end_token(text, end_token)
+        body, end_token = strip_end_tokens(text, self.template.end_tokens)
+        end_token = end_token or (self.template.end_of_answer if is_chat else self._eos_token)
+        if not body:
+            raise DropRowError(_NOTHING_TO_LEARN)
         if all(learned for _, learned in example.segments):
-            ids = np.concatenate([np.array(self.tokenize(chunk), np.int32) for chunk in _TEXT_CHUNK.findall(ended)])
-            learned = np.ones(len(ids), np.bool_)
-        else:
-            # The end token belongs to the last segment.
-            borders = [0, *accumulate(map(len, pieces[:-1])), len(ended)]
-            spans = [range(start, stop) for start, stop in pairwise(borders)]
-            learned_spans = [span for span, (_, is_learned) in zip(spans, example.segments, strict=True) if is_learned]
-            ids, learned = self._tokenize_with_mask(ended, learned_spans)
+            special = example.may_quote and self._special_token.search(body)
+            if is_chat:
+                notes.add(UNMASKED_CHAT)
+            elif special and is_formatted:
+                notes.add("the text begins with a special token, so all of its special tokens are read as such")
+            elif special:
+                notes.add(f'the text quotes {special[0]}, which is read as plain text; "segments" keeps special tokens')
+            ids = np.array([self._end_ids[end_token]], np.int32)
+            has_quote = bool(special) and not is_formatted
+            document = Document(ids, np.ones(1, np.bool_), is_chat=is_chat, pending_text=body, has_quote=has_quote)
+            return EncodedExample([document], notes)
+        # The end token belongs to the last segment.
+        ended = body + end_token
+        borders = [0, *accumulate(map(len, pieces[:-1])), len(ended)]
+        spans = [range(start, stop) for start, stop in pairwise(borders)]
+        learned_spans = [span for span, (_, is_learned) in zip(spans, example.segments, strict=True) if is_learned]
+        ids, learned = self._tokenize_with_mask(ended, learned_spans)
         start = np.array(self.start_ids, np.int32)
         document = Document(np.concatenate([start, ids]), np.concatenate([np.zeros(len(start), np.bool_), learned]))
         return self._trim_document(replace(document, is_chat=is_chat), notes)
+
+    def _with_tokens(self, document: Document, chunks: list[list[int]]) -> Document:
+        """Return a document with the start token and the tokens of its pending text."""
+        ids = np.fromiter(chain(self.start_ids, *chunks, document.ids), np.int32)
+        ids = ids[self._count_extra_starts(ids) :]
+        learned = np.arange(len(ids)) >= len(self.start_ids)
+        return replace(document, ids=ids, learned=learned, has_start_token=ids[0] in self.start_ids, pending_text="")
+
+    def _count_extra_starts(self, ids: NDArray[np.int32]) -> int:
+        """Return how many BOS tokens must be skipped, so that one is left."""
+        first = 0
+        while first < len(ids) - 1 and ids[first] == ids[first + 1] == self._tokenizer.bos_token_id:
+            first += 1
+        return first
 
     def _encode_token_ids(self, example: TokenizedExample) -> EncodedExample:
         """Check pre-tokenized ids against the vocabulary."""
@@ -253,18 +319,16 @@ class Encoder:
 
     def _trim_document(self, document: Document, notes: set[str]) -> EncodedExample:
         """Keep one BOS token, and drop the tokens after the last target."""
-        first = 0
-        while first < len(document) and document.ids[first] == document.ids[first + 1] == self._tokenizer.bos_token_id:
-            first += 1
+        first = self._count_extra_starts(document.ids)
         (learned_positions,) = document.learned[first + 1 :].nonzero()
         if not len(learned_positions):
             raise DropRowError(_NOTHING_TO_LEARN)
         document = document.piece(first, int(learned_positions[-1]) + 1)
         document = replace(document, has_start_token=document.ids[0] in self.start_ids)
-        if document.ids[-1] not in self._end_ids:
+        if document.ids[-1] not in self._end_ids.values():
             notes.add("the last unmasked token is not an EOS token, so the model does not learn to stop there")
         if document.is_chat and not document.has_prompt:
-            notes.add("a conversation is already formatted, so the loss includes user turns; use messages to mask them")
+            notes.add(UNMASKED_CHAT)
         return EncodedExample([document], notes)
 
     def _tokenize_with_mask(self, text: str, spans: Sequence[range]) -> tuple[NDArray[np.int32], NDArray[np.bool_]]:

@@ -28,7 +28,7 @@ from sentinel_market.train.data.parsing.columns import (
 from sentinel_market.train.data.parsing.examples import ChatExample, RowReader, TextExample, as_context
 from sentinel_market.train.data.parsing.messages import ROLES
 from sentinel_market.train.data.tokenization.documents import Document, EncodedExample
-from sentinel_market.train.data.tokenization.encoder import Encoder
+from sentinel_market.train.data.tokenization.encoder import UNMASKED_CHAT, Encoder
 
 _PROMPT_COLUMNS: Final = ("prompt", *CHAT_COLUMNS, "instruction", "question", "query", "problem", "input")
 _SAME_ANSWERS: Final = "the chosen and the rejected answer are the same"
@@ -149,15 +149,14 @@ def _encode_texts(chosen: TextExample, rejected: TextExample, encoder: Encoder) 
     if chosen_text[0] != rejected_text[0]:
         raise DropRowError("it has no prompt, and its two texts have no common prefix")
     sides = [encoder.encode(text) for text in (chosen, rejected)]
-    documents = [side.documents[0] for side in sides]
+    documents = list(encoder.tokenize_pending(side.documents[0] for side in sides))
     ids = [document.ids.tolist() for document in documents]
     shared = len(os.path.commonprefix(ids))  # noqa: RUF071 (these are tokens, not paths)
     if shared == min(map(len, ids)):
         raise DropRowError(_SAME_ANSWERS)
     masked = [replace(document, learned=np.arange(len(document.ids)) >= shared) for document in documents]
-    return EncodedExample(
-        masked, {"the prompt is the common prefix of the two texts, and the chat template is not used"}
-    )
+    notes = {"the prompt is the common prefix of the two texts, and the chat template is not used"}
+    return EncodedExample(masked, notes.union(*(side.notes for side in sides)) - {UNMASKED_CHAT})
 
 
 def _begins_with_prompt(cell: Any) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Generator, Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass, replace
 from itertools import chain, islice
 from pathlib import Path
@@ -35,6 +36,12 @@ from sentinel_market.utils.text import escape_controls
 _INSPECTED_ROWS: Final = 20
 _MAX_UNKNOWN_ROWS: Final = 10_000
 """A file that begins with this many rows of an unknown format is given up, because a stream may never end."""
+_BATCH_CHARACTERS: Final = 1 << 22
+"""Texts are tokenized in batches of up to about this size."""
+_MIN_ROW_CHARACTERS: Final = 256
+"""A row counts as at least this many characters, because its Python objects take more memory than its text."""
+_READ_AHEAD: Final = 16
+"""A batch is at most the size of all earlier batches divided by this, so that little is read beyond a budget."""
 
 
 @dataclass(frozen=True)
@@ -45,7 +52,7 @@ class EncodedRow:
     split: Split | None
     """The split that the row's own column `split` names, or None."""
     is_plain_file: bool = False
-    """Whether it is a whole file of text, which may be cut anywhere."""
+    """Whether it is from a file of text, which may be cut anywhere."""
     is_text: bool = False
     """Whether it is a text, from a file or from a table, and not a chat or token ids."""
 
@@ -60,12 +67,42 @@ def encode_files(
 ) -> Generator[EncodedRow, None, None]:
     """Yield the tokenized rows of these files. `name` is the dataset's name in errors.
 
-    The report is updated when the generator ends or is closed.
+    Texts are tokenized in batches on all cores. Neither the rows nor the report depend on the number of cores.
+    The report is updated when the generator ends or is closed, and includes the rows that were read ahead.
 
     Raises:
         NoDataError: No row can be used. The report is unchanged then.
         ConfigError: A file is damaged, or a row asks for something that training does not support.
     """
+    batch: list[EncodedRow] = []
+    size = total = 0
+    with closing(_read_files(name, files, column_map=column_map, encoder=encoder, report=report)) as rows:
+        for row in rows:
+            text = row.group.documents[0].pending_text
+            if text:
+                batch.append(row)
+                size += max(len(text), _MIN_ROW_CHARACTERS)
+            if not text or size >= min(_BATCH_CHARACTERS, total // _READ_AHEAD):
+                yield from _tokenize_batch(batch, encoder, report)
+                batch, size, total = [], 0, total + size
+            if not text:
+                yield row
+    yield from _tokenize_batch(batch, encoder, report)
+
+
+def _tokenize_batch(rows: list[EncodedRow], encoder: Encoder, report: DataReport) -> Iterator[EncodedRow]:
+    documents = encoder.tokenize_pending(row.group.documents[0] for row in rows)
+    for row, document in zip(rows, documents, strict=True):
+        if len(document):
+            yield replace(row, group=replace(row.group, documents=[document], fingerprints=(document.fingerprint,)))
+        else:
+            report.drop("the tokenizer removes all of its text", row.group.location)
+
+
+def _read_files(
+    name: str, files: Sequence[DataFile], *, column_map: ColumnMap, encoder: Encoder, report: DataReport
+) -> Generator[EncodedRow, None, None]:
+    """Like `encode_files`, but leave the texts pending."""
     num_rows = num_texts = num_plain_texts = 0
     left_out: list[NoDataError] = []
     own_report = DataReport()
@@ -119,7 +156,7 @@ def _encode_file(
     template_problem = ""
     # A row's location leaves out the folder, so that moving the file does not change the reward data's digest.
     base_name = Path(file.name).name if Path(file.name).is_file() else file.name
-    file_rows = iter(file.rows)
+    file_rows = encoder.split_documents(file.rows, report.notes) if file.is_plain_file else iter(file.rows)
     first_rows = list(islice(file_rows, 1 if file.is_plain_file else _INSPECTED_ROWS))
     if column_map.is_optional and column_map.main.keys().isdisjoint(chain(*first_rows)):
         column_map = replace(column_map, main={})
