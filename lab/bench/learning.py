@@ -24,6 +24,7 @@ import torch
 from torch import Tensor
 
 from lab.harness.corpus import small_llama, standard_library
+from lab.harness.rounds import train_round
 from lab.harness.tables import print_table
 from sentinel_market.train.config.spec import ComputeClass, DataSection, ParallelismSection, TrainingSection, TrainSpec
 from sentinel_market.train.data.corpus import Corpus
@@ -33,7 +34,6 @@ from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.step import evaluate
-from sentinel_market.train.engine.swarm import train_round
 
 _SEQ_LEN: Final = 32
 _VALIDATION_ROWS: Final = 1024

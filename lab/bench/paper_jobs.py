@@ -26,6 +26,7 @@ from lab.harness.corpus import small_llama, standard_library
 from lab.harness.machines import MACHINES
 from lab.harness.network import WITHOUT_FEES, LabNetwork
 from lab.harness.pipeline import evaluate_loss
+from lab.harness.rounds import train_round
 from lab.harness.threads import Serve, run_threads
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.node.feed import Feed
@@ -42,7 +43,6 @@ from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.batches import Batch
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.inputs import train_batch, training_config, validation_batch
-from sentinel_market.train.engine.swarm import train_round
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.errors import FatalError
 from sentinel_market.verification.audit import AuditResult, audit_claim

@@ -46,7 +46,7 @@ def estimate_rent(
     options = replace(request.options, replicas=1, compute_class=None)
     run = PreparedRun(request=replace(request, options=options), source=RunSources(), data=b"")
     with (
-        patch.object(local, "local_device", return_value="cuda"),
+        patch.object(local, "local_devices", return_value=("cuda",)),
         patch.object(local, "_choose_class", return_value=_NATIVE),
         patch.object(local, "measure_hardware", return_value=card),
         patch.object(local, "measure_disk_speed", return_value=card.disk_speed),

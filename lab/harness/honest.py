@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import pairwise
 
+from lab.harness.rounds import train_round
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import RoundRecord
 from sentinel_market.protocol.rounds import plan_round
@@ -14,7 +15,6 @@ from sentinel_market.train.engine.episodes import EnvironmentResponder, MakeResp
 from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.stage import Stage
 from sentinel_market.train.engine.step import train_pipeline_step
-from sentinel_market.train.engine.swarm import train_round
 
 
 def train_on_records(

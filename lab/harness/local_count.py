@@ -57,13 +57,13 @@ class PassCount(NamedTuple):
     peak_bytes: int
 
 
-def plan_run(model: ModelSection) -> local.LocalPlan:
+def plan_run(model: ModelSection, *, batch_size: int | None = BATCH_SIZE, sequences: int = 3200) -> local.LocalPlan:
     """Return the plan for batches of full sequences. Call it in a process that sees the device."""
     request = TrainRequest(
         model=model,
         data=DataSection(digest="0" * 64, size=10**7, mean_length=SEQ_LEN),
-        shape=DataShape(sequences=3200, examples=3200, mean_length=SEQ_LEN, validation_sequences=64),
-        options=TrainOptions(batch_size=BATCH_SIZE, steps=100, device="cuda"),
+        shape=DataShape(sequences=sequences, examples=sequences, mean_length=SEQ_LEN, validation_sequences=64),
+        options=TrainOptions(batch_size=batch_size, steps=100, device="cuda"),
     )
     hardware = MACHINES["24gb"].model_copy(update={"gpu_bytes": CARD.memory_bytes - CONTEXT_BYTES})
     with patch.object(local, "measure_hardware", return_value=hardware):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,8 +14,8 @@ from sentinel_market.train import tune
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.evaluation.task_metrics import choose_shown
 from sentinel_market.train.models.hub import HubUnreachableError
-from sentinel_market.train.output.folder import find_unused_folder
-from sentinel_market.train.output.record import RECORD_FILE, read_record
+from sentinel_market.train.output.folder import holds_unfinished_result
+from sentinel_market.train.output.record import RECORD_FILE
 from sentinel_market.train.planning.continuation import EarlierRun
 from sentinel_market.train.planning.local import LocalPlan
 from sentinel_market.train.planning.plan import TrainPlan
@@ -93,23 +92,21 @@ def _confirm_and_train(context: CommandContext, plan: LocalPlan, run: RunFlags) 
     terminal.show_plan(plan, folder)
     should_start = not run.plan_only and (run.yes or confirm("Start?", otherwise="nothing was started"))
     if not should_start:
-        context.print_result(plan_json(plan) | {"device": plan.device, "seconds": plan.seconds}, "Nothing was started.")
+        context.print_result(
+            plan_json(plan) | {"device": ",".join(plan.devices), "seconds": plan.seconds}, "Nothing was started."
+        )
         return
     try:
         with interruptible():
             tune.train(plan, folder, context.settings, terminal=terminal, merge=run.merge, report_to=run.report_to)
     except KeyboardInterrupt:
-        terminal.print(_advise_resume(plan, folder, run))
+        terminal.print(_advise_resume(folder))
         raise
     result = tune.evaluate(plan, folder, terminal)
     if context.as_json:
         context.print_result(result_json(result), "")
 
 
-def _advise_resume(plan: LocalPlan, folder: Path, run: RunFlags) -> str:
-    if not (folder / RECORD_FILE).exists():
-        return "To resume, run the same command again."
-    if read_record(folder).steps == plan.spec.training.steps:
-        return "All its steps were done."
-    flags = run.format_for_resume(plan.request.options, find_unused_folder(folder))
-    return f"To resume: sentinel job continue {shlex.quote(str(folder))} {flags} --local"
+def _advise_resume(folder: Path) -> str:
+    is_finished = (folder / RECORD_FILE).exists() and not holds_unfinished_result(folder)
+    return "All its steps were done." if is_finished else "To resume, run the same command again."

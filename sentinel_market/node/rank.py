@@ -7,7 +7,6 @@ configuration, building it, and computing with it.
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final, Literal
@@ -25,7 +24,7 @@ from sentinel_market.train.compute.classes import (
     portable_class,
     portable_fields,
 )
-from sentinel_market.train.compute.device import find_backend, free_device_memory, is_cpu, require_device
+from sentinel_market.train.compute.device import find_backend, free_device_memory, is_cpu, require_device, use_loopback
 from sentinel_market.train.compute.fusion import Implementation
 from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.train.engine.batches import Batch, Microbatch
@@ -144,9 +143,7 @@ def list_rank_plans(spec: JobSpec, device: str, *, role: Role, num_ranks: int = 
 
 def join_ranks(rendezvous_file: str, pids: Sequence[int]) -> None:
     """Connect the ranks, which have these process ids."""
-    # The ranks trust what they receive, so no other machine may reach them.
-    loopback = "lo0" if sys.platform == "darwin" else "lo"
-    os.environ.update(GLOO_SOCKET_IFNAME=loopback, NCCL_SOCKET_IFNAME=loopback)
+    use_loopback()
     backend = find_backend(_device).collectives
     dist.init_process_group(backend, f"file://{rendezvous_file}", rank=pids.index(os.getpid()), world_size=len(pids))
 

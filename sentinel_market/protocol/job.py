@@ -191,6 +191,8 @@ class JobSpec(TrainSpec):
 
     def find_contradictions(self) -> list[str]:
         problems = TrainSpec.find_contradictions(self)
+        if self.parallelism.devices > 1:
+            problems.append(f"devices is {self.parallelism.devices}; only a local run has several")
         portable, local_steps = self.portable, self.training.local_steps
         if portable is None:
             return problems

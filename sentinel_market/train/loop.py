@@ -1,42 +1,35 @@
-"""The training loop: it trains all stages of a run in this process, saves checkpoints, and resumes after a crash."""
+"""The training loop of a local run: it evaluates, saves checkpoints, and resumes after a crash.
+
+`device_trainer` computes the steps, and `data_parallel` shares them among several devices.
+"""
 
 from __future__ import annotations
 
-import gc
 import json
 import logging
 import shutil
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from pydantic import TypeAdapter, ValidationError
 
-from sentinel_market.train.compute.classes import class_settings
-from sentinel_market.train.compute.device import is_cpu
-from sentinel_market.train.config.manifest import CheckpointManifest, with_manifest
+from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.config.metrics import StepMetrics, ValidationPoint, average_metrics, find_best
 from sentinel_market.train.config.spec import Precision, SamplingSection, TrainSpec
-from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.data_parallel import Peers
+from sentinel_market.train.device_trainer import DeviceTrainer, TrainerSetup
 from sentinel_market.train.engine.completions import Completions, Prompts
 from sentinel_market.train.engine.episodes import EnvironmentResponder
-from sentinel_market.train.engine.inputs import train_batch, training_config, validation_batch
-from sentinel_market.train.engine.layer_runner import LayerRunner
-from sentinel_market.train.engine.metrics import step_metrics
-from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.engine.payloads import encode_merged
-from sentinel_market.train.engine.placement import make_stage, require_free_memory
+from sentinel_market.train.engine.inputs import validation_batch
 from sentinel_market.train.engine.precision import DTYPES
-from sentinel_market.train.engine.self_test import check_optimizer, enter_implementation, require_implementation
-from sentinel_market.train.engine.step import evaluate, train_pipeline_step
-from sentinel_market.train.engine.swarm import train_round
+from sentinel_market.train.engine.step import ValidationMetrics, evaluate
 from sentinel_market.train.engine.tensors import NonFiniteError
-from sentinel_market.train.estimates.memory import MemoryPlan, with_device_optimizer
 from sentinel_market.train.evaluation.groups import SampledGroup, is_sample_due, take_sample
 from sentinel_market.train.evaluation.progress import PaceEstimator, TrainProgress, add_metrics
 from sentinel_market.train.models.base_model import require_base_model
@@ -45,9 +38,10 @@ from sentinel_market.train.output.folder import atomic_folder, prepare_base, sta
 from sentinel_market.train.output.record import BEST_FOLDER, CHECKPOINT_PREFIX, RunRecord, RunSources, read_record
 from sentinel_market.train.output.rollouts import copy_rollouts
 from sentinel_market.train.output.store import read_verified_file
-from sentinel_market.train.planning.local import LocalPlan, list_local_plans, plan_locally
+from sentinel_market.train.planning.local import LocalPlan, plan_locally
 from sentinel_market.train.planning.plan import PreparedRun
 from sentinel_market.train.planning.prepare import with_base_digest
+from sentinel_market.train.rewards.inputs import TrainerState
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, DivergedError, MalformedError, RewardError, SentinelError
 from sentinel_market.utils.files import lock_file, write_atomically
@@ -126,26 +120,8 @@ class SavedRun:
         return (*manifest.stages, checkpoint)
 
 
-@dataclass(frozen=True)
-class _Trained:
-    """The state of each stage, and the number of steps that led to it.
-
-    One assignment replaces both, so Ctrl-C cannot leave them inconsistent.
-
-    Attributes:
-        merged: See `CheckpointManifest.updates`.
-    """
-
-    checkpoints: Sequence[Checkpoint] = field(repr=False)
-    steps: int = 0
-    merged: Sequence[str] = ()
-
-    def to_blobs(self) -> list[Blob]:
-        return with_manifest([checkpoint.to_bytes() for checkpoint in self.checkpoints], self.merged)
-
-
 class LocalRun:
-    """A run in this process. Creating it downloads and builds the model, and loads a saved checkpoint. Close it.
+    """A run on this machine. Creating it downloads and builds the model, and loads a saved checkpoint. Close it.
 
     Args:
         runs_folder: The folder in which runs save their checkpoints.
@@ -170,17 +146,25 @@ class LocalRun:
             _lock_folder(self._saved.folder.parent, cleanup)
             self.spec = spec = with_base_digest(plan.spec, plan.source)
             self._source = plan.source
-            self._config = training_config(spec)
             self._round_steps = spec.parallelism.replicas * spec.training.local_steps
             self._new_responder = partial(EnvironmentResponder, graders=plan.graders, environment=plan.environment)
-            self._responders: list[EnvironmentResponder] = []
+            self._responders: dict[int, EnvironmentResponder] = {}  # The key is `Prompts.index`.
             cleanup.callback(self._close_responders)
-            self._corpus = plan.read_corpus()
             require_base_model(spec.model)
-            self._stages, memory, self._layer_runner = _build_stages(spec, plan)
-            self._trained = self._restore(plan.start_blobs)
-            self._optimizer_device = plan.device if memory.device_optimizer else "cpu"
-            self._run_with_fallback(self._place_optimizer)
+            blobs, steps = self._restore(plan.start_blobs)
+            setup = TrainerSetup(
+                spec=spec.as_replicas(),
+                devices=plan.devices,
+                memory=plan.memory._replace(host_bytes=plan.memory.host_bytes // len(plan.devices)),
+                is_compiled=plan.request.options.compile,
+                steps=steps * len(plan.devices),
+            )
+            self._peers = Peers(setup, plan.data, blobs) if len(plan.devices) > 1 else None
+            if self._peers:
+                cleanup.callback(self._peers.close)
+            self._trainer = DeviceTrainer(setup, plan.read_corpus(), blobs)
+            if self._peers:
+                self._peers.join()
             self._cleanup = cleanup.pop_all()
         self._save_at = time.monotonic() + _SAVE_SECONDS
         self._sample: SampledGroup | None = None
@@ -191,7 +175,7 @@ class LocalRun:
     @property
     def steps(self) -> int:
         """The steps of this run that are done."""
-        return self._trained.steps
+        return self._trainer.state.steps // self.spec.parallelism.devices
 
     @property
     def _previous_steps(self) -> int:
@@ -208,24 +192,23 @@ class LocalRun:
 
         Raises:
             DivergedError: A step gave NaN or Inf. `write_result` still writes the steps before it.
-            RewardError: A reward has failed. The steps before it are saved, so that the same run resumes after them.
+            RewardError: A reward has failed.
+            ProcessFailedError: The process of another device has failed.
         """
         try:
             yield from self._train_steps()
         except RewardError:
             self._reward_failed = True
-            if self.steps:
-                self._save(is_evaluated=False)
             raise
-        self._free_model()
+        self._stop_training()
 
     def _train_steps(self) -> Iterator[TrainProgress]:
         if self._is_evaluation_due():
-            self._run_with_fallback(self._evaluate, self._trained.to_blobs())
+            self._evaluate(self._trainer.state.to_blobs())
         yield self._read_progress(self.steps, self.metrics)
         while not self.is_finished:
             try:
-                self._run_with_fallback(self._try_step)
+                self._train_step()
             except NonFiniteError:
                 self._has_diverged = True
                 raise DivergedError(
@@ -260,45 +243,56 @@ class LocalRun:
             log.warning("%s is skipped, and training continues: %s.", target, error)
 
     def write_result(self, folder: Path, *, merge: bool = False) -> RunRecord:
-        """Write the newest checkpoint as a result. If the run is complete or diverged, delete its saved state.
+        """End the training, and write the newest checkpoint as a result.
+
+        If the run is complete or diverged, its saved state is deleted. Otherwise the same run resumes from this step.
 
         Raises:
             ConfigError: No step is done, or the folder cannot be written.
         """
         if self.steps == 0:
             raise ConfigError("the run has not trained a step yet")
-        self._write_newest(folder, merge=merge, with_best=True)
+        self._stop_training()
         is_complete = self.is_finished and not self._reward_failed  # A reward can fail in the last evaluation.
-        if is_complete or self._has_diverged:
+        may_resume = not (is_complete or self._has_diverged)
+        if may_resume:
+            self._save(is_evaluated=False)
+        self._write_newest(folder, merge=merge, with_best=True)
+        if not may_resume:
             self._saved.delete()
         return read_record(folder)
 
     def close(self) -> None:
         """Free the model, and release the lock. The last saved checkpoint stays."""
-        self._free_model()
+        self._stop_training()
         self._cleanup.close()
 
     def _make_responder(self, prompts: Prompts, sampling: SamplingSection, group_size: int) -> EnvironmentResponder:
-        self._responders.append(self._new_responder(prompts, sampling, group_size))
-        return self._responders[-1]
+        if prompts.index in self._responders:  # It is still open if the model has failed in mid-episode.
+            self._responders[prompts.index].close()
+        # The batch counts the steps of all devices, and the rewards get the steps that the user sees.
+        before = self.spec.start.steps
+        prompts = replace(prompts, trainer_state=TrainerState(before + self.steps, before + self.spec.training.steps))
+        self._responders[prompts.index] = self._new_responder(prompts, sampling, group_size)
+        return self._responders[prompts.index]
 
     def _close_responders(self) -> None:
-        """Forget the earlier responders. One is still open if the model has failed in mid-episode."""
         while self._responders:
-            self._responders.pop().close()
+            self._responders.popitem()[1].close()
 
-    def _free_model(self) -> None:
-        if self._stages:
-            self._stages = []
-            gc.collect()  # The stages' modules form reference cycles, so only a collection frees their memory.
+    def _stop_training(self) -> None:
+        """Free the model on all devices. The newest checkpoint stays in memory."""
+        if self._peers:
+            self._peers.close()
+        self._trainer.free_model()
 
     def _read_progress(self, steps: int, metrics: dict[int, StepMetrics]) -> TrainProgress:
         before = self.spec.start.steps
         progress = TrainProgress(steps=before + self.spec.training.steps, step=before + steps, sample=self._sample)
         return self._pace.add_pace(add_metrics(progress, self.spec, metrics, self.validation))
 
-    def _restore(self, start_blobs: Sequence[Blob]) -> _Trained:
-        """Restore an interrupted run's metrics and evaluations and return its state, or else the initial state."""
+    def _restore(self, start_blobs: Sequence[Blob]) -> tuple[Sequence[Blob], int]:
+        """Restore an interrupted run's metrics and evaluations. Return the first checkpoint's blobs, and its steps."""
         state = _read_own_state(self._saved, self.spec)
         blobs = self._saved.read_blobs(state.checkpoint) if state else []
         if state and blobs:
@@ -309,96 +303,41 @@ class LocalRun:
                 )
             self.metrics = state.metrics
             self.validation = state.validation
-            return self._load_trained(blobs, state.steps)
+            return blobs, state.steps
         if self._saved.folder.exists():
             log.warning(
                 "The checkpoint in %s is damaged or belongs to other base weights, so the run starts at step 0.",
                 self._saved.folder,
             )
         shutil.rmtree(self._rollouts, ignore_errors=True)  # An earlier run of the same command may have left some.
-        return self._load_trained(start_blobs, steps=0)
-
-    def _load_trained(self, blobs: Sequence[Blob], steps: int) -> _Trained:
-        """Read the blobs of a checkpoint. Without any, return the initial state."""
-        if not blobs:
-            initial = partial(Checkpoint.initial, seed=self.spec.seed, local_steps=self._config.local_steps)
-            return _Trained(list(map(initial, self._stages)))
-        checkpoints = [Checkpoint.from_bytes(blobs[stage.stage], size=stage.size) for stage in self._stages]
-        return _Trained(checkpoints, steps, CheckpointManifest.from_bytes(blobs[-1]).updates)
-
-    def _place_optimizer(self) -> None:
-        """Move every vector that a step reads to the optimizer's device. A GPU must pass the self-test first."""
-        device = self._optimizer_device
-        if not is_cpu(device):
-            with class_settings(self.spec.compute_class.threads):
-                check_optimizer(device)
-        self._trained = replace(self._trained, checkpoints=[state.to(device) for state in self._trained.checkpoints])
-        for stage in self._stages:
-            stage.decay_mask = stage.decay_mask.to(device)
-        if self._corpus.reference_adapter is not None:
-            self._corpus = replace(self._corpus, reference_adapter=self._corpus.reference_adapter.to(device))
-
-    def _run_with_fallback(self, action: Callable[..., None], *args: object) -> None:
-        """Call an action. If it fails with the optimizer on a GPU, move the optimizer to the host, and call it again.
-
-        Nothing is lost, because a step never overwrites the checkpoint from which it starts.
-        """
-        if not is_cpu(self._optimizer_device):
-            try:
-                action(*args)
-                return
-            except RuntimeError as error:  # That includes running out of memory.
-                log.warning("The optimizer moves to the CPU, which is slower. The GPU has raised %.200s", repr(error))
-            self._optimizer_device = "cpu"
-            self._place_optimizer()
-        action(*args)
-
-    def _try_step(self) -> None:
-        """Train a step. A lack of memory costs the kept layers first, then the GPU's optimizer, then the compiler."""
-        self._layer_runner.run_step(self._train_step, caller_can_free_memory=not is_cpu(self._optimizer_device))
+        return start_blobs, 0
 
     def _train_step(self) -> None:
-        """Train one step, or one round of a swarm."""
-        spec, config, trained = self.spec, self._config, self._trained
+        """Train one step, or one round of several replicas or of local steps."""
+        trainer = self._trainer
         self._close_responders()
-        cursor = self.steps // config.replicas
-        # The last round may have too few steps left for all replicas.
-        num_replicas = min(config.replicas, config.steps - self.steps)
-        batches = [train_batch(spec, self._corpus, replica, cursor) for replica in range(num_replicas)]
-        settings: dict[str, Any] = {"config": config, "position": self.steps, "make_responder": self._make_responder}
-        with class_settings(spec.compute_class.threads):
-            if spec.is_swarm:
-                show = partial(self._show_local_step, count(self.steps + 1))
-                result = train_round(
-                    self._stages,
-                    trained.checkpoints,
-                    batches,
-                    common_rows=self._corpus.train,
-                    after_local_step=show,
-                    **settings,
-                )
-                checkpoints, updates = result.checkpoints, result.updates
-                merged = [digest_blob(encode_merged(update)) for update in result.merged]
-                if result.left_out:
-                    log.warning(
-                        "Left out %d of this round's updates, because the loss rose. "
-                        "If that keeps happening, lower --learning-rate.",
-                        len(result.left_out),
-                    )
-            else:
-                checkpoints, update = train_pipeline_step(self._stages, trained.checkpoints, batches[0], **settings)
-                updates, merged = [update], []
-        metrics = [step_metrics(update, config) | {"grad_norm": update.grad_norm} for update in updates]
-        steps = min(self.steps + self._round_steps, config.steps)
+        batches = trainer.read_batches()
+        show = partial(self._show_local_step, count(self.steps + 1))
+        if self._peers:
+            updates = self._peers.compute(trainer, batches, make_responder=self._make_responder, after_local_step=show)
+        else:
+            updates = [trainer.compute(batch, self._make_responder, show) for batch in batches]
         # The metrics come first, so that Ctrl-C cannot leave a step without them.
-        self.metrics[steps - 1] = average_metrics(metrics + [responder.metrics for responder in self._responders])
-        self._trained = _Trained(checkpoints, steps, merged)
-
+        steps = min(self.steps + self._round_steps, self.spec.training.steps)
+        metrics = [update.metrics for update in updates] + [item.metrics for item in self._responders.values()]
+        self.metrics[steps - 1] = average_metrics(metrics)
+        left_out = trainer.apply(batches, [update.gradients for update in updates])
+        if left_out:
+            log.warning(
+                "Left out %d of this round's updates, because the loss rose. "
+                "If that keeps happening, lower --learning-rate.",
+                len(left_out),
+            )
         self._update_sample(batches[0].prompts, updates[0].completions)
 
     def _update_sample(self, prompts: Prompts | None, completions: Completions | None) -> None:
         """In GRPO, save the newest step's rollouts and choose a group to show, if a sample is due."""
-        sampling, steps_before = self._config.sampling, self._config.steps_before
+        sampling, steps_before = self.spec.training.sampling, self.spec.start.steps
         if not (sampling and prompts and completions):
             return
         last_step = self._sample.step - steps_before if self._sample else 0
@@ -414,16 +353,21 @@ class LocalRun:
         """Evaluate the newest checkpoint, which has these blobs, on the validation data."""
         if not self.spec.training.eval_sequences:
             return
-        weights = [checkpoint.weights for checkpoint in self._trained.checkpoints]
-        with class_settings(self.spec.compute_class.threads), suppress(NonFiniteError):
-            batch = validation_batch(self.spec, self._corpus, position=self.steps)
-            metrics = evaluate(self._stages, weights, batch, config=self._config, make_responder=self._make_responder)
+        trainer = self._trainer
+
+        def measure() -> ValidationMetrics:
+            weights = [checkpoint.weights for checkpoint in trainer.state.checkpoints]
+            batch = validation_batch(self.spec, trainer.corpus)
+            return evaluate(trainer.stages, weights, batch, config=trainer.config, make_responder=self._make_responder)
+
+        with suppress(NonFiniteError):
+            metrics = trainer.run_with_fallback(measure)
             self.validation += (ValidationPoint(self.steps, digest_blob(blobs[-1]), **asdict(metrics)),)
 
     def _save(self, *, is_evaluated: bool) -> None:
-        blobs = self._trained.to_blobs()
+        blobs = self._trainer.state.to_blobs()
         if is_evaluated:
-            self._run_with_fallback(self._evaluate, blobs)
+            self._evaluate(blobs)
         start = time.monotonic()
         try:
             self._saved.save(self._make_state(blobs), blobs)
@@ -439,7 +383,7 @@ class LocalRun:
         )
 
     def _write_newest(self, folder: Path, *, merge: bool = False, with_best: bool = False) -> None:
-        blobs = self._trained.to_blobs()
+        blobs = self._trainer.state.to_blobs()
         state = self._make_state(blobs)
         source, base_folder = prepare_base(self.spec, self._source, merge=merge)
         with staging_folder(folder, allow_checkpoints=True) as staging:
@@ -464,23 +408,6 @@ class LocalRun:
         record = _make_record(state, best.steps, best.checkpoint, source=source)
         _write_checkpoint(folder, record, state, blobs=blobs, base_folder=base_folder)
         return best.steps
-
-
-def _build_stages(spec: TrainSpec, plan: LocalPlan) -> tuple[list[StageModel], MemoryPlan, LayerRunner]:
-    """Build all stages on the device, with the fastest memory plan that fits the free and the planned memory."""
-    device = plan.device
-    with class_settings(spec.compute_class.threads):
-        if spec.compute_class.is_portable:
-            enter_implementation(device, require_implementation(device))
-        plans = with_device_optimizer(spec, list_local_plans(spec, on_gpu=not is_cpu(device)), device)
-        # Only `plan.memory` keeps layers. If the free memory has shrunk since, all layers are recomputed.
-        memory = require_free_memory([plan.memory, *plans], device, max_device_bytes=plan.memory.device_bytes)
-        runner = LayerRunner(kept_layers=memory.kept_layers, is_compiled=plan.request.options.compile)
-        stages = [
-            make_stage(spec, stage, device, group=memory.group, layer_runner=runner)
-            for stage in range(spec.parallelism.stages)
-        ]
-        return stages, memory, runner
 
 
 def _make_record(state: RunState, steps: int, checkpoint: str, *, source: RunSources) -> RunRecord:
@@ -541,14 +468,15 @@ def plan_or_resume(run: PreparedRun, runs_folder: Path) -> LocalPlan:
 
 
 def _find_saved_run(plan: LocalPlan, runs_folder: Path) -> SavedRun:
-    """Return where a run saves its checkpoints. Repeating a command gives the same place, on any device."""
+    """Return where a run saves its checkpoints. Repeating a command gives the same place, on as many devices."""
     spec = plan.spec
 
     def locate(precision: Precision) -> SavedRun:
         request = [asdict(spec.model), spec.data.digest, spec.data.reward_digest, spec.start.checkpoint, precision]
         if plan.environment:  # Only its names count, so that the run resumes after a correction.
             request.append(str(plan.environment.spec))
-        key = digest_blob(json.dumps([*request, plan.request.options.result_values()], sort_keys=True).encode())
+        options = plan.request.options.result_values() | {"devices": spec.parallelism.devices}
+        key = digest_blob(json.dumps([*request, options], sort_keys=True).encode())
         return SavedRun(runs_folder / f"{spec.name}-{key[:16]}" / "checkpoint")
 
     # The run may have begun on a device with another default precision.

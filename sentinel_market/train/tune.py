@@ -24,15 +24,27 @@ from sentinel_market.train.evaluation.task_metrics import AnswerComparison, choo
 from sentinel_market.train.evaluation.trackers import CurveReporter, require_trackers
 from sentinel_market.train.loop import LocalRun, plan_or_resume
 from sentinel_market.train.output.curve import read_curves
-from sentinel_market.train.output.folder import find_unused_folder, require_empty_folder
+from sentinel_market.train.output.folder import (
+    delete_result,
+    find_unused_folder,
+    holds_unfinished_result,
+    require_empty_folder,
+)
 from sentinel_market.train.output.record import CHECKPOINT_PREFIX, RECORD_FILE, RunRecord, read_record
 from sentinel_market.train.output.store import RunStore
 from sentinel_market.train.planning.continuation import EarlierRun, prepare_continuation, read_earlier_run
-from sentinel_market.train.planning.local import LocalPlan, local_device
+from sentinel_market.train.planning.local import LocalPlan, local_devices
 from sentinel_market.train.planning.plan import TrainPlan
 from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.train.terminal import ProgressPrinter, Terminal
-from sentinel_market.utils.errors import ConfigError, DivergedError, InsufficientMemoryError, RewardError, SentinelError
+from sentinel_market.utils.errors import (
+    ConfigError,
+    DivergedError,
+    InsufficientMemoryError,
+    ProcessFailedError,
+    RewardError,
+    SentinelError,
+)
 from sentinel_market.utils.files import expand_path
 from sentinel_market.utils.settings import Settings, load_settings
 from sentinel_market.utils.text import escape_controls
@@ -97,8 +109,8 @@ def resume_locally(
 def require_outputs(out: str | Path | None, report_to: Collection[str]) -> None:
     """Check the output folder and the trackers before anything is downloaded. Raises ConfigError."""
     require_trackers(report_to)
-    if out is not None:
-        require_empty_folder(expand_path(out), allow_checkpoints=True)  # Only the plan knows whether it resumes.
+    if out is not None and not holds_unfinished_result(expand_path(out)):  # Only the plan knows whether it resumes.
+        require_empty_folder(expand_path(out), allow_checkpoints=True)
 
 
 def plan_run(model: str | Path, data: Data, options: TrainOptions, settings: Settings) -> LocalPlan:
@@ -107,7 +119,7 @@ def plan_run(model: str | Path, data: Data, options: TrainOptions, settings: Set
     Raises:
         UserError: The model or the data cannot be used, or the run does not fit this machine.
     """
-    local_device(options)  # A wrong device is reported before the first download.
+    local_devices(options)  # A wrong device is reported before the first download.
     run = prepare_run(require_model_name(model), data, options, store=RunStore(settings.data_dir))
     return plan_or_resume(run, settings.runs_dir)
 
@@ -128,12 +140,13 @@ def plan_continuation(earlier: EarlierRun, changes: Mapping[str, Any], settings:
 def choose_folder(plan: TrainPlan, out: str | Path | None) -> Path:
     """Return the folder of the result, by default the run's name. Raises ConfigError unless it can be written."""
     folder = find_unused_folder(Path(plan.spec.name)) if out is None else expand_path(out)
-    require_empty_folder(folder, allow_checkpoints=plan.is_resumed)
+    if not (plan.is_resumed and holds_unfinished_result(folder)):
+        require_empty_folder(folder, allow_checkpoints=plan.is_resumed)
     # Whole specs cannot be compared, because a resumed run adapts its spec to the machine.
     identify = attrgetter(
         "seed", "start", "data.digest", "model.architecture", "training.steps", "training.learning_rate"
     )
-    for saved in folder.glob(f"{CHECKPOINT_PREFIX}*/{RECORD_FILE}"):
+    for saved in (*folder.glob(RECORD_FILE), *folder.glob(f"{CHECKPOINT_PREFIX}*/{RECORD_FILE}")):
         if identify(read_record(saved.parent).spec) != identify(plan.spec):
             raise ConfigError(f"{saved.parent} is from another run; name a new or empty folder")
     return folder
@@ -148,7 +161,9 @@ def train(
     merge: bool = False,
     report_to: Collection[str] = (),
 ) -> RunRecord:
-    """Train in this process, and write the result. After Ctrl-C or a failure, the folder has the steps so far.
+    """Train on this machine, and write the result.
+
+    After Ctrl-C or a failure, the folder has the steps so far. The same run resumes from there, and replaces them.
 
     Args:
         merge: Write the full model instead of only the adapter.
@@ -158,6 +173,7 @@ def train(
         ConfigError: The model does not fit the free memory, the same run is in progress, or the folder is unwritable.
         DivergedError: Training gave NaN or Inf.
         RewardError: A reward function has failed.
+        ProcessFailedError: The process of one of several devices has failed.
     """
     terminal.print("Loading the model ...")
     printer = ProgressPrinter(terminal)
@@ -165,6 +181,9 @@ def train(
         closing(CurveReporter(report_to, plan.spec, run_name=folder.name)) as curves,
         closing(LocalRun(plan, settings.runs_dir, printer.show)) as run,
     ):
+        if holds_unfinished_result(folder) and read_record(folder).steps <= run.steps:
+            delete_result(folder)  # The run's saved state has these steps.
+        require_empty_folder(folder, allow_checkpoints=True)
         RunStore(settings.data_dir).save(run.spec, plan.source, plan.data, reward_data=plan.reward_data)
         if run.spec.training.eval_sequences and not run.steps:
             terminal.print("Evaluating the model on the validation data ...")
@@ -178,14 +197,14 @@ def train(
                         newest = dict(islice(reversed(run.metrics.items()), 1))
                         curves.report(read_curves(run.spec, newest, run.validation[-1:]))
                         curves.report_speed(progress)
-        except (KeyboardInterrupt, DivergedError, RewardError) as cause:
+        except (KeyboardInterrupt, DivergedError, RewardError, ProcessFailedError) as cause:
             terminal.print("\nTraining stops here.")
             try:
                 terminal.show_result(folder, run.write_result(folder, merge=merge))
             except SentinelError as error:
                 terminal.print_paragraph(f"No model was written: {error}.")
             if isinstance(cause, RewardError) and run.steps:
-                terminal.print("Once the function is corrected, the same command with another --out resumes.")
+                terminal.print("Once the function is corrected, the same command resumes.")
             raise
         try:
             return run.write_result(folder, merge=merge)

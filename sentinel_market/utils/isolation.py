@@ -47,11 +47,14 @@ START_SECONDS: Final = 600.0
 """The time limit for starting a child, and for any call that is short on a healthy machine."""
 _POLL_SECONDS: Final = 0.2
 _EXIT_SECONDS: Final = 5.0
+_CRASHED: Final = "its process has crashed, or was killed"
 _PART_HEADER: Final = struct.Struct("qq")
 """The size of a message's part, and its offset in the file that follows. With -1, its bytes follow instead."""
 
 _launcher_lock = threading.Lock()
 _launcher: ForkServer | None = None
+_parent: socket.socket | None = None
+"""In a child, the connection to its program."""
 
 
 class ChildProcess:
@@ -75,6 +78,29 @@ class ChildProcess:
         (pid,) = call_all([self], _initialize_child, environment, sys.path, timeout=START_SECONDS, stopping=stopping)
         with suppress(psutil.NoSuchProcess):
             self._process = psutil.Process(pid)
+
+    def send(self, value: object) -> None:
+        """Send a function with its arguments, or the answer to `ask_parent`. Raises ProcessFailedError."""
+        try:
+            _send(self._socket, value)
+        except OSError:
+            raise ProcessFailedError(_CRASHED) from None
+
+    def receive(self) -> Any:
+        """Wait for a function's result, or for the arguments of `ask_parent`. See `call_all` for the errors."""
+        try:
+            wait([self._socket])
+            error_class, result = _receive(self._socket)
+        except (OSError, EOFError):
+            raise ProcessFailedError(_CRASHED) from None
+        if error_class is not None:
+            raise error_class.__new__(error_class, result)  # Some errors' `__init__` takes other arguments.
+        return result
+
+    def require_running(self) -> None:
+        """Raise ProcessFailedError if the child has ended."""
+        if self._process is None or not self._process.is_running():
+            raise ProcessFailedError(_CRASHED)
 
     def close(self) -> None:
         """Kill the child, and wait until its memory is free."""
@@ -104,11 +130,11 @@ def call_all(
         StoppedError: `stopping` is set.
     """
     deadline = time.monotonic() + timeout
-    sockets = [child._socket for child in children]
+    sockets = {child._socket: child for child in children}
     results: dict[socket.socket, T] = {}
     try:
-        for connection in sockets:
-            _send(connection, (function, args))
+        for receiver in children:
+            receiver.send((function, args))
         while len(results) < len(sockets):
             waiting = [connection for connection in sockets if connection not in results]
             if stopping is not None and stopping.is_set():
@@ -116,15 +142,12 @@ def call_all(
             if time.monotonic() > deadline:
                 raise ProcessFailedError(f"its process has not answered within {timeout:.0f} s")
             for connection in cast(list[socket.socket], wait(waiting, _POLL_SECONDS)):
-                error_class, result = _receive(connection)
-                if error_class is not None:
-                    raise error_class.__new__(error_class, result)  # Some errors' `__init__` takes other arguments.
-                results[connection] = result
+                results[connection] = sockets[connection].receive()
     except BaseException as error:
         for child in children:
             child.close()
-        if isinstance(error, OSError | EOFError):
-            raise ProcessFailedError("its process has crashed, or was killed") from None
+        if isinstance(error, OSError):  # Another thread has closed a child.
+            raise ProcessFailedError(_CRASHED) from None
         raise
     return [results[connection] for connection in sockets]
 
@@ -139,6 +162,13 @@ def run_isolated(
     """Call a function in a fresh child, and return its result. See `call_all` for the errors."""
     with closing(ChildProcess(builds_models=builds_models, stopping=stopping)) as child:
         return call_all([child], function, *args, timeout=timeout, stopping=stopping)[0]
+
+
+def ask_parent(*args: object) -> object:
+    """In a child, send values to the program's `ChildProcess.receive`, and return what the program sends back."""
+    assert _parent is not None
+    _send(_parent, (None, args))
+    return _receive(_parent)
 
 
 def limit_memory() -> None:
@@ -217,6 +247,8 @@ def _exec_child(connection: socket.socket) -> NoReturn:
 
 def _run_child(connection: socket.socket) -> NoReturn:
     """Call functions until the program closes the connection. A reply is an error class or None, and a value."""
+    global _parent  # noqa: PLW0603 (a child has one program)
+    _parent = connection
     try:
         end_startup()
         connection.settimeout(None)

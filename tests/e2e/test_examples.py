@@ -162,11 +162,12 @@ def test_colab_notebook_on_a_simulated_t4(tmp_path: Path, monkeypatch: pytest.Mo
     assert read_record(Path("out/grpo")).spec.training.precision == "fp32"
 
 
-def test_several_gpus_on_cpu_ranks() -> None:
+def test_several_gpus_on_cpu_processes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DEVICE", "cpu,cpu")
     run_example(EXAMPLES / "several_gpus" / "run.sh")
 
-    assert read_record(Path("out/model")).steps == STEPS
-    assert_no_verifier_has_crashed(Path("out/home"))
+    assert read_record(Path("out")).steps == STEPS
+    assert read_record(Path("out")).spec.parallelism.devices == 2
 
 
 def test_private_network() -> None:

@@ -12,6 +12,7 @@ import logging
 import os
 import platform
 import re
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from contextlib import suppress
@@ -258,6 +259,33 @@ def choose_device() -> str:
     if is_cpu(device):
         _require_no_unusable_card()
     return device
+
+
+def list_devices(option: str | None) -> tuple[str, ...]:
+    """Return the devices of a local run from its option `device`: one name, several with commas, `all`, or None.
+
+    Raises:
+        ConfigError: Several names are neither different GPUs of this machine, nor all the CPU.
+    """
+    import torch
+
+    gpus = tuple(f"cuda:{index}" for index in range(torch.cuda.device_count()))
+    if option == "all":
+        return gpus or (choose_device(),)
+    names = tuple(map(str.strip, (option or choose_device()).split(",")))
+    are_gpus = len(set(names).intersection(gpus)) == len(names)
+    if len(names) > 1 and not (are_gpus or all(map(is_cpu, names))):
+        raise ConfigError(
+            f"--device {option:.100} must name different GPUs of this machine, which has {', '.join(gpus) or 'none'}; "
+            "use --device all"
+        )
+    return names
+
+
+def use_loopback() -> None:
+    """Keep `torch.distributed` on this machine. Its processes trust what they receive, so no other may reach them."""
+    loopback = "lo0" if sys.platform == "darwin" else "lo"
+    os.environ.update(GLOO_SOCKET_IFNAME=loopback, NCCL_SOCKET_IFNAME=loopback)
 
 
 def _require_no_unusable_card() -> None:

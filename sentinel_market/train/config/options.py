@@ -60,7 +60,7 @@ EVALUATE_OPTIONS: Final = {
     "group_size": "Samples for each row. Default: one.",
     "temperature": "Sampling temperature. Default: greedy decoding, or 1 with --group-size.",
     "chat_template": "",
-    "device": "",
+    "device": "PyTorch device, such as cpu, cuda:1 or mps. Default: cuda, if available.",
 }
 """The options of `sentinel evaluate`, each with its description if that differs from the one for training."""
 ONLY_FOR_GRPO: Final = (
@@ -306,8 +306,8 @@ class TrainOptions(spec.Hyperparameters):
 
     device: str | None = option(
         None,
-        "PyTorch device of this machine: cpu, cuda, cuda:1, or mps for a local run. GPUs are untested. "
-        "Default: cuda, if available.",
+        "PyTorch device of this machine, such as cpu or cuda:1. A local run also takes mps, or several GPUs as "
+        "cuda:0,cuda:1 or all. GPUs are untested. Default: cuda, if available.",
         group=COMPUTE,
         inherit="never",
         metavar="DEVICE",

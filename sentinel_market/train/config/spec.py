@@ -443,10 +443,13 @@ class ParallelismSection:
     Attributes:
         stages: The number of pipeline stages, which are ranges of consecutive layers.
         replicas: The number of copies of the model. Each computes updates on its own batches, and all apply their mean.
+        devices: The devices of a local run with one replica. In each step, each device computes a batch of
+            `batch_size`. `TrainSpec.as_replicas` defines the result.
     """
 
     stages: Stages = 1
     replicas: Replicas = 1
+    devices: Annotated[Replicas, Field(exclude_if=lambda devices: devices == 1)] = 1
 
 
 @with_config(STRICT)
@@ -544,11 +547,16 @@ class TrainSpec:
         return math.ceil(self.training.steps / (self.training.local_steps * self.parallelism.replicas))
 
     @property
+    def step_size(self) -> int:
+        """The sequences or completions of a step, on all devices together."""
+        return self.training.batch_size * self.parallelism.devices
+
+    @property
     def step_tokens(self) -> int:
         """The tokens of a step, from `DataSection.mean_length`. A sampled completion counts with its maximum length."""
         training = self.training
         completion_length = training.sampling.max_tokens if training.sampling else 0
-        return training.batch_size * ((self.data.mean_length or self.model.seq_len) + completion_length)
+        return self.step_size * ((self.data.mean_length or self.model.seq_len) + completion_length)
 
     @property
     def num_saves(self) -> int:
@@ -592,8 +600,24 @@ class TrainSpec:
             self.start,
             checkpoint=checkpoint,
             steps=self.start.steps + sum(cursors),
-            sequences=self.start.sequences + batches * self.training.batch_size,
+            sequences=self.start.sequences + batches * self.step_size,
             tokens=self.tokens_after(sum(cursors)),
+        )
+
+    def as_replicas(self) -> TrainSpec:
+        """Return the spec that the engine trains. Each of D devices is a replica, so a step becomes D steps."""
+        devices, training, start = self.parallelism.devices, self.training, self.start
+        training = replace(
+            training,
+            steps=devices * training.steps,
+            warmup_steps=devices * training.warmup_steps,
+            decay_steps=training.decay_steps and devices * training.decay_steps,
+        )
+        return replace(
+            self,
+            training=training,
+            parallelism=replace(self.parallelism, replicas=devices * self.parallelism.replicas, devices=1),
+            start=replace(start, steps=devices * start.steps, earliest_decay=devices * start.earliest_decay),
         )
 
     def checked(self) -> TrainSpec:
@@ -617,6 +641,8 @@ class TrainSpec:
         problems = check_args(training.objective, training.objective_args)
         if self.parallelism.stages > self.model.num_layers:
             problems.append(f"stages is {self.parallelism.stages}; the model has only {self.model.num_layers} layers")
+        if self.is_swarm and self.parallelism.devices > 1:
+            problems.append(f"replicas is {self.parallelism.replicas}; each device is a replica, so use --replicas 1")
         if training.warmup_steps > training.steps and not self.start.steps:
             problems.append(f"warmup_steps is {training.warmup_steps}; the run has only {training.steps} steps")
         if training.min_learning_rate > training.learning_rate:
@@ -651,7 +677,7 @@ class TrainSpec:
             return []
         most = MAX_UPDATE_TOKENS // (training.batch_size * max(1, self.model.seq_len))
         needs = {
-            "--replicas 2 or more": self.is_swarm,
+            "--replicas 2 or more": self.as_replicas().is_swarm,
             "--stages 1": self.parallelism.stages == 1,
             f"the objective sft, and not {training.objective}": training.objective == "sft",
             "a compute class without tensor parallelism": self.compute_class.tensor_parallel == 1,

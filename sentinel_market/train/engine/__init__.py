@@ -9,7 +9,7 @@ Start at `step.train_pipeline_step`, which makes two calls for each stage:
 
 Clipping, quantization and AdamW run where the checkpoint is: on all CPU cores, or on the GPU of a local run (`arrays`).
 
-In a swarm, `swarm.train_round` makes the first call for each replica, and `merge` applies the mean of their updates.
+In a swarm, each replica makes the first call, and `merge` applies the mean of their updates.
 A replica's local steps use AdamW or Muon, from `inner_optimizer`. `offloading` streams their trained layers.
 Their update is a pseudo-gradient, which `merge` checks with `loss_check`, and applies with the outer optimizer.
 `pipeline` has the schedule in which a stage exchanges tensors with its neighbours.

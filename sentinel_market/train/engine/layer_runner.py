@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
@@ -24,6 +24,8 @@ from sentinel_market.utils.errors import SentinelError
 from sentinel_market.utils.memory import release_free_memory
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 
 @dataclass(kw_only=True)
@@ -51,7 +53,7 @@ class LayerRunner:
             return _make_compiled_call()(forward, *args, **kwargs)
         return forward(*args, **kwargs)
 
-    def run_step(self, step: Callable[[], None], *, caller_can_free_memory: bool = False) -> None:
+    def run_step(self, step: Callable[[], T], *, caller_can_free_memory: bool = False) -> T:
         """Call a training step. If it fails, give up the kept layers or the compiler, and call it again.
 
         The whole step is repeated, because a failure in a backward pass leaves a part of the gradient behind.

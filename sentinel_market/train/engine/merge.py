@@ -16,15 +16,15 @@ from functools import cache, partial
 from itertools import accumulate
 from typing import Final
 
-import numpy as np
 import torch
 from torch import Tensor
 
+from sentinel_market.train.compute.device import is_cpu
 from sentinel_market.train.data.corpus import Sequences
-from sentinel_market.train.engine.arrays import make_vector
+from sentinel_market.train.engine.arrays import as_array, make_vector, map_chunks
 from sentinel_market.train.engine.batches import Batch
 from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
-from sentinel_market.train.engine.codecs.gradients import QuantizedGradient, quantize_chunks
+from sentinel_market.train.engine.codecs.gradients import QuantizedGradient, quantize_chunks, quantize_gradient
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.loss_check import LOSS_FENCE, ReadRow, make_loss_check, random_integer
 from sentinel_market.train.engine.stage import Stage, StageLayout
@@ -108,7 +108,7 @@ def merge_round(
         DiskError: The disk is full or broken.
     """
     apply = partial(apply_merged, model, checkpoint, config=config, steps=steps)
-    update = merge_updates(contributions, config, model.size)
+    update = merge_updates(contributions, config, model.size, device=checkpoint.weights.device)
     state = apply(update)
     if config.local_steps == 1 or common_rows is None:
         return Merge(update, state)
@@ -170,15 +170,21 @@ def compute_factors(contributions: Sequence[Contribution]) -> list[float]:
 
 
 def merge_updates(
-    contributions: Sequence[Contribution], config: TrainingConfig, size: int, *, kept: Collection[int] | None = None
+    contributions: Sequence[Contribution],
+    config: TrainingConfig,
+    size: int,
+    *,
+    kept: Collection[int] | None = None,
+    device: torch.device | str = "cpu",
 ) -> QuantizedGradient:
     """Return the mean of updates of `size` elements, in `config.merged_bits`. Pass them in the order of the replicas.
 
-    Each chunk of the mean is quantized as soon as it is summed, so the whole mean never exists.
+    The host quantizes each chunk of the mean as soon as it is summed, so the whole mean never exists there.
 
     Args:
         kept: If given, the updates with other indices count as zero. The factors stay those of the full merge, because
             a lie would otherwise gain weight when others are left out.
+        device: The device of the updates, on which they are merged. It changes no bit.
 
     Raises:
         NonFiniteError: The sum overflows.
@@ -187,16 +193,18 @@ def merge_updates(
     updates = {index: own.load() for index, own in enumerate(contributions) if kept is None or index in kept}
 
     def sum_chunk(part: slice) -> Tensor:
-        total = np.zeros(part.stop - part.start, np.float32)
+        total = as_array(torch.zeros(part.stop - part.start, device=device))
         for index, update in updates.items():
-            values, limit = update.dequantize(part).numpy(), contributions[index].limit
+            values, limit = as_array(update.dequantize(part)), contributions[index].limit
             if math.isfinite(limit):
-                values.clip(-limit, limit, out=values)
+                values = values.clip(-limit, limit)
             values *= factors[index]
             total += values
-        return torch.from_numpy(total)
+        return torch.as_tensor(total)
 
-    return quantize_chunks(sum_chunk, size, config.merged_bits)
+    if is_cpu(str(device)):
+        return quantize_chunks(sum_chunk, size, config.merged_bits)
+    return quantize_gradient(torch.cat(map_chunks(sum_chunk, size, on_host=False)), config.merged_bits)
 
 
 def apply_merged(

@@ -175,7 +175,7 @@ def enter_implementation(device: str, implementation: Implementation) -> None:
 
 
 def check_optimizer(device: str) -> None:
-    """Raise RuntimeError unless the device clips, quantizes and steps with the host's bits."""
+    """Raise RuntimeError unless the device clips, quantizes, merges and steps with the host's bits."""
     for name, digest in compute_digests(["device/"], device):
         if digest != load_vectors()["digests"][name]:
             raise RuntimeError(f"the self-test gives wrong bits in {name}")

@@ -2,7 +2,7 @@
 
 `compute/vectors.json` holds the known digests in four groups. `operations` are single operators in the portable
 arithmetic, `steps` are whole training steps in it, and `host` is what every compute class computes on the CPU.
-`device` repeats the host's clipping, quantization and AdamW on the device, and has the same digests.
+`device` repeats the host's clipping, quantization, AdamW and merge on the device, and has the same digests.
 All inputs come from a BLAKE3 stream, because the random numbers of torch depend on the processor.
 """
 
@@ -274,12 +274,12 @@ def _optimizer(device: str = "cpu") -> list[Tensor]:
     return [weights, m, v]
 
 
-def _merge() -> list[Tensor]:
+def _merge(device: str = "cpu") -> list[Tensor]:
     contributions = []
     for weight in (5, 7, 11):
-        load = partial(quantize_gradient, _gradient(f"replica {weight}") * weight, 8)
-        contributions.append(Contribution(load, weight, load().norm, limit=3.3))
-    return list(merge_updates(contributions, _CONFIG, load().size).to_tensors().values())
+        update = quantize_gradient(_gradient(f"replica {weight}") * weight, 8)
+        contributions.append(Contribution(partial(update.to, device), weight, update.norm, limit=3.3))
+    return list(merge_updates(contributions, _CONFIG, update.size, device=device).to_tensors().values())
 
 
 def _small_llama(**settings: Any) -> ModelSection:
@@ -306,12 +306,12 @@ _OPTIMIZER: Final[Mapping[str, Callable[..., Iterable[Tensor]]]] = {
     "clipping": _clipping,
     **{f"quantization to {bits} bits": partial(_quantization, bits) for bits in (8, 4, 2)},
     "optimizer": _optimizer,
+    "merge": _merge,
 }
 _HOST: Final[Mapping[str, Callable[[], Iterable[Tensor]]]] = {
     **_OPTIMIZER,
     "transport in bf16": lambda: [_gradient().bfloat16().float()],
     **{f"boundaries in {bits} bits": partial(_boundaries, bits) for bits in (8, 4)},
-    "merge": _merge,
     "initial weights": lambda: [make_initial_weights(_small_llama(), 0, 1, seed=1)],
     "rotary tables": _rotary_tables,
 }

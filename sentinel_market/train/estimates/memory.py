@@ -202,12 +202,14 @@ def _plan_offloading(spec: TrainSpec, *, on_gpu: bool, num_vectors: int) -> Memo
 def with_device_optimizer(spec: TrainSpec, plans: Sequence[MemoryPlan], device: str) -> Sequence[MemoryPlan]:
     """Return the plans of a local run. On CUDA, each comes after its faster variant with the optimizer on the GPU.
 
-    The variant keeps the host's memory, because the run falls back to the host. A swarm merges and steps on the host.
+    The variant keeps the host's memory, because the run falls back to the host. Local steps merge on the host.
     """
-    if spec.is_swarm or not device.startswith("cuda"):
+    if spec.training.local_steps > 1 or not device.startswith("cuda"):
         return plans
     state = math.ceil(_OPTIMIZER_VECTORS * sum(vector_sizes(spec)))
-    extra = state + decoded_update_bytes(spec) + _CHUNK_COPIES * _FLOAT_BYTES * DEVICE_VECTOR_CHUNK
+    extra = (
+        state + max(decoded_update_bytes(spec), merge_bytes(spec)) + _CHUNK_COPIES * _FLOAT_BYTES * DEVICE_VECTOR_CHUNK
+    )
     if spec.training.uses_reference_model:
         extra += _vector_bytes(spec, 0)  # The reference model's adapter stays on the GPU too.
     variants = []
@@ -316,6 +318,12 @@ def vector_sizes(spec: TrainSpec) -> list[int]:
 def decoded_update_bytes(spec: TrainSpec) -> int:
     """Return the size of one replica's update of all stages in memory, where its codes stay packed."""
     return sum(vector_sizes(spec)) * spec.training.bits // 32
+
+
+def merge_bytes(spec: TrainSpec) -> int:
+    """Return the size of the updates that a local run holds for a merge: each replica's, and two merged ones."""
+    spec = spec.as_replicas()
+    return (spec.parallelism.replicas + 2) * decoded_update_bytes(spec) if spec.num_merges else 0
 
 
 def generation_bytes(model: ModelSection, *, rows: int, precision: Precision, device_type: str) -> int:

@@ -246,6 +246,12 @@ class Workload:
             return self.num_trained * _OPTIMIZER_FLOPS_PER_PARAMETER_ON_GPU / self.hardware.half_flops
         return self.num_trained * _OPTIMIZER_SECONDS_PER_PARAMETER
 
+    def exchange_seconds(self) -> float:
+        """Return how long the devices of a local run take to exchange and merge their updates of one stage."""
+        devices = self.parallelism.devices
+        # Each update has a byte for each weight. A merge costs about one optimizer step.
+        return 0.0 if devices == 1 else devices * self.num_trained / COPY_SPEED + self.optimizer_seconds()
+
     def inner_seconds(self, machine: Hardware) -> float:
         """Return how long the device runs the optimizer in each local step, or 0 without local steps."""
         if self.local_steps == 1:

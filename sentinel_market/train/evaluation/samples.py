@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from sentinel_market.train.compute.device import choose_device, is_cpu
+from sentinel_market.train.compute.device import is_cpu, list_devices
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.config.spec import ModelSection, SamplingSection, TrainSpec
 from sentinel_market.train.data.prepare import Sample
@@ -25,8 +25,8 @@ _MAX_WEIGHTS_ON_CPU: Final = 10**9
 
 
 def answer_device(options: TrainOptions) -> str:
-    """Return the device that answers prompts. Raises ConfigError if the default is a GPU that torch cannot use."""
-    return options.device or choose_device()
+    """Return the device that answers prompts, which is the first of several. Raises ConfigError."""
+    return list_devices(options.device)[0]
 
 
 def is_slow_to_generate(model: ModelSection, options: TrainOptions) -> bool:

@@ -10,7 +10,7 @@ import json
 import shutil
 import tempfile
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from importlib.metadata import version
 from pathlib import Path
@@ -45,7 +45,7 @@ from sentinel_market.train.output.record import (
     read_record,
 )
 from sentinel_market.train.output.weights import trained_tensors, write_adapter, write_full_model, write_json
-from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.errors import ConfigError, UserError
 from sentinel_market.utils.version import __version__
 
 if TYPE_CHECKING:
@@ -78,6 +78,23 @@ def require_empty_folder(folder: Path, *, allow_checkpoints: bool = False) -> No
         tempfile.TemporaryFile(dir=nearest_existing).close()  # This tests for write permission.
     except OSError as error:
         raise ConfigError(f"cannot write to {folder} ({error.strerror}); name another folder") from None
+
+
+def holds_unfinished_result(folder: Path) -> bool:
+    """Return whether a folder has the result of a run that stopped early, and no files of the user."""
+    with suppress(UserError, OSError):
+        record = read_record(folder)
+        return record.steps < record.spec.training.steps and list_result_files(folder).keys() == record.files.keys()
+    return False
+
+
+def delete_result(folder: Path) -> None:
+    """Delete all files of a result, except for the checkpoints of `save_steps`."""
+    for path in folder.iterdir():
+        if not path.is_dir():
+            path.unlink()
+        elif not path.name.startswith(CHECKPOINT_PREFIX):
+            shutil.rmtree(path)
 
 
 def find_unused_folder(preferred: Path) -> Path:

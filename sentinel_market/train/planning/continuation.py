@@ -137,7 +137,7 @@ def prepare_continuation(
     values, start = _plan_schedule(earlier, inherited, changes, is_second_stage=is_second_stage)
     options = options_class(**values)
 
-    wanted_sequences = (options.steps or 0) * changes.get("batch_size", spec.training.batch_size)
+    wanted_sequences = (options.steps or 0) * changes.get("batch_size", spec.step_size)
     prepare_stage = partial(_prepare_second_stage, earlier, data, values, wanted_sequences, options=options)
     if is_second_stage:
         run = prepare_stage()
@@ -152,7 +152,10 @@ def prepare_continuation(
         start = replace(start, sequences=0)
     request = run.request
     # A step keeps its number of sequences, but the option counts examples.
-    batch_size = changes.get("batch_size", request.shape.examples_in(spec.training.batch_size))
+    batch_size = request.shape.examples_in(spec.training.batch_size)
+    if spec.training.local_steps == 1:  # With local steps, the option counts the batch of one device.
+        batch_size *= spec.parallelism.devices
+    batch_size = changes.get("batch_size", batch_size)
     request = replace(request, start=start, options=replace(options, batch_size=batch_size))
     return replace(run, request=request, start_blobs=earlier.blobs)
 

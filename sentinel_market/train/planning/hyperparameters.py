@@ -52,28 +52,31 @@ def choose_microbatch_size(workload: Workload) -> int:
 
 
 def choose_batch_size(workload: Workload, data: DataShape, options: TrainOptions, *, upload_seconds: float) -> int:
-    """Return the sequences of a step: by default about 8 examples, and more if a GPU, a link or a pipeline needs it.
+    """Return a device's sequences in a step: about 8 examples by default, or more for a GPU, a link or a pipeline.
 
     Raises:
-        ConfigError: The examples of `options.batch_size` fill more sequences than a step may have.
+        ConfigError: The examples of `options.batch_size` fill more sequences than a step may have, or cannot be divided
+            among the devices.
     """
+    devices = workload.parallelism.devices
     if options.batch_size is not None:
-        given = data.sequences_for(options.batch_size)
+        given = data.sequences_for(_divide_batch(options.batch_size, workload))
         if given > MAX_BATCH_SIZE:
             most = data.examples_in(MAX_BATCH_SIZE)
             raise ConfigError(f"--batch-size {options.batch_size} is too large for one step; use at most {most}")
         return given
     if workload.sampling is not None:
         return GROUPS_PER_STEP * workload.sampling.group_size
-    sequences_read = math.ceil(_count_rows(data, options) / options.replicas)  # This is for each replica.
+    sequences_read = math.ceil(_count_rows(data, options) / options.replicas / devices)  # This is for each of them.
     given_steps = (options.steps or 0) // options.replicas
     batch_size = min(data.sequences_for(_EXAMPLES_PER_STEP), sequences_read // _MIN_STEPS)
 
     sequence_seconds = workload.compute_seconds(workload.microbatch_size) / workload.microbatch_size
     if workload.hardware.has_gpu:
-        # A GPU idles while the CPU runs the optimizer, and in a microbatch that is not full.
+        # A GPU idles while the CPU runs the optimizer, while updates are exchanged, and in a small microbatch.
         waits_for_host = workload.local_steps == 1 and not workload.device_optimizer
         idle_seconds = workload.optimizer_seconds() if waits_for_host else 0.0
+        idle_seconds += workload.exchange_seconds() / workload.local_steps
         busy_seconds = (idle_seconds + workload.inner_seconds(workload.hardware)) / OVERHEAD_SHARE
         if not workload.model.is_lora:  # A step must also outlast the copies of its streamed layers.
             busy_seconds = max(busy_seconds, loading_seconds(workload.streaming))
@@ -93,6 +96,17 @@ def choose_batch_size(workload: Workload, data: DataShape, options: TrainOptions
         usual_size = max(data.sequences_for(_EXAMPLES_PER_STEP), workload.microbatch_size)
         batch_size = min(batch_size, _MAX_SWARM_GROWTH * usual_size, workload.max_batch_size)
     return max(batch_size, min(size_that_fills, largest_size))
+
+
+def _divide_batch(batch_size: int, workload: Workload) -> int:
+    """Return each device's share of the option `batch_size`. With local steps, each device takes all of it."""
+    devices = workload.parallelism.devices
+    if devices == 1 or workload.local_steps > 1:
+        return batch_size
+    multiple = devices * (workload.sampling.group_size if workload.sampling else 1)
+    if batch_size % multiple:
+        raise ConfigError(f"{devices} devices cannot share --batch-size {batch_size}; use a multiple of {multiple}")
+    return batch_size // devices
 
 
 def choose_learning_rate(workload: Workload) -> float:
@@ -143,8 +157,11 @@ def plan_training(
     num_sequences = _count_rows(data, options) * (workload.sampling.group_size if workload.sampling else 1)
     # The data ends at a budget of tokens, so a further step would repeat some.
     rounding = math.floor if options.tokens else math.ceil
-    steps_per_replica = max(1, rounding(num_sequences / batch_size / options.replicas))
+    devices = workload.parallelism.devices
+    steps_per_replica = max(1, rounding(num_sequences / batch_size / options.replicas / devices))
     steps = options.steps or options.replicas * steps_per_replica
+    # Devices warm up for as long as the same number of replicas would.
+    warmup_steps = min(100 * options.replicas, math.ceil(steps * devices // 10 / devices))
     learning_rate = options.learning_rate or choose_learning_rate(workload)
     num_evaluations, eval_sequences = choose_evaluation(
         workload, data, options, trained_sequences=int(evaluation_speed * steps * batch_size)
@@ -162,7 +179,7 @@ def plan_training(
         precision=workload.precision,
         learning_rate=learning_rate,
         min_learning_rate=given_or(options.min_learning_rate, float(f"{learning_rate / 10:g}")),
-        warmup_steps=given_or(options.warmup_steps, min(100 * options.replicas, steps // 10)),
+        warmup_steps=given_or(options.warmup_steps, warmup_steps),
         eval_steps=options.eval_steps or math.ceil(steps / num_evaluations),
         eval_sequences=eval_sequences,
     )

@@ -11,7 +11,7 @@ from itertools import tee
 import torch
 
 from sentinel_market.train.compute.classes import class_settings, identify_class, portable_class
-from sentinel_market.train.compute.device import choose_device, free_device_memory, require_device
+from sentinel_market.train.compute.device import find_backend, free_device_memory, is_cpu, list_devices, require_device
 from sentinel_market.train.config.hardware import MAX_RATE, Hardware
 from sentinel_market.train.config.options import PORTABLE, TrainOptions
 from sentinel_market.train.config.spec import ComputeClass, TrainingSection, TrainSpec
@@ -21,10 +21,10 @@ from sentinel_market.train.estimates.memory import (
     RESIDENT,
     MemoryPlan,
     choose_memory_plan,
-    decoded_update_bytes,
     keep_layers,
     list_pipeline_plans,
     list_stage_plans,
+    merge_bytes,
     pipeline_state,
     with_device_optimizer,
 )
@@ -53,18 +53,19 @@ class LocalPlan(TrainPlan):
     """A run on this machine. Print it to read its summary.
 
     Attributes:
-        memory: The fastest way to hold the model in the memory that was free.
+        devices: Each of them trains in a process of its own. The first also evaluates.
+        memory: The fastest way to hold the model in the memory that was free. Its main memory is for all processes.
         seconds: The estimated duration.
     """
 
-    device: str
+    devices: tuple[str, ...]
     memory: MemoryPlan
     seconds: int
 
     def __str__(self) -> str:
         model = self.spec.model
         download = f"Its weights ({format_gigabytes(download_bytes(model))}) will be downloaded"
-        machine = [f"It runs on {self.device} in {self.spec.training.precision}."]
+        machine = [f"It runs on {', '.join(self.devices)} in {self.spec.training.precision}."]
         machine.append(f"It needs {summary.format_memory(self.memory)}.")
         if self.memory.device_optimizer:
             machine.append("The optimizer runs on the GPU too.")
@@ -87,11 +88,11 @@ class LocalPlan(TrainPlan):
         return summary.summarize(self, additions)
 
 
-def local_device(options: TrainOptions) -> str:
-    """Return the device that the options name, or else the default one. Raises ConfigError if it does not work."""
-    device = options.device or choose_device()
-    require_device(device)
-    return device
+def local_devices(options: TrainOptions) -> tuple[str, ...]:
+    """Return the devices that the options name, or else the default. Raises ConfigError if the first does not work."""
+    devices = list_devices(options.device)
+    require_device(devices[0])  # Trying the other GPUs here would take a CUDA context on each.
+    return devices
 
 
 def plan_locally(run: PreparedRun, training: TrainingSection | None = None) -> LocalPlan:
@@ -103,31 +104,35 @@ def plan_locally(run: PreparedRun, training: TrainingSection | None = None) -> L
     Raises:
         UserError: The run does not fit the free memory, or its options contradict each other.
     """
-    device = local_device(run.request.options)
-    compute_class = _choose_class(run.request, device)
+    devices = local_devices(run.request.options)
+    device = devices[0]
+    compute_class = _choose_class(run.request, devices)
     hardware = measure_hardware(device, portable=compute_class.is_portable)
-    spec, memory = _choose_spec(run.request, compute_class, hardware, device=device, training=training)
+    spec, memory = _choose_spec(run.request, compute_class, hardware, devices=devices, training=training)
+    if spec.training.local_steps > 1 and not compute_class.is_portable:
+        _require_equal_devices(devices)
     if device.startswith("cuda"):  # Other devices use the main memory, where a shortage kills the process.
         memory = keep_layers(spec, memory, hardware.gpu_bytes)
     if memory.group != RESIDENT:  # Few runs need this measurement.
         hardware = hardware.model_copy(update={"disk_speed": measure_disk_speed()})
+    if is_cpu(device):  # The processes share the cores on which the speed was measured.
+        hardware = hardware.model_copy(update={"fp32_flops": hardware.fp32_flops // len(devices)})
     workload = _fit(spec, hardware, device)
     if 2 * memory.kept_layers * spec.parallelism.stages > spec.model.num_layers:
         # The estimate recomputes either all layers or none, and none is closer.
         workload = replace(workload, activation_checkpointing=False)
     plan = complete_plan(replace(run, warnings=(*run.warnings, *check_precision(workload))), spec)
-    return LocalPlan(**vars(plan), device=device, memory=memory, seconds=math.ceil(_estimate_seconds(workload, spec)))
+    return LocalPlan(**vars(plan), devices=devices, memory=memory, seconds=math.ceil(_estimate_seconds(workload, spec)))
 
 
 def list_local_plans(spec: TrainSpec, *, on_gpu: bool) -> tuple[MemoryPlan, ...]:
-    """Return the memory plans of one process that trains all stages, and a swarm's replicas in turn."""
+    """Return the memory plans of a run with one process for each device, which trains all stages."""
     if spec.parallelism.stages == 1:
         plans = list_stage_plans(spec, on_gpu=on_gpu)
     else:
         plans = list_pipeline_plans(spec, pipeline_state(spec), on_gpu=on_gpu)
-    # A merge needs the update of each replica, and their mean.
-    updates = (spec.parallelism.replicas + 1) * decoded_update_bytes(spec) if spec.num_merges else 0
-    return tuple(plan._replace(host_bytes=plan.host_bytes + updates) for plan in plans)
+    devices, updates = spec.parallelism.devices, merge_bytes(spec)
+    return tuple(plan._replace(host_bytes=devices * (plan.host_bytes + updates)) for plan in plans)
 
 
 def measure_hardware(device: str, *, portable: bool) -> Hardware:
@@ -144,15 +149,24 @@ def measure_hardware(device: str, *, portable: bool) -> Hardware:
     )
 
 
-def _choose_class(request: TrainRequest, device: str) -> ComputeClass:
-    options = request.options
+def _require_equal_devices(devices: Sequence[str]) -> None:
+    """Refuse unequal GPUs. Each runs the loss check of local steps, and all must come to the same decision."""
+    for other in devices[1:]:
+        if find_backend(other).class_fields(other) != find_backend(other).class_fields(devices[0]):
+            raise ConfigError(
+                f"{other} differs from {devices[0]}, and local steps need equal GPUs; name only equal ones"
+            )
+
+
+def _choose_class(request: TrainRequest, devices: Sequence[str]) -> ComputeClass:
+    options, device = request.options, devices[0]
     if options.compute_class == PORTABLE:
         if options.compile:
             raise ConfigError("--compile changes the bits that --compute-class portable fixes; remove one of them")
         require_portable(request.model)  # This comes first, because the self-test can take minutes.
         require_implementation(device, compiles=True)
         return portable_class()
-    native = _identify_class_once(device, torch.get_num_threads())
+    native = _identify_class_once(device, max(1, torch.get_num_threads() // len(devices)))
     if not options.allows_class(native):
         raise ConfigError(
             f"this machine has the compute class {native}, and not {options.compute_class!r:.120}; "
@@ -177,12 +191,13 @@ def _choose_spec(
     compute_class: ComputeClass,
     hardware: Hardware,
     *,
-    device: str,
+    devices: Sequence[str],
     training: TrainingSection | None,
 ) -> tuple[TrainSpec, MemoryPlan]:
     """Return the first draft that fits. Streaming computes each layer twice, so smaller microbatches come first."""
-    options = request.options
+    options, device = request.options, devices[0]
     workload = draft_workload(request, compute_class, hardware)
+    workload = replace(workload, parallelism=replace(workload.parallelism, devices=len(devices)))
 
     def write(fitted: Workload) -> TrainSpec:
         return request.to_spec(
@@ -224,6 +239,7 @@ def _estimate_seconds(workload: Workload, spec: TrainSpec) -> float:
     # Each update costs about one optimizer step, and so does each merge.
     num_updates = training.steps // training.local_steps
     optimizer_seconds = (num_updates + spec.num_merges) * workload.optimizer_seconds()
+    optimizer_seconds += num_updates * workload.exchange_seconds()
     stepping = spec.parallelism.stages * (training.steps * step_seconds + optimizer_seconds)
     evaluation = workload.evaluation_seconds(training, workload.hardware, stage_seconds=stage_seconds)
     return stepping + count_evaluations(training) * evaluation

@@ -187,7 +187,7 @@ def complete_plan(run: PreparedRun, spec: TrainSpec) -> TrainPlan:
         run = replace(run, start_blobs=adapters.make_start_blobs(spec, run.adapter))
         spec = replace(spec, start=StartSection(checkpoint=digest_blob(run.start_blobs[-1])))
     warnings = [*run.warnings, *check_metrics(spec.model, run.samples, options, may_call=not run.environment)]
-    sequences_read = spec.start.sequences + spec.training.steps * spec.training.batch_size
+    sequences_read = spec.start.sequences + spec.training.steps * spec.step_size
     if spec.start.steps and run.source.fills_budget and sequences_read > run.request.shape.sequences:
         warnings.append(
             f"This run repeats data, because the sources were read only up to a budget of {run.source.tokens:,} "

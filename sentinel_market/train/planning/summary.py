@@ -77,23 +77,25 @@ def _describe_model(plan: TrainPlan) -> list[str]:
 
 
 def _describe_training(spec: TrainSpec, shape: DataShape) -> list[str]:
-    training = spec.training
-    examples = format_count(
-        shape.examples_in(training.batch_size), "example" if spec.model.is_pretrained else "sequence"
-    )
-    if shape.examples_in(training.batch_size) > training.batch_size:
-        examples = f"about {examples}, packed into {format_count(training.batch_size, 'sequence')}"
+    training, size = spec.training, spec.step_size
+    rows = training.rows_per_step * spec.parallelism.devices
+    examples = format_count(shape.examples_in(size), "example" if spec.model.is_pretrained else "sequence")
+    if shape.examples_in(size) > size:
+        examples = f"about {examples}, packed into {format_count(size, 'sequence')}"
     sampling = training.sampling
     if sampling:
-        examples = f"{format_count(training.rows_per_step, 'prompt')} with {sampling.group_size} completions each"
-    epochs = training.steps * training.rows_per_step / shape.sequences
+        examples = f"{format_count(rows, 'prompt')} with {sampling.group_size} completions each"
+    epochs = training.steps * rows / shape.sequences
     read = f"{epochs:.1f} epochs" if epochs >= 0.995 else f"{100 * epochs:.2g} % of an epoch"
     sentences = [f"{format_count(training.steps, 'step')} of {examples} ({read})."]
     if not sampling:
-        tokens = training.batch_size * shape.mean_length
+        tokens = size * shape.mean_length
         sentences.append(f"About {tokens:,} tokens in a step, and {training.steps * tokens:,} in all.")
     sentences.append(_describe_schedule(spec))
-    if spec.num_merges:
+    if spec.parallelism.devices > 1:
+        merges = "after each step" if training.local_steps == 1 else f"every {training.local_steps:,} steps"
+        sentences.append(f"{spec.parallelism.devices} devices share each step, and merge their updates {merges}.")
+    elif spec.num_merges:
         sentences.append(_describe_merges(spec))
     if training.optimizer == "muon":
         sentences.append("Muon trains the hidden matrices, and AdamW the rest.")
@@ -115,7 +117,7 @@ def _describe_training(spec: TrainSpec, shape: DataShape) -> list[str]:
     if spec.start.steps:
         sentences.append(f"It resumes from the checkpoint after step {spec.start.steps:,}.")
     if spec.start.sequences:
-        earlier_epochs = epochs * spec.start.sequences / (training.steps * training.batch_size)
+        earlier_epochs = epochs * spec.start.sequences / (training.steps * size)
         sentences.append(f"Earlier runs have trained on this data for {earlier_epochs:.2f} epochs.")
     return sentences
 

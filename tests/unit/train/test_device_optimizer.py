@@ -16,7 +16,7 @@ import torch
 
 from lab.bench.optimizer import QWEN3_06B
 from lab.harness.machines import MACHINES
-from sentinel_market.train import loop, tune
+from sentinel_market.train import device_trainer, loop, tune
 from sentinel_market.train.compute import kernels
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
@@ -82,7 +82,7 @@ def train(planned: LocalPlan, folder: Path) -> RunRecord:
 
 @contextmanager
 def expect_warnings(number: int) -> Iterator[None]:
-    with mock.patch.object(loop.log, "warning") as warning:
+    with mock.patch.object(device_trainer.log, "warning") as warning:
         yield
     assert warning.call_count == number
 
@@ -202,10 +202,27 @@ def test_a_full_card_gives_up_the_kept_layers_before_the_optimizer(tmp_path: Pat
     assert warning.call_count == 1
 
 
-@pytest.mark.parametrize(("device", "replicas"), [("cpu", 1), ("mps", 1), ("cuda", 2)])
-def test_other_devices_and_swarms_keep_the_hosts_optimizer(device: str, replicas: int) -> None:
+@pytest.mark.parametrize(("device", "local_steps"), [("cpu", 1), ("mps", 1), ("cuda", 2)])
+def test_other_devices_and_local_steps_keep_the_hosts_optimizer(device: str, local_steps: int) -> None:
     plans = [MemoryPlan(0, 1, 1)]
-    assert with_device_optimizer(make_spec("llama", "bf16", replicas=replicas), plans, device) == plans
+    spec = make_spec("llama", "bf16", replicas=2, local_steps=local_steps)
+    assert with_device_optimizer(spec, plans, device) == plans
+
+
+@on_gpu(WORST_CARD)
+def test_replicas_merge_on_the_gpu_with_the_bits_of_the_host(base: Path, tmp_path: Path) -> None:
+    options: dict[str, Any] = {"replicas": 2, "steps": 4, "eval_steps": 4, "bits": 4}
+    with mock.patch.object(local, "with_device_optimizer", lambda _spec, plans, _device: plans):
+        expected = train(plan(base, tmp_path, **options), tmp_path / "host")
+    with expect_warnings(0), closing(loop.LocalRun(plan(base, tmp_path, **options), tmp_path)) as run:
+        steps = run.train()
+        next(steps)
+        with trace_kernels() as launches, mock.patch.object(run, "_save"):
+            next(steps)
+        list(steps)
+        assert run.write_result(tmp_path / "gpu").checkpoint == expected.checkpoint
+    copies = [launch.outputs[0] for launch in launches if launch.name in ("to_device", "to_host")]
+    assert not any(copy.dtype == torch.uint8 for copy in copies)  # No update has left the GPU.
 
 
 @pytest.mark.timeout(900)

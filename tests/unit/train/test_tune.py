@@ -5,7 +5,6 @@ from __future__ import annotations
 import csv
 import os
 import re
-import shlex
 import shutil
 import signal
 import subprocess
@@ -24,7 +23,7 @@ import torch
 import sentinel_market
 from sentinel_market.cli.options import format_flags
 from sentinel_market.submitter.options import Options
-from sentinel_market.train import loop, tune
+from sentinel_market.train import device_trainer, loop, tune
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.config.spec import ComputeClass
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
@@ -182,7 +181,7 @@ def test_layers_that_do_not_fit_are_streamed_to_the_same_bits(monkeypatch: pytes
         streamed_stages.append(StreamedStage(*args, **kwargs))
         return streamed_stages[-1]
 
-    monkeypatch.setattr(loop, "require_free_memory", lambda *_, **__: placement.MemoryPlan(2, 0, 0))
+    monkeypatch.setattr(device_trainer, "require_free_memory", lambda *_, **__: placement.MemoryPlan(2, 0, 0))
     monkeypatch.setattr(placement, "StreamedStage", make_streamed_stage)
     assert train(plan(), "streamed").checkpoint == resident.checkpoint
     assert streamed_stages
@@ -192,7 +191,7 @@ def test_a_local_swarm_streams_its_trained_layers_to_the_same_bits(monkeypatch: 
     settings: dict[str, Any] = {"method": "full", "replicas": 2, "local_steps": 2, "steps": 8}
     resident = train(plan(**settings), "resident")
     build = Mock(wraps=placement.OffloadedStage)
-    monkeypatch.setattr(loop, "require_free_memory", lambda plans, *_, **__: plans[-1])
+    monkeypatch.setattr(device_trainer, "require_free_memory", lambda plans, *_, **__: plans[-1])
     monkeypatch.setattr(placement, "OffloadedStage", build)
     assert train(plan(**settings), "streamed").checkpoint == resident.checkpoint
     assert build.called
@@ -267,30 +266,50 @@ def test_too_many_checkpoints_are_refused() -> None:
         plan(steps=1001, save_steps=1)
 
 
-def test_a_stopped_command_writes_a_result_that_continues_to_the_same_bits(
-    sentinel: CommandLine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    sentinel(*TUNE, "--out", "whole")
-    repeated = ("--max-tokens", "4", "--compute-class", "native")
+def stop_in_step_4(sentinel: CommandLine, monkeypatch: pytest.MonkeyPatch, *arguments: str) -> str:
+    """Run `TUNE` until a signal stops it, and return its output."""
     train_step = loop.LocalRun._train_step
 
-    def stop_in_step_4(run: loop.LocalRun) -> None:
+    def stop_and_train(run: loop.LocalRun) -> None:
         if run.steps == 3:
             signal.raise_signal(signal.SIGTERM)
         train_step(run)
 
     with monkeypatch.context() as patch:
-        patch.setattr(loop.LocalRun, "_train_step", stop_in_step_4)
-        output = sentinel(*TUNE, "--out", "my model", "--merge", *repeated, code=130).output
-    advice = shlex.split(output.partition("To resume: sentinel ")[2].splitlines()[0])
-    assert set(repeated) <= set(advice)
-    assert "--steps" not in advice
-    result = sentinel.json(*advice, "--yes")
-    assert result["steps_before"] == 3
-    assert result["steps"] == 3
-    finished = read_record(Path("my model-2"))
-    assert finished.merged
-    assert finished.checkpoint == read_record(Path("whole")).checkpoint
+        patch.setattr(loop.LocalRun, "_train_step", stop_and_train)
+        return sentinel(*TUNE, *arguments, code=130).output
+
+
+def test_a_stopped_command_resumes_or_continues_to_the_same_bits(
+    sentinel: CommandLine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    arguments = ("--out", "model", "--merge", "--max-tokens", "1", "--save-steps", "2")
+    whole = sentinel.json(*TUNE, "--out", "whole", *arguments[2:])
+    assert "run the same command again" in stop_in_step_4(sentinel, monkeypatch, *arguments)
+    continued = sentinel.json("job", "continue", "model", "--out", "continued", "--max-tokens", "1", "--yes")
+    assert (continued["steps_before"], continued["steps"]) == (3, 3)
+    assert "resumes after step 3" in sentinel(*TUNE, *arguments).output
+    assert read_record(Path("model")).merged
+    assert not find_changes(Path("model"))
+    assert sorted(path.name[-1] for path in Path("model").glob("checkpoint-*")) == list("246")
+    assert len({read_record(Path(name)).checkpoint for name in (whole["result"], "continued", "model")}) == 1
+
+
+@pytest.mark.parametrize("change", ["a file of the user", "another run", "a damaged state"])
+def test_a_stopped_result_is_replaced_only_if_nothing_is_lost(
+    sentinel: CommandLine, monkeypatch: pytest.MonkeyPatch, change: str
+) -> None:
+    stop_in_step_4(sentinel, monkeypatch, "--out", "model")
+    stopped, seed = read_record(Path("model")), "0"
+    if change == "a file of the user":
+        Path("model", "notes.txt").touch()
+    elif change == "another run":
+        seed = "1"
+        stop_in_step_4(sentinel, monkeypatch, "--out", "other", "--seed", seed)
+    else:
+        next(load_settings().runs_dir.rglob(stopped.checkpoint)).unlink()
+    assert "name a new or empty folder" in sentinel(*TUNE, "--out", "model", "--seed", seed, code=2).output
+    assert read_record(Path("model")) == stopped
 
 
 @pytest.mark.parametrize(("local_steps", "shown"), [(1, [0, 2, 4, 5]), (2, list(range(11)))])

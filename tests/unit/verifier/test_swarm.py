@@ -10,6 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from lab.harness.rounds import train_round
 from sentinel_market.node.catch_up import CachedState, CheckpointSource
 from sentinel_market.protocol.causes import Cause
 from sentinel_market.protocol.market import LeaseId
@@ -26,7 +27,6 @@ from sentinel_market.train.config.spec import StartSection
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.step import Update
-from sentinel_market.train.engine.swarm import train_round
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.verification.ema_check import EmaFlag, EmaResult, TensorStream

@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from functools import cache, cached_property
+from functools import cache, cached_property, partial
 from typing import Any
 
 import blake3
@@ -74,6 +74,19 @@ class QuantizedGradient:
     def is_zero(self) -> bool:
         """Return whether all elements are zero. With 32 bits, one whose square underflows counts as zero."""
         return self.norm == 0
+
+    def to(self, device: str) -> QuantizedGradient:
+        """Return the gradient on a device. It shares the tensors that are there already."""
+        return self._map(lambda tensor: tensor.to(device))
+
+    def empty_like(self, device: str) -> QuantizedGradient:
+        """Return an uninitialized gradient with the same shapes on a device."""
+        return self._map(partial(torch.empty_like, device=device))
+
+    def _map(self, function: Callable[[Tensor], Tensor]) -> QuantizedGradient:
+        return QuantizedGradient(
+            self.bits, function(self.codes), None if self.scales is None else function(self.scales)
+        )
 
     def to_tensors(self) -> dict[str, Tensor]:
         """Return the tensors that are sent. Below 32 bits, the codes have the shape [N * bits / 8]."""

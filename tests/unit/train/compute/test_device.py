@@ -28,7 +28,7 @@ from sentinel_market.train.compute.device import (
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.config.spec import ClassKind
 from sentinel_market.train.engine import self_test
-from sentinel_market.train.planning.local import local_device
+from sentinel_market.train.planning.local import local_devices
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.isolation import run_isolated
 from tests.support.simulated_cuda import Gpu, on_gpu
@@ -132,7 +132,7 @@ def test_a_card_that_torch_cannot_use_stops_the_command(
     for attempt in (choose_device, partial(find_backend, "cuda:1"), partial(require_device, "cuda")):
         with pytest.raises(ConfigError, match=f"{named}.*--device cpu"):
             attempt()
-    assert local_device(TrainOptions(device="cpu")) == "cpu"
+    assert local_devices(TrainOptions(device="cpu")) == ("cpu",)
 
 
 def test_a_driver_without_a_visible_card_is_no_obstacle(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -153,14 +153,14 @@ def test_a_missing_device_means_the_gpu_unless_it_is_apples(kind: str, monkeypat
     monkeypatch.setattr("sentinel_market.train.planning.local.require_device", lambda _: None)
     context: Any = SimpleNamespace(keystore=None)
     role = parse_role_options(context, "verifier", device=None, private_submitters=(), min_pay=None, max_disk_gb=1)
-    assert role.device == local_device(TrainOptions()) == ("cpu" if kind == "mps" else "cuda")
+    assert role.device == local_devices(TrainOptions())[0] == ("cpu" if kind == "mps" else "cuda")
     assert ShareOptions().device is None
 
 
 @pytest.mark.parametrize("kind", ["mps"], indirect=True)
 def test_apples_gpu_serves_only_a_local_run(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sentinel_market.train.planning.local.require_device", lambda _: None)
-    assert local_device(TrainOptions(device="mps")) == "mps"
+    assert local_devices(TrainOptions(device="mps")) == ("mps",)
 
     for role in ("worker", "verifier"):
         with pytest.raises(ConfigError, match=r"--device mps.*--device cpu"):

@@ -10,6 +10,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from lab.harness.rounds import train_round
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.codecs.gradients import quantize_gradient
@@ -18,7 +19,6 @@ from sentinel_market.train.engine.inputs import read_replica_row, train_batch, t
 from sentinel_market.train.engine.merge import OUTER_MOMENTUM, Contribution, apply_merged, merge_updates
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.step import compute_update, train_pipeline_step
-from sentinel_market.train.engine.swarm import train_round
 from sentinel_market.train.engine.tensors import digest_tensors
 from sentinel_market.utils.errors import MalformedError, SpecError
 from sentinel_market.verification.audit import audit_claim

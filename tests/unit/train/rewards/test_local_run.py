@@ -58,12 +58,13 @@ def write_function(call: int, error: str = "ValueError") -> None:
     Path("r.py").write_text(FUNCTION.format(call=call, error=error))
 
 
-def test_the_advice_after_ctrl_c_names_the_function_again(sentinel: CommandLine) -> None:
+def test_the_same_command_resumes_after_ctrl_c_in_a_function(sentinel: CommandLine) -> None:
     write_function(4, "KeyboardInterrupt")
-    output = sentinel(*TUNE, "--reward", "r.py:f", "--out", "first", code=130).output
+    command = (*TUNE, "--reward", "r.py:f", "--out", "first")
+    assert "same command" in sentinel(*command, code=130).output
     write_function(99)
-    sentinel(*shlex.split(output.partition("To resume: sentinel ")[2].splitlines()[0]), "--yes")
     assert "--reward" in sentinel("job", "continue", "first", "--local", "--dry-run", code=2).output
+    assert "resumes after step" in sentinel(*command).output
 
 
 def test_a_run_resumes_with_the_last_evaluation_if_that_has_failed(sentinel: CommandLine) -> None:

@@ -65,7 +65,7 @@ def test_data_without_answers(sentinel: CommandLine) -> None:
 def test_the_ways_on_after_a_crash(sentinel: CommandLine) -> None:
     output = _output(sentinel, *_GRPO, "--reward", "mine.py:letters", "--reward", "mine.py:crash", "--out", "out")
     assert "ZeroDivisionError" in output
-    assert "another --out resumes" in output
+    assert "the same command resumes" in output
     assert "Step 1 Say" in output
 
     resume = ("job", "continue", "out", "--out", "more", "-y")

@@ -1,0 +1,265 @@
+"""Data parallelism on several devices of one machine. Start at `Peers`, and then read `_train_peer`.
+
+The run's own process trains on the first device. Each other device has a child process, a *peer*. In a step, each
+process computes the update of one replica, broadcasts it with `torch.distributed`, and applies the mean of all updates.
+So all processes hold the same weights, and only the first evaluates and saves them.
+
+A peer sends *calls* to the first process, and waits for the answer:
+
+| call                      | meaning                                                                          |
+|---------------------------|----------------------------------------------------------------------------------|
+| `join`                    | The peer has built its model, and is ready to join the process group.            |
+| `reset`, `reply`, `score` | The methods of a `Responder`. The user's code runs only in the first process.    |
+| `finish`                  | The peer has computed its update, and is ready to broadcast. It has the metrics. |
+
+No process begins a collective until all are ready for it. So an error in one process leaves no other one stuck.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from datetime import timedelta
+from pathlib import Path
+from pickle import PickleBuffer
+from typing import Any, Final, cast
+
+import torch.distributed as dist
+from torch import Tensor
+
+from sentinel_market.train.compute.device import find_backend, is_cpu, use_loopback
+from sentinel_market.train.config.metrics import StepMetrics
+from sentinel_market.train.device_trainer import DeviceTrainer, ReplicaUpdate, StageGradients, TrainerSetup
+from sentinel_market.train.engine.batches import Batch
+from sentinel_market.train.engine.completions import Episode, LiveEpisodes
+from sentinel_market.train.engine.episodes import MakeResponder, NextParts, Responder
+from sentinel_market.train.engine.inputs import read_corpus
+from sentinel_market.train.engine.self_test import prepare_child
+from sentinel_market.train.engine.step import StepCallback
+from sentinel_market.utils.errors import ProcessFailedError
+from sentinel_market.utils.isolation import START_SECONDS, ChildProcess, ask_parent
+from sentinel_market.utils.mapped import Blob
+from sentinel_market.utils.text import first_line
+
+_POLL_SECONDS: Final = 0.001
+_ADVICE: Final = "run the same command again to resume"
+_AFTER_EPISODES: Final = ("score", "finish")
+"""After one of these calls, a peer has no episode that waits for an answer."""
+
+
+@dataclass
+class _Peer:
+    """A child process, and the state of its current step."""
+
+    rank: int
+    process: ChildProcess
+    last_call: str = ""
+    responder: Responder | None = None
+
+
+class Peers:
+    """The processes of all devices but the first. They build their models as soon as this is created. Close it.
+
+    Args:
+        data: The corpus's file, which lacks the private data of the rewards.
+        blobs: As in `DeviceTrainer`.
+
+    Raises:
+        ProcessFailedError: In any method, a peer has died or failed. A peer's SentinelError is raised as it is.
+    """
+
+    def __init__(self, setup: TrainerSetup, data: bytes, blobs: Sequence[Blob]) -> None:
+        self._setup = setup
+        self._peers: list[_Peer] = []
+        self._group: _Group | None = None
+        buffers = list(map(PickleBuffer, blobs))  # Pickle does not copy these.
+        with ExitStack() as cleanup:
+            self._rendezvous = str(Path(cleanup.enter_context(tempfile.TemporaryDirectory()), "store"))
+            for rank in range(1, len(setup.devices)):
+                with self._failure_of(rank):
+                    process = ChildProcess(preload=[__name__])
+                    cleanup.callback(process.close)
+                    process.send((_train_peer, (setup, data, buffers, rank, self._rendezvous)))
+                self._peers.append(_Peer(rank, process))
+            self._cleanup = cleanup.pop_all()
+
+    def join(self) -> None:
+        """Wait until all peers have built their models, and form the process group."""
+        for peer in self._peers:
+            self._receive(peer)
+        self._release()
+        self._group = _Group(self._setup, 0, self._rendezvous)
+        self._cleanup.callback(self._group.abort)
+
+    def close(self) -> None:
+        """Abort the collectives, and kill the peers. A second call does nothing."""
+        self._cleanup.close()
+
+    def compute(
+        self,
+        trainer: DeviceTrainer,
+        batches: Sequence[Batch],
+        *,
+        make_responder: MakeResponder,
+        after_local_step: StepCallback,
+    ) -> list[ReplicaUpdate]:
+        """Compute the first batch while each peer computes its own, and return all updates in the order of the batches.
+
+        Raises:
+            NonFiniteError: Training has diverged on any device.
+            RewardError: A reward or the environment has failed.
+        """
+        assert self._group is not None
+        sampling = trainer.config.sampling
+        metrics: dict[int, StepMetrics] = {}
+
+        def answer(last_calls: Collection[str]) -> bool:
+            """Answer one call of each peer that has not made one of these calls last. Return whether there was any."""
+            waiting = [peer for peer in self._peers if peer.last_call not in last_calls]
+            for peer in waiting:
+                args = self._receive(peer)
+                prompts = batches[peer.rank].prompts
+                if peer.last_call == "finish":
+                    [metrics[peer.rank]] = args
+                    continue
+                if peer.last_call == "reset" and prompts and sampling:
+                    peer.responder = make_responder(prompts, sampling, sampling.group_size)
+                self._send(peer, getattr(peer.responder, peer.last_call)(*args))
+            return bool(waiting)
+
+        own = trainer.compute(
+            batches[0], lambda *args: _LeadingResponder(make_responder(*args), answer), after_local_step
+        )
+        while answer(["finish"]):
+            pass
+        self._release()
+        gradients = self._group.exchange(own.gradients, self._require_running)
+        return [own, *(ReplicaUpdate(gradients[peer.rank], metrics[peer.rank]) for peer in self._peers)]
+
+    def _receive(self, peer: _Peer) -> Sequence[Any]:
+        """Wait for a peer's next call, and return its arguments."""
+        with self._failure_of(peer.rank):
+            call: Sequence[Any] = peer.process.receive()
+        peer.last_call = call[0]
+        return call[1:]
+
+    def _send(self, peer: _Peer, answer: object) -> None:
+        with self._failure_of(peer.rank):
+            peer.process.send(answer)
+
+    def _release(self) -> None:
+        """Answer `join` or `finish`, after which all processes begin a collective."""
+        for peer in self._peers:
+            peer.last_call = ""
+            self._send(peer, None)
+
+    def _require_running(self) -> None:
+        for peer in self._peers:
+            with self._failure_of(peer.rank):
+                peer.process.require_running()
+
+    @contextmanager
+    def _failure_of(self, rank: int) -> Iterator[None]:
+        try:
+            yield
+        except ProcessFailedError as error:
+            raise ProcessFailedError(f"{self._setup.devices[rank]} has stopped, because {error}; {_ADVICE}") from None
+
+
+@dataclass(frozen=True)
+class _LeadingResponder(Responder):
+    """The responder of the first device. After each of its own turns, it lets `answer` serve a turn of each peer."""
+
+    own: Responder
+    answer: Callable[[Collection[str]], bool]
+
+    def reset(self) -> list[list[int]]:
+        openings = self.own.reset()
+        self.answer(_AFTER_EPISODES)
+        return openings
+
+    def reply(self, live: LiveEpisodes) -> NextParts:
+        replies = self.own.reply(live)
+        self.answer(_AFTER_EPISODES)
+        return replies
+
+    def score(self, episodes: Sequence[Episode]) -> Tensor:
+        scores = self.own.score(episodes)
+        while self.answer(_AFTER_EPISODES):  # No peer must wait for the first device's backward pass.
+            pass
+        return scores
+
+
+class _PeerResponder(Responder):
+    """The responder of a peer, which asks the first process."""
+
+    def reset(self) -> list[list[int]]:
+        return cast("list[list[int]]", ask_parent("reset"))
+
+    def reply(self, live: LiveEpisodes) -> NextParts:
+        return cast("NextParts", ask_parent("reply", live))
+
+    def score(self, episodes: Sequence[Episode]) -> Tensor:
+        return cast("Tensor", ask_parent("score", episodes))
+
+
+class _Group:
+    """A process group: NCCL if the optimizer runs on the GPUs, and otherwise Gloo.
+
+    It is not the default group of `torch.distributed`, which the user's own code may need.
+    """
+
+    def __init__(self, setup: TrainerSetup, rank: int, rendezvous: str) -> None:
+        self._device = setup.devices[rank] if setup.memory.device_optimizer else "cpu"
+        use_loopback()
+        # NCCL's watchdog would end the process after an error, before the run has saved its checkpoint.
+        os.environ.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "2")
+        find_backend(self._device).select(self._device)
+        make_group: Any = dist.ProcessGroupGloo if is_cpu(self._device) else dist.ProcessGroupNCCL
+        size = len(setup.devices)
+        store = dist.FileStore(rendezvous, size)  # type: ignore[attr-defined]
+        self._group = make_group(store, rank, size, timedelta(seconds=START_SECONDS))
+        self.abort = self._group.abort
+
+    def exchange(self, own: StageGradients, check: Callable[[], None] = lambda: None) -> list[StageGradients]:
+        """Send this process's gradients to all others, and return those of all processes, by rank.
+
+        Args:
+            check: Called while the transfer lasts. NCCL does not notice that a process has died.
+
+        Raises:
+            ProcessFailedError: The transfer has failed.
+        """
+        group, device = self._group, self._device
+        gradients: list[StageGradients] = []
+        transfers = []
+        try:
+            for rank in range(group.size()):
+                gradients.append([part.to(device) if rank == group.rank() else part.empty_like(device) for part in own])
+                for part in gradients[-1]:
+                    transfers += [group.broadcast(tensor, rank) for tensor in part.to_tensors().values()]
+            for transfer in transfers:
+                while not transfer.is_completed():
+                    check()
+                    time.sleep(_POLL_SECONDS)
+                transfer.wait()
+        except RuntimeError as error:
+            reason = first_line(error)[:200]
+            raise ProcessFailedError(f"the devices cannot exchange their updates ({reason}); {_ADVICE}") from None
+        return gradients
+
+
+def _train_peer(setup: TrainerSetup, data: bytes, blobs: Sequence[Blob], rank: int, rendezvous: str) -> None:
+    """Train one replica in a child process, until the run ends."""
+    prepare_child(setup.devices[rank])
+    trainer = DeviceTrainer(setup, read_corpus(setup.spec, data), blobs, rank=rank)
+    ask_parent("join")
+    group = _Group(setup, rank, rendezvous)
+    while batches := trainer.read_batches():
+        update = trainer.compute(batches[rank], lambda *_: _PeerResponder())
+        ask_parent("finish", update.metrics)
+        trainer.apply(batches, group.exchange(update.gradients))

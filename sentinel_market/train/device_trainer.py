@@ -1,0 +1,228 @@
+"""The model and the optimizer state of a local run on one device.
+
+A step, or a round of several replicas, is `read_batches`, `compute` for each batch, and `apply`. It gives the same bits
+as a network on which the same replicas deliver. Both `loop` and `data_parallel` call these methods.
+"""
+
+from __future__ import annotations
+
+import gc
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import TypeVar
+
+from sentinel_market.train.compute.classes import class_settings
+from sentinel_market.train.compute.device import is_cpu
+from sentinel_market.train.config.manifest import CheckpointManifest, with_manifest
+from sentinel_market.train.config.metrics import StepMetrics
+from sentinel_market.train.config.spec import TrainSpec
+from sentinel_market.train.data.corpus import Corpus
+from sentinel_market.train.engine.batches import Batch
+from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
+from sentinel_market.train.engine.codecs.gradients import QuantizedGradient
+from sentinel_market.train.engine.completions import Completions
+from sentinel_market.train.engine.episodes import MakeResponder
+from sentinel_market.train.engine.inputs import train_batch, training_config
+from sentinel_market.train.engine.layer_runner import LayerRunner
+from sentinel_market.train.engine.merge import Contribution, merge_round
+from sentinel_market.train.engine.metrics import step_metrics
+from sentinel_market.train.engine.payloads import encode_merged
+from sentinel_market.train.engine.placement import make_stage, require_free_memory
+from sentinel_market.train.engine.self_test import check_optimizer, enter_implementation, require_implementation
+from sentinel_market.train.engine.step import StepCallback, compute_pipeline_updates, join_stage_updates
+from sentinel_market.train.estimates.memory import MemoryPlan, with_device_optimizer
+from sentinel_market.train.planning.local import list_local_plans
+from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.mapped import Blob
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+StageGradients = Sequence[QuantizedGradient]
+"""The gradient or the pseudo-gradient of each pipeline stage of one replica."""
+
+
+@dataclass(frozen=True)
+class TrainedState:
+    """The state of each stage, and the steps of all replicas that led to it.
+
+    One assignment replaces both, so Ctrl-C cannot leave them inconsistent.
+
+    Attributes:
+        digest_merged: Returns `CheckpointManifest.updates`. Hashing them would copy them from the GPU in every step.
+    """
+
+    checkpoints: Sequence[Checkpoint] = field(repr=False)
+    steps: int = 0
+    digest_merged: Callable[[], Sequence[str]] = tuple
+
+    def to_blobs(self) -> list[Blob]:
+        """Return the file of each stage, followed by the manifest."""
+        return with_manifest([checkpoint.to_bytes() for checkpoint in self.checkpoints], self.digest_merged())
+
+
+@dataclass(frozen=True)
+class ReplicaUpdate:
+    """What one replica has computed from its batch. Only GRPO has `completions`."""
+
+    gradients: StageGradients
+    metrics: StepMetrics
+    completions: Completions | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainerSetup:
+    """The settings that the trainers of all devices share.
+
+    Attributes:
+        spec: The result of `TrainSpec.as_replicas`. Its base model must be on this machine.
+        devices: The device of each rank.
+        memory: The planned memory of one process.
+        steps: The steps of `spec` that are done already.
+    """
+
+    spec: TrainSpec
+    devices: Sequence[str]
+    memory: MemoryPlan
+    is_compiled: bool
+    steps: int
+
+
+class DeviceTrainer:
+    """Builds all stages on a device, with the fastest memory plan that fits the free and the planned memory.
+
+    Args:
+        blobs: The checkpoint to start from, with its manifest last. Without any, the weights are initialized.
+
+    Raises:
+        InsufficientMemoryError: The model does not fit in the free memory.
+    """
+
+    def __init__(self, setup: TrainerSetup, corpus: Corpus, blobs: Sequence[Blob], *, rank: int = 0) -> None:
+        spec, device = setup.spec, setup.devices[rank]
+        self.spec = spec
+        self.config = training_config(spec)
+        self.corpus = corpus
+        with class_settings(spec.compute_class.threads):
+            if spec.compute_class.is_portable:
+                enter_implementation(device, require_implementation(device))
+            plans = with_device_optimizer(spec, list_local_plans(spec, on_gpu=not is_cpu(device)), device)
+            # Only the planned memory keeps layers. If the free memory has shrunk since, all layers are recomputed.
+            memory = require_free_memory([setup.memory, *plans], device, max_device_bytes=setup.memory.device_bytes)
+            self._layer_runner = LayerRunner(kept_layers=memory.kept_layers, is_compiled=setup.is_compiled)
+            self.stages = [
+                make_stage(spec, stage, device, group=memory.group, layer_runner=self._layer_runner)
+                for stage in range(spec.parallelism.stages)
+            ]
+        self.state = self._read_state(blobs, setup.steps)
+        self._optimizer_device = device if memory.device_optimizer else "cpu"
+        self.run_with_fallback(self._place_optimizer)
+
+    def read_batches(self) -> list[Batch]:
+        """Return the next batch of each replica. The last round may have too few steps left for all replicas."""
+        config, steps = self.config, self.state.steps
+        replicas = range(min(config.replicas, config.steps - steps))
+        return [train_batch(self.spec, self.corpus, replica, steps // config.replicas) for replica in replicas]
+
+    def compute(
+        self, batch: Batch, make_responder: MakeResponder, after_local_step: StepCallback = lambda _: None
+    ) -> ReplicaUpdate:
+        """Compute a replica's update. A lack of memory costs the kept layers, the GPU's optimizer, and the compiler.
+
+        Raises:
+            NonFiniteError: Training has diverged.
+            RewardError: A reward or the environment has failed.
+        """
+
+        def compute_once() -> ReplicaUpdate:
+            updates = compute_pipeline_updates(
+                self.stages,
+                [checkpoint.weights for checkpoint in self.state.checkpoints],
+                batch,
+                config=self.config,
+                make_responder=make_responder,
+                after_local_step=after_local_step,
+            )
+            joined = join_stage_updates(updates)
+            metrics = step_metrics(joined, self.config) | {"grad_norm": joined.grad_norm}
+            gradients = [update.gradient for update in updates if update.gradient is not None]
+            return ReplicaUpdate(gradients, metrics, joined.completions)
+
+        return self.run_with_fallback(
+            lambda: self._layer_runner.run_step(compute_once, caller_can_free_memory=not is_cpu(self._optimizer_device))
+        )
+
+    def apply(self, batches: Sequence[Batch], gradients: Sequence[StageGradients]) -> Sequence[int]:
+        """Merge the updates of all replicas, and take the optimizer step. Return `Merge.left_out`.
+
+        Raises:
+            NonFiniteError: Training has diverged.
+        """
+        return self.run_with_fallback(partial(self._apply, batches, gradients))
+
+    def run_with_fallback(self, action: Callable[[], T]) -> T:
+        """Call an action in the run's compute class.
+
+        If the action fails with the optimizer on a GPU, the optimizer moves to the host, and the action is repeated.
+        Nothing is lost, because a step never overwrites the checkpoint from which it starts.
+        """
+        with class_settings(self.spec.compute_class.threads):
+            if not is_cpu(self._optimizer_device):
+                try:
+                    return action()
+                except RuntimeError as error:  # That includes running out of memory.
+                    reason = repr(error)
+                log.warning("The optimizer moves to the CPU, which is slower. The GPU has raised %.200s", reason)
+                self._optimizer_device = "cpu"
+                self._place_optimizer()
+            return action()
+
+    def free_model(self) -> None:
+        """Free the stages. Only `state` can be used afterwards."""
+        if self.stages:
+            self.stages = []
+            gc.collect()  # The stages' modules form reference cycles, so only a collection frees their memory.
+
+    def _read_state(self, blobs: Sequence[Blob], steps: int) -> TrainedState:
+        if not blobs:
+            initial = partial(Checkpoint.initial, seed=self.spec.seed, local_steps=self.config.local_steps)
+            return TrainedState(list(map(initial, self.stages)))
+        checkpoints = [Checkpoint.from_bytes(blobs[stage.stage], size=stage.size) for stage in self.stages]
+        merged = CheckpointManifest.from_bytes(bytes(blobs[-1])).updates
+        return TrainedState(checkpoints, steps, lambda: merged)
+
+    def _place_optimizer(self) -> None:
+        """Move every vector that a step reads to the optimizer's device. A GPU must pass the self-test first."""
+        device = self._optimizer_device
+        if not is_cpu(device):
+            check_optimizer(device)
+        self.state = replace(self.state, checkpoints=[checkpoint.to(device) for checkpoint in self.state.checkpoints])
+        for stage in self.stages:
+            stage.decay_mask = stage.decay_mask.to(device)
+        if self.corpus.reference_adapter is not None:
+            self.corpus = replace(self.corpus, reference_adapter=self.corpus.reference_adapter.to(device))
+
+    def _apply(self, batches: Sequence[Batch], gradients: Sequence[StageGradients]) -> Sequence[int]:
+        config, start = self.config, self.state.steps
+        steps = range(start, min(start + config.replicas * config.local_steps, config.steps))
+        checkpoints, merged = [], []
+        left_out: Sequence[int] = ()
+        for model, checkpoint in zip(self.stages, self.state.checkpoints, strict=True):
+            updates = [replica[model.stage].to(self._optimizer_device) for replica in gradients]
+            if not self.spec.num_merges:
+                checkpoints.append(apply_gradient(model, checkpoint, updates[0], config=config, position=start))
+                continue
+            contributions = [Contribution.for_batch(*pair, config) for pair in zip(batches, updates, strict=True)]
+            rows = self.corpus.train if self.spec.is_swarm else None  # A single replica has no update to leave out.
+            merge = merge_round(model, checkpoint, contributions, config=config, steps=steps, common_rows=rows)
+            checkpoints.append(merge.state)
+            merged.append(merge.update)
+            left_out = merge.left_out  # Only local steps leave updates out, and they have a single stage.
+        self.state = TrainedState(checkpoints, steps.stop, partial(_digest_merged, merged))
+        return left_out
+
+
+def _digest_merged(merged: StageGradients) -> list[str]:
+    return [digest_blob(encode_merged(update)) for update in merged]

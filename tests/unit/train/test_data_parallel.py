@@ -1,0 +1,273 @@
+"""A local run on several devices, which are processes on the CPU here."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+from unittest import mock
+
+import pytest
+import torch
+
+import sentinel_market
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.train import data_parallel, loop, tune
+from sentinel_market.train.compute import device
+from sentinel_market.train.config.options import TrainOptions
+from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
+from sentinel_market.train.output.record import RunRecord, read_record
+from sentinel_market.train.planning import local
+from sentinel_market.train.planning.local import LocalPlan
+from sentinel_market.train.terminal import Terminal
+from sentinel_market.utils.errors import ConfigError, ProcessFailedError, RewardError, SpecError
+from sentinel_market.utils.isolation import ChildProcess
+from sentinel_market.utils.settings import load_settings
+from tests.support.command_line import CommandLine
+from tests.support.models import ALL_CONFIGS, make_job_spec, write_model
+from tests.support.variants import soak
+from tests.unit.submitter.support import chat_rows, write_rows
+
+pytestmark = pytest.mark.slow
+
+TWO: Final = "cpu,cpu"
+TUNE: Final = ("tune", "base", "rows.jsonl", "--steps", "5", "--batch-size", "4", "--device", TWO, "--yes")
+PAIRS: Final = [{"prompt": f"{number}?", "chosen": "Yes", "rejected": "No" * number} for number in range(1, 25)]
+PROMPTS: Final = [{"prompt": f"Count to {number}."} for number in range(24)]
+
+
+def count_odd_characters(completions: list[Any], **_: Any) -> list[float]:
+    return [sum(ord(character) % 2 for character in str(completion)) for completion in completions]
+
+
+class Echo:
+    """A conversation whose number of turns depends on the model's text."""
+
+    def reset(self, **_: Any) -> str:
+        return "Go."
+
+    def respond(self, text: str) -> str | None:
+        return "More." if len(text.encode()) % 3 else None
+
+
+GRPO: Final = {"objective": "grpo", "rewards": count_odd_characters, "group_size": 2, "max_tokens": 4}
+CASES: Final[dict[str, tuple[Any, dict[str, Any]]]] = {
+    "sft": (chat_rows(60), {"method": "full", "schedule": "wsd", "steps": 15}),
+    "dpo": (PAIRS, {"objective": "dpo", "warmup_steps": 1, "decay_steps": 1}),
+    "grpo": (PROMPTS, GRPO),
+    "local steps": (chat_rows(60), {"method": "full", "local_steps": 2, "optimizer": "muon"}),
+    "pipeline": (chat_rows(60), {"stages": 2, "bits": 32}),
+    "portable": (chat_rows(60), {"compute_class": "portable"}),
+}
+
+
+@pytest.fixture(scope="module")
+def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    with mock.patch.dict(ALL_CONFIGS["llama-3.2"], num_hidden_layers=2):
+        folder = write_model(tmp_path_factory.mktemp("base"))
+    byte_tokenizer().save_pretrained(folder)
+    return folder
+
+
+@pytest.fixture(autouse=True)
+def sentinel(base: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[CommandLine]:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("SENTINEL_HOME", str(tmp_path / "home"))
+    shutil.copytree(base, tmp_path / "base")
+    write_rows(tmp_path / "rows.jsonl", chat_rows(60))
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)
+    yield CommandLine(tmp_path / "home")
+    torch.set_num_threads(threads)
+
+
+def plan(rows: Any = "rows.jsonl", **values: Any) -> LocalPlan:
+    options = TrainOptions.from_values({"steps": 3, "batch_size": 8, "device": TWO} | values)
+    return tune.plan_run("base", rows, options, load_settings())
+
+
+def train(planned: LocalPlan, folder: str) -> RunRecord:
+    return tune.train(planned, Path(folder), load_settings(), terminal=Terminal())
+
+
+def as_replicas(values: dict[str, Any], num_devices: int) -> dict[str, Any]:
+    """Return the options of the same run with replicas in turn."""
+    values = {"steps": 3} | values
+    steps = {name: num_devices * values[name] for name in values.keys() & {"steps", "warmup_steps", "decay_steps"}}
+    batch_size = values["batch_size"] // (1 if "local_steps" in values else num_devices)
+    return values | steps | {"device": "cpu", "replicas": num_devices, "batch_size": batch_size}
+
+
+def before_step(monkeypatch: pytest.MonkeyPatch, step: int, action: Any) -> None:
+    """Call an action with the run, once, before a step."""
+    train_step = loop.LocalRun._train_step
+
+    def act_and_train(run: loop.LocalRun) -> None:
+        if run.steps + 1 == step:
+            monkeypatch.setattr(loop.LocalRun, "_train_step", train_step)
+            action(run)
+        train_step(run)
+
+    monkeypatch.setattr(loop.LocalRun, "_train_step", act_and_train)
+
+
+def get_child(run: loop.LocalRun) -> ChildProcess:
+    assert run._peers
+    return run._peers._peers[0].process
+
+
+def kill_peer(run: loop.LocalRun) -> None:
+    process = get_child(run)._process
+    assert process
+    process.kill()
+
+
+@pytest.mark.parametrize(
+    ("case", "num_devices"),
+    [("sft", 2), ("dpo", 2), ("grpo", 3), ("local steps", 2), soak("pipeline", 2), soak("portable", 2)],
+)
+def test_devices_have_the_bits_of_replicas_in_turn(case: str, num_devices: int) -> None:
+    rows, values = CASES[case]
+    values = values | {"batch_size": 4 * num_devices}
+    in_turn = train(plan(rows, **as_replicas(values, num_devices)), "in-turn")
+    together = train(plan(rows, **values, device=",".join(["cpu"] * num_devices)), "together")
+    assert together.checkpoint == in_turn.checkpoint
+    assert together.first_and_last == in_turn.first_and_last
+    assert together.steps == in_turn.steps // num_devices
+    assert together.end.sequences == in_turn.end.sequences
+    assert together.end.tokens == pytest.approx(in_turn.end.tokens, rel=0.05)  # Both are estimates.
+
+
+def test_episodes_of_unequal_lengths_are_answered_in_the_first_process() -> None:
+    calls = []
+
+    def reward(completions: list[Any], trainer_state: Any, **_: Any) -> list[float]:
+        calls.append((os.getpid(), trainer_state.global_step, trainer_state.max_steps))
+        return count_odd_characters(completions)
+
+    config = Path("base", "generation_config.json")  # More tokens end a turn.
+    config.write_text(f'{{"eos_token_id": {list(range(0, 14, 2))}}}')
+    values = GRPO | {"rewards": reward, "environment_factory": Echo, "max_tokens": 90, "batch_size": 4, "steps": 2}
+    values |= {"validation": "0", "max_tool_calling_iterations": 3}
+    with mock.patch.object(data_parallel.Peers, "_send", autospec=True, side_effect=data_parallel.Peers._send) as send:
+        together = train(plan(PROMPTS, **values), "together")
+    assert any(isinstance(call.args[2], dict) and call.args[2] for call in send.call_args_list)  # A peer got replies.
+    assert calls == [(os.getpid(), step, 2) for step in (0, 0, 1, 1)]
+    assert together.checkpoint == train(plan(PROMPTS, **as_replicas(values, 2)), "in-turn").checkpoint
+
+
+def test_the_user_sees_the_steps_and_the_batch_of_all_devices(sentinel: CommandLine) -> None:
+    output = sentinel(*TUNE, "--out", "model", "--save-steps", "2", "--eval-steps", "2").output
+    assert "5 steps of 4 examples" in output
+    assert "step 5/5" in output
+    assert "after step 5 of 5" in output
+    assert sorted(path.name for path in Path("model").glob("checkpoint-*")) == ["checkpoint-2", "checkpoint-4"]
+    assert [point.steps for point in read_record(Path("model")).validation] == [0, 2, 4, 5]
+    assert [line.partition(",")[0] for line in Path("model", "loss.csv").read_text().split()] == ["step", *"012345"]
+
+
+@pytest.mark.parametrize("fault", ["kill", "kill in the exchange", "interrupt"])
+def test_the_same_command_resumes(sentinel: CommandLine, monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
+    def kill_in_exchange(run: loop.LocalRun) -> None:
+        assert run._peers
+        process, release = get_child(run)._process, run._peers._release
+        assert process
+
+        def release_a_dying_peer() -> None:
+            process.suspend()
+            release()
+            process.kill()
+
+        monkeypatch.setattr(run._peers, "_release", release_a_dying_peer)
+
+    expected = train(plan(steps=5, batch_size=4, name="whole"), "whole")
+    faults = {"kill": kill_peer, "kill in the exchange": kill_in_exchange}
+    before_step(monkeypatch, 3, faults.get(fault, lambda _: signal.raise_signal(signal.SIGINT)))
+    stopped = sentinel(*TUNE, "--out", "model", code=130 if fault == "interrupt" else 1)
+    assert "run the same command again" in stopped.output
+    assert read_record(Path("model")).steps == 2
+    assert "resumes after step 2" in sentinel(*TUNE, "--out", "model").output
+    assert read_record(Path("model")).checkpoint == expected.checkpoint
+
+
+def test_a_reward_that_fails_for_a_peer_stops_the_run_and_its_processes(monkeypatch: pytest.MonkeyPatch) -> None:
+    calls, children = [], []
+
+    def reward(completions: list[Any], **_: Any) -> list[float]:
+        calls.append(completions)
+        return [1 / (4 - len(calls))] * len(completions)
+
+    before_step(monkeypatch, 1, lambda run: children.append(get_child(run)))
+    with pytest.raises(RewardError, match="ZeroDivisionError"):
+        train(plan(PROMPTS, **(GRPO | {"rewards": reward}), validation="0"), "model")
+    assert read_record(Path("model")).steps == 1
+    with pytest.raises(ProcessFailedError):
+        children[0].require_running()
+
+
+def test_a_peer_that_cannot_start_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    planned = replace(plan(), devices=("cpu", "cuda:7"))
+    with pytest.raises(ConfigError, match="cuda:7"):
+        train(planned, "model")
+
+
+def test_a_continued_run_keeps_its_batch_on_any_number_of_devices(monkeypatch: pytest.MonkeyPatch) -> None:
+    whole = train(plan(steps=4, save_steps=2), "whole")
+    again = sentinel_market.resume("whole/checkpoint-2", device=TWO, out="again", max_tokens=1)
+    assert again.record.checkpoint == whole.checkpoint
+    alone = sentinel_market.resume("whole/checkpoint-2", dry_run=True).spec
+    assert (alone.training.steps, alone.training.batch_size) == (2, whole.spec.step_size)
+    assert alone.start.sequences == 2 * whole.spec.step_size
+
+
+def test_an_epoch_is_shared_among_the_devices() -> None:
+    one, two = (plan(steps=None, epochs=4, batch_size=4, device=name).spec for name in ("cpu", TWO))
+    assert (two.training.steps, two.step_size) == (one.training.steps, one.step_size)
+
+
+def test_the_memory_of_all_processes_is_planned() -> None:
+    assert plan().memory.host_bytes > 2 * plan(device="cpu", batch_size=4).memory.host_bytes
+
+
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        ({"batch_size": 7}, "--batch-size 7; use a multiple of 2"),
+        (GRPO | {"batch_size": 6}, "--batch-size 6; use a multiple of 4"),
+        ({"replicas": 4}, "replicas is 4"),
+        ({"device": "cpu,"}, "--device cpu,"),
+        ({"device": "cpu,cuda:0"}, "--device cpu,cuda:0"),
+    ],
+)
+def test_a_contradiction_is_named(values: dict[str, Any], message: str) -> None:
+    with pytest.raises((ConfigError, SpecError), match=message):
+        plan(PROMPTS if "objective" in values else "rows.jsonl", **values)
+
+
+def test_gpus_are_listed(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert device.list_devices("all") == ("cpu",)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 3)
+    assert device.list_devices("all") == ("cuda:0", "cuda:1", "cuda:2")
+    assert device.list_devices("cuda:2, cuda:0") == ("cuda:2", "cuda:0")
+    for option in ("cuda:0,cuda:0", "cuda:0,cuda:3", "cuda,cuda:1"):
+        with pytest.raises(ConfigError, match=option):
+            device.list_devices(option)
+
+
+def test_local_steps_refuse_unequal_devices(monkeypatch: pytest.MonkeyPatch) -> None:
+    backend = mock.Mock(class_fields=lambda name: {"device": name})
+    monkeypatch.setattr(local, "find_backend", lambda _: backend)
+    plan(device="cpu:0,cpu:1")
+    with pytest.raises(ConfigError, match="cpu:1 differs"):
+        plan(device="cpu:0,cpu:1", local_steps=2)
+
+
+def test_a_job_has_one_device() -> None:
+    spec = make_job_spec(plan().spec.model)
+    hostile = replace(spec, parallelism=replace(spec.parallelism, devices=2))
+    with pytest.raises(SpecError, match="devices is 2"):
+        JobSpec.from_bytes(hostile.to_bytes())
