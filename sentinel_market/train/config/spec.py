@@ -129,8 +129,7 @@ class ModelSection:
         quantization: The format in which the frozen matrices are held.
         quantized_files: Whether the files have that format. Otherwise each machine quantizes them.
         architecture: The config.json of the text model in one line.
-        initializer_range: The standard deviation of random weights, if config.json states one. `architecture` cannot
-            tell that, because it includes the defaults of transformers.
+        initializer_range: The standard deviation of random weights, or None to scale each matrix by its fan-in.
         tensor_prefix: The prefix of the decoder's tensor names in the files, or None for the usual one (`model.`).
         fused_experts: Whether the files stack the experts of a layer. Otherwise each expert has its own tensors.
         dim: The width of the activations (the hidden size).

@@ -91,7 +91,8 @@ def generation_config(tokenizer: PreTrainedTokenizerBase, stop_ids: Sequence[int
     """Return settings that decode greedily, up to any of `stop_ids` or the token that ended an answer in training."""
     encoder = Encoder(tokenizer)
     ends = {encoder.end_id, encoder.end_of_answer_id} if chat else {encoder.end_id}
-    return {"do_sample": False, "eos_token_id": sorted({*ends, *stop_ids}), "pad_token_id": encoder.end_id}
+    ends.update(token for token in stop_ids if token < len(tokenizer))
+    return {"do_sample": False, "eos_token_id": sorted(ends), "pad_token_id": encoder.end_id}
 
 
 def digest_vocabulary(tokenizer: PreTrainedTokenizerBase) -> str:

@@ -41,6 +41,7 @@ from sentinel_market.train.models.families import (
 )
 from sentinel_market.utils.errors import ConfigError
 
+NO_TOKEN_IDS: Final = dict.fromkeys(("bos_token_id", "eos_token_id", "pad_token_id"))
 _MAX_SIZE: Final = 65_536
 _SHRUNK_WIDTH: Final = 8
 # The upper limits on the settings of the tiny copy that `shrink_model` makes.
@@ -61,7 +62,8 @@ _BUILD_LOCK = threading.Lock()
 def with_architecture(model: ModelSection, config_json: Mapping[str, Any]) -> ModelSection:
     """Return `model` with the architecture of this `config.json`, and with the sizes that follow from it.
 
-    A model that is trained from scratch with rotary positions gets a context of at least `model.seq_len`.
+    A model that is trained from scratch with rotary positions gets a context of at least `model.seq_len`. The default
+    `initializer_range` of transformers is kept only for a tied embedding. See decision 0007.
 
     Raises:
         ConfigError: The model cannot be trained here.
@@ -70,6 +72,8 @@ def with_architecture(model: ModelSection, config_json: Mapping[str, Any]) -> Mo
     if config_json.get("model_type") == "mistral" and "layer_types" in config_json:  # `AutoConfig` has this rule too.
         config_json = {**config_json, "model_type": "ministral"}
     settings = declared_settings(parse_config(config_json).to_dict())
+    if "initializer_range" not in config_json and not settings["tie_word_embeddings"]:
+        del settings["initializer_range"]
     if not model.is_pretrained and "rope_parameters" in settings:
         settings["max_position_embeddings"] = max(settings["max_position_embeddings"], model.seq_len)
     return _with_sizes(dataclasses.replace(model, architecture=json.dumps(settings, sort_keys=True)))
@@ -78,6 +82,16 @@ def with_architecture(model: ModelSection, config_json: Mapping[str, Any]) -> Mo
 def normalize_architecture(model: ModelSection) -> ModelSection:
     """Return `model` with its architecture parsed again, and its sizes recomputed. Raises ConfigError."""
     return with_architecture(model, json.loads(model.architecture))
+
+
+def with_token_ids(model: ModelSection, *, bos: int | None = None, eos: int | None = None) -> ModelSection:
+    """Return a model that is trained from scratch with these special tokens. A pretrained model keeps its own.
+
+    There is no padding token, because its embedding would get no gradient, and it is often the end token too.
+    """
+    if model.is_pretrained:
+        return model
+    return with_architecture(model, {**model.settings, **NO_TOKEN_IDS, "bos_token_id": bos, "eos_token_id": eos})
 
 
 def require_valid_architecture(model: ModelSection) -> None:
@@ -93,7 +107,7 @@ def shrink_model(model: ModelSection) -> ModelSection:
     settings = declared_settings(get_meta_model(model).config.to_dict())
     for group in (settings, *settings.get("per_layer_config", {}).values()):
         group |= {name: min(group[name], limit) for name, limit in _SHRUNK_SIZES.items() if group.get(name)}
-    settings |= dict.fromkeys(("bos_token_id", "eos_token_id", "pad_token_id"))
+    settings |= NO_TOKEN_IDS
     for rope in get_rope_groups(settings.get("rope_parameters")):
         if rope.get(ROTARY_FACTOR_KEY, 1) < 1:
             rope[ROTARY_FACTOR_KEY] = 0.5  # The original factor could give the narrow head an odd rotary width.

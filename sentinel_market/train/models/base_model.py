@@ -22,7 +22,12 @@ from torch import Tensor
 
 from sentinel_market.train.config.spec import ModelSection, WeightFile
 from sentinel_market.train.models import hub, store
-from sentinel_market.train.models.architecture import get_meta_model, require_valid_architecture, with_architecture
+from sentinel_market.train.models.architecture import (
+    NO_TOKEN_IDS,
+    get_meta_model,
+    require_valid_architecture,
+    with_architecture,
+)
 from sentinel_market.train.models.catalog import CATALOG_JSON, MAX_HEADER_BYTES, Catalog, TensorHeader
 from sentinel_market.train.models.families import text_config
 from sentinel_market.train.models.folder import (
@@ -73,21 +78,23 @@ def resolve_model(model: ModelSection) -> tuple[ModelSection, Path]:
         model = with_tensor_names(model, catalog.tensors)
         base_bits = _widest_bits(match_parameters(model, catalog.tensors).values())
         return replace(model, digest=catalog.digest, files=catalog.files, base_bits=base_bits), folder
-    model = with_config(replace(model, name=str(folder.resolve()), revision="", files=()), folder)
+    model = replace(model, name=str(folder.resolve()), revision="", files=())
     names = list_files(folder)
     if weights_among(names):
+        model = with_config(model, folder)
         tensors = read_local_tensors(folder, weight_files(folder, names, model.name), model.name)
         require_loadable(model, tensors, partial(read_range, folder))
         model = with_tensor_names(model, tensors)
         model = replace(model, base_bits=_widest_bits(match_parameters(model, tensors).values()))
     else:
-        model = replace(model, initializer_range=text_config(read_config(folder, model.name)).get("initializer_range"))
+        model = with_config(model, folder, **NO_TOKEN_IDS)  # The family's default ids belong to another tokenizer.
+        model = replace(model, initializer_range=model.settings.get("initializer_range"))
     return model, folder
 
 
-def with_config(model: ModelSection, folder: Path) -> ModelSection:
+def with_config(model: ModelSection, folder: Path, **overrides: object) -> ModelSection:
     """Return the model with the architecture and the sizes of a folder's `config.json`. Raises ConfigError."""
-    config = dict(text_config(read_config(folder, model.name)))
+    config = dict(text_config(read_config(folder, model.name)), **overrides)
     quantization = config.pop("quantization_config", None)
     if quantization:
         model = with_published_quantization(model, quantization)

@@ -58,7 +58,7 @@ def seeded_normals(seed: int, name: str, count: int) -> NDArray[np.float64]:
 
 
 def _standard_deviation(model: ModelSection, spec: ParameterSpec, module: nn.Module) -> float:
-    """Return the config's `initializer_range`, or else 1/sqrt(fan in).
+    """Return the model's `initializer_range`, or else 1/sqrt(fan in).
 
     The latter is divided by sqrt(2 x layers) for a matrix that writes to the residual stream.
     """

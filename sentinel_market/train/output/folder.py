@@ -27,6 +27,7 @@ from sentinel_market.train.models.architecture import (
     max_seq_len,
     normalize_architecture,
     require_valid_architecture,
+    with_token_ids,
 )
 from sentinel_market.train.models.base_model import identify_weights, require_base_model, resolve_model
 from sentinel_market.train.models.layout import has_frozen_embedding
@@ -258,7 +259,7 @@ def find_base(model: ModelSection, base: Path | None = None) -> tuple[ModelSecti
     if not named.revision and not Path(named.name).is_dir():
         raise ConfigError(f"the model's folder {named.name} is not on this machine; {way_out}")
     local, folder = resolve_model(replace(named, seq_len=max_seq_len(model)))  # Training may have extended the context.
-    if local.architecture != normalize_architecture(model).architecture:
+    if local.architecture != normalize_architecture(with_token_ids(model)).architecture:
         raise ConfigError(f"{named.name} has a different config.json from the run's model; {way_out}")
     if identify_weights(local).digest != model.digest:
         raise ConfigError(f"{named.name} has different weights from the run's model; {way_out}")

@@ -19,7 +19,7 @@ from sentinel_market.train.data.tokenizer import digest_vocabulary, load_tokeniz
 from sentinel_market.train.engine.checks import require_full_training, require_trainable, require_trainable_spec
 from sentinel_market.train.engine.inputs import read_corpus
 from sentinel_market.train.evaluation.samples import check_metrics, choose_answered, require_answer_memory
-from sentinel_market.train.models.architecture import normalize_architecture
+from sentinel_market.train.models.architecture import normalize_architecture, with_token_ids
 from sentinel_market.train.models.base_model import has_weights, identify_weights, resolve_model
 from sentinel_market.train.output.adapter import Adapter, fit_model, read_adapter
 from sentinel_market.train.output.record import RunSources
@@ -76,6 +76,7 @@ def prepare_run(
     require_trainable(model, given_or(options.stages, 1))
 
     tokenizer = load_tokenizer(folder)
+    model = with_token_ids(model, bos=tokenizer.bos_token_id, eos=tokenizer.eos_token_id)
     inherited = adapter.chat_template if adapter else ""
     chat_template = read_template_option(options.chat_template, tokenizer, inherited) or default_template
     if not chat_template and adapter and inherited not in ("", tokenizer.chat_template):

@@ -11,17 +11,23 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
+import sentinel_market
 from lab.harness.corpus import small_llama
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.config.spec import ModelSection
+from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.models.base_model import resolve_model
 from sentinel_market.train.models.initialization import EMBEDDING_STD, make_initial_weights, seeded_normals
 from sentinel_market.train.models.layout import get_parameter_specs
+from sentinel_market.train.output.verify import find_changes
 from sentinel_market.train.planning.prepare import prepare_run
 from sentinel_market.utils.errors import ConfigError
 from tests.support.models import ALL_CONFIGS, to_state_dict
 
 CONFIG = small_llama(dim=64, num_layers=4, num_heads=4, num_kv_heads=2, ffn_dim=96, seq_len=16)
+PRETRAINABLE = [
+    name for name, config in ALL_CONFIGS.items() if "num_experts" not in config and not name.startswith("gemma-4")
+]
 
 
 @pytest.mark.parametrize("num_stages", [2, 3, 4])
@@ -69,12 +75,56 @@ def test_a_stated_initializer_range_gives_the_spreads_of_transformers(family: st
         assert weight.std().item() == pytest.approx(theirs.get_parameter(name).std().item(), rel=0.2), name
 
 
-def test_the_default_initializer_range_of_transformers_is_not_a_stated_one(tmp_path: Path) -> None:
-    config = {name: value for name, value in CONFIG.settings.items() if name != "initializer_range"}
+@pytest.mark.parametrize("is_tied", [True, False])
+@pytest.mark.parametrize(
+    "family",
+    [pytest.param(name, marks=[] if name in ("gemma", "gemma-3") else pytest.mark.soak) for name in PRETRAINABLE],
+)
+def test_the_first_loss_is_that_of_transformers(family: str, is_tied: bool, tmp_path: Path) -> None:
+    """An untied head has logits of variance 1, which cost half a nat."""
+    config = ALL_CONFIGS[family] | {"tie_word_embeddings": is_tied, "final_logit_softcapping": None}
+    if family.startswith(("gemma", "granite")):  # They scale the embedding, which shows more in a wide model.
+        config["hidden_size"] = 256
+    weights = initialize(tmp_path, config)
+    torch.manual_seed(0)
+    network = AutoModelForCausalLM.from_config(AutoConfig.from_pretrained(tmp_path)).eval().requires_grad_(False)
+    tokens = torch.randint(272, (8, 32))
+    theirs = network(tokens, labels=tokens).loss
 
-    embedding = initialize(tmp_path, config)["model.embed_tokens.weight"]
+    for name, weight in weights.items():
+        network.get_parameter(name).copy_(weight)
 
-    assert embedding.std().item() == pytest.approx(EMBEDDING_STD, rel=0.05)
+    assert network(tokens, labels=tokens).loss < theirs + (0.1 if is_tied else 0.75)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("family", "settings", "stated", "embedding_std"),
+    [
+        ("phi3", {}, None, EMBEDDING_STD),  # Its default ids are 32,000.
+        ("gemma", {"head_dim": 8, "eos_token_id": 1, "pad_token_id": 256}, 0.02, 0.02),
+    ],
+)
+def test_the_saved_settings_are_those_of_the_run(
+    family: str, settings: dict, stated: float | None, embedding_std: float, tmp_path: Path
+) -> None:
+    base, out = tmp_path / "base", tmp_path / "out"
+    byte_tokenizer().save_pretrained(base)
+    sizes = {"hidden_size": 32, "intermediate_size": 32, "num_attention_heads": 2, "num_key_value_heads": 2}
+    config = {"model_type": family, "vocab_size": 260, "num_hidden_layers": 1, **sizes, **settings}
+    (base / "config.json").write_text(json.dumps(config))
+    (base / "generation_config.json").write_text('{"eos_token_id": [32000]}')
+    rows = [{"text": f"Text number {number}."} for number in range(20)]
+
+    sentinel_market.tune(base, rows, out=out, steps=1, seq_len=16, validation=0, learning_rate=1e-6)
+
+    saved = json.loads((out / "config.json").read_text())
+    assert [saved[f"{name}_token_id"] for name in ("bos", "eos", "pad")] == [None, 256, None]
+    assert json.loads((out / "generation_config.json").read_text())["eos_token_id"] == [256]
+    assert saved.get("initializer_range") == stated
+    embedding = AutoModelForCausalLM.from_pretrained(out).get_input_embeddings().weight
+    assert embedding.std().item() == pytest.approx(embedding_std, rel=0.05)
+    assert not find_changes(out)
 
 
 @pytest.mark.parametrize("method", [None, "lora"])
