@@ -1,6 +1,6 @@
 """Converts a result to GGUF for llama.cpp, and writes the Modelfile of Ollama. This is `sentinel model export`.
 
-llama.cpp's own script does the conversion. It runs as a child process on the merged model.
+llama.cpp's own script does the conversion. `converter` runs it as a child process on the merged model.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from sentinel_market.train.data.errors import DropRowError, RefuseDataError
 from sentinel_market.train.data.parsing.messages import Message
 from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenizer import load_tokenizer
+from sentinel_market.train.output.converter import UNKNOWN_TOKENIZER, name_pre_tokenizer
 from sentinel_market.train.output.folder import staging_folder
 from sentinel_market.train.output.merge import merge_result, require_outside, require_unchanged
 from sentinel_market.train.output.record import read_record
@@ -47,7 +48,8 @@ def export_gguf(
         base: As in `merge_result`.
 
     Raises:
-        ConfigError: The converter is missing or fails, the result was changed, or `out` is in use.
+        ConfigError: The converter is missing or fails, llama.cpp cannot follow the tokenizer, the result was
+            changed, or `out` is in use.
         HubUnreachableError: The base must be downloaded, and the Hub does not answer.
     """
     record = read_record(folder)
@@ -58,7 +60,9 @@ def export_gguf(
             f"and name their script with --converter llama.cpp/{CONVERTER}"
         )
     require_outside(folder, out)
-    modelfile = make_modelfile(load_tokenizer(folder), chat=record.source.chat)
+    tokenizer = load_tokenizer(folder)
+    modelfile = make_modelfile(tokenizer, chat=record.source.chat)
+    pre_tokenizer = name_pre_tokenizer(json.loads(tokenizer.backend_tokenizer.to_str()))
     with staging_folder(out) as staging, tempfile.TemporaryDirectory(dir=staging) as merged:
         if record.model.is_lora and not record.merged:
             merge_result(folder, Path(merged), base)
@@ -66,19 +70,23 @@ def export_gguf(
         else:
             require_unchanged(folder)  # A modified config could make the converter run custom code.
         options = ["--outfile", staging / GGUF_FILE, "--outtype", weight_type, "--model-name", record.spec.name]
-        _run_converter([script, folder.resolve(), *options])
-        if not (staging / GGUF_FILE).is_file():
-            raise ConfigError(f"{script} wrote no GGUF file; name {CONVERTER} of llama.cpp with --converter")
+        _run_converter([Path(script).resolve(), pre_tokenizer, folder.resolve(), *options])
         (staging / MODELFILE).write_text(modelfile, encoding="utf-8")
 
 
 def _run_converter(arguments: list[object]) -> None:
-    command = [sys.executable, *map(str, arguments)]
+    command = [sys.executable, "-P", "-m", name_pre_tokenizer.__module__, *map(str, arguments)]
     finished = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
     if finished.returncode == 0:
         return
+    if finished.returncode == UNKNOWN_TOKENIZER:
+        raise ConfigError(
+            "this llama.cpp cannot reproduce the model's tokenizer; use transformers or vLLM, or pretrain with a "
+            "byte-level BPE that has all 256 bytes, no normalizer, and the pre-tokenizer of GPT-2, SmolLM, Llama 3 or "
+            "Qwen2, such as ByteLevel(add_prefix_space=False)"
+        )
     reason = escape_controls(finished.stderr.strip().rpartition("\n")[2][:300]) or f"exit code {finished.returncode}"
-    way_out = "a newer llama.cpp may know this model and its tokenizer"
+    way_out = f"name {CONVERTER} of a llama.cpp that knows this model with --converter"
     if reason.startswith("ModuleNotFoundError"):
         way_out = "run `pip install gguf sentencepiece`"
     raise ConfigError(f"llama.cpp's converter failed ({reason}); {way_out}")

@@ -26,7 +26,9 @@ from sentinel_market.train.data.prepare import prepare
 from sentinel_market.train.data.tokenization.template_option import read_template_option
 from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.output.export import GGUF_FILE, MODELFILE, export_gguf, make_modelfile
+from sentinel_market.utils.errors import ConfigError
 from tests.integration.services.servers import ROOT, run_server
+from tests.support.own_tokenizers import HARD_TEXT, train_tokenizer
 from tests.support.thinking import MODES, QUESTION, make_rows, make_tokenizer, read_template
 
 pytestmark = [pytest.mark.gguf, pytest.mark.timeout(900)]
@@ -157,7 +159,7 @@ def write_gemma_tokenizer(folder: Path) -> Any:
 @pytest.mark.parametrize("family", ["gemma3_text", "qwen3"])
 def test_a_tiny_model_gets_the_same_prompts_and_probabilities(family: str) -> None:
     base, result, export = Path("base").resolve(), Path("result"), Path("export")
-    if family == "qwen3":  # The converter accepts only the byte-level tokenizers that it knows.
+    if family == "qwen3":  # The converter knows this tokenizer by its hash.
         tokenizer = AutoTokenizer.from_pretrained("HuggingFaceTB/SmolLM2-135M-Instruct")
     else:
         tokenizer = write_gemma_tokenizer(base)
@@ -210,3 +212,51 @@ def check_templates_of_models_that_think(export: Path, ollama: httpx.Client) -> 
         create_in_ollama(ollama, export)
         replies = [ask_ollama(ollama, chat, _debug_render_only=True) for chat in chats]
         assert [reply["_debug_info"]["rendered_template"] for reply in replies] == expected
+
+
+@pytest.mark.parametrize(
+    ("kind", "family"),
+    [
+        ("gpt-2", "llama"),
+        ("bytes", "llama"),
+        pytest.param("llama-bpe", "gemma", marks=pytest.mark.soak),
+        pytest.param("llama-bpe with a start token", "gemma3_text", marks=pytest.mark.soak),
+        pytest.param("smollm", "phi3", marks=pytest.mark.soak),
+        pytest.param("dbrx", "gpt2", marks=pytest.mark.soak),
+        pytest.param("qwen2", "qwen3", marks=pytest.mark.soak),
+    ],
+)
+def test_a_model_with_its_own_tokenizer_gives_the_tokens_of_transformers(kind: str, family: str) -> None:
+    result, export = pretrain(train_tokenizer(kind), family, steps=40), Path("export")
+
+    export_gguf(result, export, weight_type="f32")
+
+    tokenizer, network = AutoTokenizer.from_pretrained(result), AutoModelForCausalLM.from_pretrained(result)
+    with run_llama_cpp(export, "--cache-type-k", "f32", "--cache-type-v", "f32", "--flash-attn", "off") as client:
+        for text in (HARD_TEXT, (ROOT / "CONTRIBUTING.md").read_text(), f"one{tokenizer.eos_token} two"):
+            assert post(client, "/tokenize", content=text, add_special=True)["tokens"] == tokenizer.encode(text)
+        for row in ROWS[:5]:
+            prompt = tokenizer(row["prompt"][:20], return_tensors="pt")
+            expected = network.generate(**prompt, max_new_tokens=16)[0, prompt.input_ids.shape[1] :].tolist()
+            settings = {"n_predict": 16, "temperature": 0, "return_tokens": True}
+            assert post(client, "/completion", prompt=row["prompt"][:20], **settings)["tokens"] == expected
+
+
+def test_a_tokenizer_that_llama_cpp_would_misread_is_refused() -> None:
+    result = pretrain(train_tokenizer("byte fallback"), "llama", steps=1)
+
+    with pytest.raises(ConfigError, match="add_prefix_space=False"):
+        export_gguf(result, Path("export"))
+
+    assert not list(Path().glob("export/*"))
+
+
+def pretrain(tokenizer: Any, family: str, *, steps: int) -> Path:
+    tokenizer.save_pretrained("base")
+    sizes = {"hidden_size": 64, "intermediate_size": 96, "num_attention_heads": 2, "num_key_value_heads": 2}
+    config = {"model_type": family, "vocab_size": len(tokenizer), "num_hidden_layers": 2, "head_dim": 32, **sizes}
+    config |= {"max_position_embeddings": 4096, "query_pre_attn_scalar": 32}
+    Path("base/config.json").write_text(json.dumps(config))
+    texts = [{"text": f"{row['prompt']} {row['system']}"} for row in ROWS]
+    recipe = {"steps": steps, "seq_len": 64, "batch_size": 4, "learning_rate": 0.005, "validation": 0}
+    return sentinel_market.tune("base", texts, out="result", **recipe).folder

@@ -400,7 +400,7 @@ def test_a_merged_result_with_trainable_tokens_answers_like_its_adapter(sentinel
 def test_a_converter_that_writes_nothing_is_no_export(sentinel: CommandLine) -> None:
     train(plan(), "model")
     Path("other.py").touch()
-    assert "other.py" in sentinel("model", "export", "model", "gguf", "--converter", "other.py", code=2).output
+    assert "other" in sentinel("model", "export", "model", "gguf", "--converter", "other.py", code=2).output
     assert not list(Path().glob("gguf/*"))
 
 
