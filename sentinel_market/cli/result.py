@@ -78,7 +78,7 @@ def generate(context: CommandContext, folder: Path, prompt: str, **flags: Any) -
 @click.argument("model")
 @click.argument("data")
 def evaluate(context: CommandContext, model: str, data: str, **flags: Any) -> None:
-    """Measure the loss, the perplexity and task metrics of MODEL on DATA, without training.
+    """Measure the loss, the perplexity, bits per byte and task metrics of MODEL on DATA, without training.
 
     MODEL is a result, a model on the Hugging Face Hub or a local directory. DATA is a file, a directory or a Hub
     dataset. If it has several splits, its validation split is read, or else its test split.
@@ -94,6 +94,8 @@ def evaluate(context: CommandContext, model: str, data: str, **flags: Any) -> No
             f"Loss {result.loss:.4f}, perplexity {result.perplexity:.2f}, "
             f"on {result.tokens:,} tokens in sequences of up to {result.seq_len}."
         )
+    if result.bits_per_byte is not None:
+        lines.append(f"Bits per byte: {result.bits_per_byte:.4f}")
     lines += [f"Metric {escape_controls(name)}: {score:.4g}" for name, score in result.metrics.items()]
     context.print_result(vars(result), "\n".join(lines))
 

@@ -37,7 +37,7 @@ from sentinel_market.protocol.market import (
     Uint32,
 )
 from sentinel_market.protocol.signing import SigningKey, recover
-from sentinel_market.train.config.metrics import StepMetrics, ValidationPoint
+from sentinel_market.train.config.metrics import MAX_SOURCE_CURVES, StepMetrics, ValidationPoint
 from sentinel_market.train.config.spec import PPM, STRICT, Digest
 from sentinel_market.utils.blobs import JsonModel, digest_blob
 from sentinel_market.utils.errors import MalformedError
@@ -466,6 +466,7 @@ class ValidationLossMessage(_JobMessage):
     In DPO, `accuracy_ppm` is the share of validation pairs that the checkpoint ranks correctly, in parts per million.
     GRPO has the mean `reward` in place of the loss, or neither if the rewards have skipped every completion.
     If the job's last checkpoint gives NaN or Inf, or the submitter does not score it, `error` has the reason.
+    A mixture also has the loss of each source, in `source_losses`.
     """
 
     kind: Literal["validation_loss"] = "validation_loss"
@@ -475,12 +476,15 @@ class ValidationLossMessage(_JobMessage):
     accuracy_ppm: Annotated[int, Field(ge=0, le=PPM)] | None = None
     reward: Annotated[_Metric | None, _OMIT_NONE] = None
     error: Annotated[PrintableText, Field(exclude_if=operator.not_)] = ""
+    source_losses: Annotated[
+        tuple[Loss | None, ...], Field(max_length=MAX_SOURCE_CURVES, exclude_if=operator.not_)
+    ] = ()
 
     def to_point(self) -> ValidationPoint:
         """Return the evaluation with its values as floats."""
-        stated = self.loss, self.accuracy_ppm, self.reward
-        loss, accuracy, reward = (None if value is None else value / PPM for value in stated)
-        return ValidationPoint(self.steps, self.checkpoint, loss, accuracy, reward, self.error)
+        stated = self.loss, self.accuracy_ppm, self.reward, *self.source_losses
+        loss, accuracy, reward, *source_losses = (None if value is None else value / PPM for value in stated)
+        return ValidationPoint(self.steps, self.checkpoint, loss, accuracy, reward, self.error, tuple(source_losses))
 
 
 def find_agreed_points(reports: Iterable[tuple[str, ValidationLossMessage]], threshold: int) -> list[ValidationPoint]:

@@ -169,6 +169,10 @@ def _describe_outcome(record: RunRecord) -> list[str]:
         known = [f"{value:.3f} {when}" for when, value in values if value is not None]
         if known:
             lines.append(f"{name} {record.spec.training.main_metric}: {', '.join(known)}.")
+    # A result that was pulled on another machine does not know the names of its sources.
+    for name, first, last in zip(record.source.data, before.source_losses, after.source_losses, strict=False):
+        if last is not None:
+            lines.append(f"  {escape_controls(name)}: {first:.3f} before, {last:.3f} after.")
     if record.accuracy is not None:
         lines.append(f"Validation pairs ranked correctly: {100 * record.accuracy:.0f} %. Chance is 50 %.")
     if after.value is not None and after.merit < before.merit:

@@ -198,11 +198,13 @@ class ValidationEvaluator:
         pending.measurements.append(measurement)
         if start + size < min(len(corpus.validation), spec.training.eval_sequences):
             return None
-        metrics = summarize_measurements(torch.cat(self._pending.popleft().measurements), config)
+        values = torch.cat(self._pending.popleft().measurements)
+        metrics = summarize_measurements(values, config, validation_batch(spec, corpus).loss_sources)
         message = report(
             loss=None if metrics.loss is None else to_micronats(metrics.loss),
             reward=None if metrics.reward is None else encode_metric(metrics.reward),
             accuracy_ppm=None if metrics.accuracy is None else round(metrics.accuracy * PPM),
+            source_losses=tuple(None if loss is None else to_micronats(loss) for loss in metrics.source_losses),
         )
         self._measured.append(message)
         return message

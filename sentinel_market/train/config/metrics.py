@@ -12,6 +12,8 @@ StepMetrics = Mapping[str, float]
 """The metrics of one step under TRL's names, such as `loss`, `reward` and `grad_norm`. Undefined metrics are absent."""
 EPISODE_ENDS: Final = ("answered", "done", "token_limit", "long_reply", "turn_limit")
 """Why an episode can end. The metric `episodes/END_ratio` is the share of each. See docs/agents.md#episodes."""
+MAX_SOURCE_CURVES: Final = 16
+"""A mixture of up to this many sources has a validation loss for each."""
 
 
 @dataclass(frozen=True)
@@ -25,6 +27,7 @@ class ValidationPoint:
         accuracy: In DPO, the share of the validation pairs that are ranked correctly.
         reward: In GRPO, the mean reward of greedy decoding, unless the rewards have skipped every completion.
         error: The reason why a job's last checkpoint could not be evaluated, if any.
+        source_losses: In a mixture, the validation loss of each source, or None if none of its rows was evaluated.
     """
 
     steps: int
@@ -33,6 +36,7 @@ class ValidationPoint:
     accuracy: float | None = None
     reward: float | None = None
     error: str = ""
+    source_losses: tuple[float | None, ...] = ()
 
     @property
     def value(self) -> float | None:

@@ -26,6 +26,7 @@ import torch
 from pydantic import ConfigDict, TypeAdapter
 from torch import Tensor
 
+from sentinel_market.train.config.metrics import MAX_SOURCE_CURVES
 from sentinel_market.train.config.spec import shard_rows
 from sentinel_market.train.data.vocabulary import NO_VOCABULARY, Vocabulary
 from sentinel_market.train.rewards.inputs import RewardRow
@@ -96,6 +97,7 @@ class Corpus:
         reference_adapter: The trained weights of the reference model (fp32, shape [N]), if it is not the base model.
         shards: The digests of the shards.
         read_shard: Returns the rows of the shard with a digest. `engine.inputs.read_corpus` sets it.
+        validation_sources: In a mixture, the index of each validation row's source: int64, shape [n].
     """
 
     train: Sequences
@@ -104,6 +106,7 @@ class Corpus:
     reference_adapter: Tensor | None = None
     shards: tuple[str, ...] = ()
     read_shard: Callable[[str], Sequences] | None = None
+    validation_sources: Tensor | None = None
 
     @property
     def seq_len(self) -> int:
@@ -145,6 +148,8 @@ class Corpus:
             "validation.targets": self.validation.targets,
         }
         tensors = {name: rows.int() for name, rows in tensors.items()}
+        if self.validation_sources is not None:
+            tensors["validation.sources"] = self.validation_sources
         if self.reference_adapter is not None:
             tensors["reference_adapter"] = self.reference_adapter
         # The library refuses tensors that share memory, so each is cloned.
@@ -187,9 +192,32 @@ class Corpus:
             problem = part.find_problem(seq_len, vocab_size)
             if problem:
                 raise ConfigError(f"the {name} part of the run's data {problem}; prepare it again")
+        sources = named.get("validation.sources")
+        if sources is not None and not (
+            (sources.dtype, sources.shape) == (torch.int64, (len(validation),))
+            and sources.equal(sources % MAX_SOURCE_CURVES)
+        ):
+            raise ConfigError("the run's data does not name one source for each validation row; prepare it again")
         return cls(
-            train, validation, reference_adapter=named.get("reference_adapter"), shards=split_digests(data[:start])
+            train,
+            validation,
+            reference_adapter=named.get("reference_adapter"),
+            shards=split_digests(data[:start]),
+            validation_sources=sources,
         )
+
+
+def mix_sequences(parts: Sequence[Sequences]) -> tuple[Sequences, Tensor]:
+    """Interleave the rows of several sources, and return them with the index of each row's source.
+
+    An evaluation reads only the first rows. So each source's first row comes first, and its others are spread evenly.
+    """
+    places = torch.cat([torch.arange(len(part)) / len(part) for part in parts])
+    order = places.argsort(stable=True)
+    tokens = torch.cat([part.tokens for part in parts])
+    targets = torch.cat([part.targets for part in parts])
+    sources = torch.repeat_interleave(torch.tensor(list(map(len, parts))))
+    return Sequences(tokens[order], targets[order]), sources[order]
 
 
 def pack_prompts(prompts: Sequence[Sequence[int]], rows: Sequence[RewardRow], seq_len: int) -> Sequences:

@@ -20,9 +20,10 @@ from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
 
 import torch
 
+from sentinel_market.train.config.metrics import MAX_SOURCE_CURVES
 from sentinel_market.train.config.spec import PPM
 from sentinel_market.train.config.tool_format import ToolFormat
-from sentinel_market.train.data.corpus import IGNORED, Corpus, Sequences
+from sentinel_market.train.data.corpus import IGNORED, Corpus, Sequences, mix_sequences
 from sentinel_market.train.data.errors import NoDataError
 from sentinel_market.train.data.loading.sources import (
     Data,
@@ -337,8 +338,10 @@ def prepare(
         truncate = partial(task.keep_gradable, encoder=encoder, report=report)
     earlier = TrainedRows(earlier_data)
     validation_streams = []
-    for source in sources:
+    source_indices = {}
+    for index, source in enumerate(sources):
         part = source.split(truncate, seq_len, seed, earlier)
+        source_indices |= {group.fingerprints: index for group in part}
         if part:
             validation_streams.append(Stream(source.validation_from, partial(cut_texts, part, seq_len), source.share))
     if is_mixture:
@@ -388,6 +391,14 @@ def prepare(
             f"no row of {get_data_name(data)} has a column {min(missing)} that fits this role; correct --map"
         )
     corpus = Corpus(sequences, pack_part(validation_groups), task.vocabulary if task else NO_VOCABULARY, shards=shards)
+    if len(validation_streams) > 1 and len(sources) <= MAX_SOURCE_CURVES and not task:
+        # Each source has validation rows of its own, and so a loss of its own.
+        parts = [
+            pack_part([group for group in validation_groups if source_indices[group.fingerprints] == index])
+            for index in range(len(sources))
+        ]
+        mixed, validation_sources = mix_sequences(parts)
+        corpus = replace(corpus, validation=mixed, validation_sources=validation_sources)
     save_trained(corpus.digest, trained_blocks)
 
     if is_mixture:

@@ -95,6 +95,22 @@ def generation_config(tokenizer: PreTrainedTokenizerBase, stop_ids: Sequence[int
     return {"do_sample": False, "eos_token_id": sorted(ends), "pad_token_id": encoder.end_id}
 
 
+def count_token_bytes(tokenizer: PreTrainedTokenizerBase) -> dict[int, int]:
+    """Return the UTF-8 bytes of text that each token id stands for. A special token has none.
+
+    Decoding cannot tell that, because a token may be part of a character.
+    """
+    is_byte_level = "ByteLevel" in repr(tokenizer.backend_tokenizer.decoder)
+    sizes = {}
+    for token, index in tokenizer.get_vocab().items():
+        # SentencePiece writes a single byte as <0xAB>, and a space as U+2581.
+        text = re.sub("^<0x..>$|\u2581", " ", token)
+        sizes[index] = len(token if is_byte_level else text.encode())
+    for index, added in tokenizer.added_tokens_decoder.items():
+        sizes[index] = 0 if added.special else len(added.content.encode())
+    return sizes
+
+
 def digest_vocabulary(tokenizer: PreTrainedTokenizerBase) -> str:
     """Return a digest of the tokens and their ids."""
     return digest_blob(json.dumps(tokenizer.get_vocab(), sort_keys=True).encode())

@@ -96,6 +96,7 @@ class Batch:
 
     Attributes:
         reference_adapter: `Corpus.reference_adapter`. It is in the batch, so that a step replays without the corpus.
+        loss_sources: In the validation batch of a mixture, the source of each loss: int64, shape [num_targets].
     """
 
     microbatches: tuple[Microbatch, ...]
@@ -103,6 +104,7 @@ class Batch:
     prompts: Prompts | None = None
     reference_adapter: Tensor | None = None
     local_steps: LocalSteps | None = None
+    loss_sources: Tensor | None = None
 
     @property
     def num_steps(self) -> int:

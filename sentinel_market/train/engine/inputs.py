@@ -15,7 +15,7 @@ from torch import Tensor
 from sentinel_market.train.config.spec import TrainSpec, shard_rows
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.data.shards import Fetch, make_shard_reader, open_local_shards
-from sentinel_market.train.engine.batches import Batch, LocalSteps, order_rows
+from sentinel_market.train.engine.batches import Batch, LocalSteps, count_targets, order_rows
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.objectives import TRAINING_OBJECTIVES
 from sentinel_market.train.models.layout import flat_size
@@ -138,6 +138,10 @@ def validation_batch(spec: TrainSpec, corpus: Corpus, part: slice = slice(None),
     rows = list(range(min(len(corpus.validation), spec.training.eval_sequences))[part])
     config = training_config(spec)
     batch = TRAINING_OBJECTIVES[config.objective].make_batch(corpus, corpus.validation, rows, index=0, config=config)
+    if corpus.validation_sources is not None:
+        counts = [count_targets(corpus.validation.targets[row : row + 1], config.objective) for row in rows]
+        sources = corpus.validation_sources[rows]
+        batch = replace(batch, loss_sources=sources.repeat_interleave(torch.tensor(counts)))
     return _with_episode_inputs(batch, spec, rows, position=position)
 
 

@@ -81,6 +81,7 @@ class ValidationMetrics:
     loss: float | None = None
     accuracy: float | None = None
     reward: float | None = None
+    source_losses: tuple[float | None, ...] = ()
 
 
 def compute_update(
@@ -286,9 +287,8 @@ def evaluate(
     Raises:
         NonFiniteError: An output contains NaN or Inf.
     """
-    return summarize_measurements(
-        measure_batch(stages, weights, batch, config=config, make_responder=make_responder), config
-    )
+    values = measure_batch(stages, weights, batch, config=config, make_responder=make_responder)
+    return summarize_measurements(values, config, batch.loss_sources)
 
 
 def measure_batch(
@@ -312,9 +312,16 @@ def measure_batch(
     return torch.cat([output.losses for output in outputs if output.losses is not None])
 
 
-def summarize_measurements(values: Tensor, config: TrainingConfig) -> ValidationMetrics:
-    """Return the metrics of the results of `measure_batch`. The sums are exact."""
-    mean = math.fsum(values.tolist()) / len(values) if len(values) else None
+def summarize_measurements(values: Tensor, config: TrainingConfig, sources: Tensor | None = None) -> ValidationMetrics:
+    """Return the metrics of the results of `measure_batch`, given its `Batch.loss_sources`. The sums are exact."""
     if config.sampling is not None:
-        return ValidationMetrics(reward=mean)
-    return ValidationMetrics(mean, TRAINING_OBJECTIVES[config.objective].compute_accuracy(values))
+        return ValidationMetrics(reward=_mean(values))
+    metrics = ValidationMetrics(_mean(values), TRAINING_OBJECTIVES[config.objective].compute_accuracy(values))
+    if sources is None:
+        return metrics
+    by_source = (values.cpu()[sources == source] for source in range(int(sources.max()) + 1))
+    return replace(metrics, source_losses=tuple(map(_mean, by_source)))
+
+
+def _mean(values: Tensor) -> float | None:
+    return fmean(values.tolist()) if len(values) else None

@@ -16,6 +16,7 @@ import torch
 from sentinel_market.train.compute.device import find_backend, free_device_memory, is_cpu, require_device
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.config.spec import ModelSection, Precision, SamplingSection, TrainSpec
+from sentinel_market.train.data.corpus import IGNORED
 from sentinel_market.train.data.packing import to_sequences
 from sentinel_market.train.data.parsing.examples import ChatExample
 from sentinel_market.train.data.parsing.messages import Message
@@ -269,8 +270,8 @@ class TextGenerator:
             ]
             yield Answers(completions, responder.environments, responder.measure(episodes))
 
-    def compute_losses(self, documents: Iterable[Document]) -> Iterator[float]:
-        """Yield the cross-entropy of each target token in nats. Each document gets its own forward pass.
+    def compute_losses(self, documents: Iterable[Document]) -> Iterator[tuple[int, float]]:
+        """Yield each target token with its cross-entropy in nats. Each document gets its own forward pass.
 
         Raises:
             ConfigError: The model lacks a token.
@@ -284,7 +285,8 @@ class TextGenerator:
                 raise ConfigError(f"the data {problem}; use the model's own tokenizer")
             (output,) = model.compute_outputs([Microbatch(*sequences.take([0]))], self._make_config(None), None)
             assert output.losses is not None
-            yield from output.losses.tolist()
+            targets = sequences.targets[sequences.targets != IGNORED]
+            yield from zip(targets.tolist(), output.losses.tolist(), strict=True)
 
     def open_prompt(self, text: str, columns: dict[str, Any], environment: LoadedEnvironment) -> Sample:
         """Return a user's message for `answer`, with the columns for `reset`. It adopts the format of these tools.

@@ -29,7 +29,7 @@ from sentinel_market.train.data.report import DataReport
 from sentinel_market.train.data.tokenization.documents import Document
 from sentinel_market.train.data.tokenization.rows import EncodedRow, encode_files
 from sentinel_market.train.data.tokenization.template_option import read_template_option
-from sentinel_market.train.data.tokenizer import load_tokenizer, saved_stop_ids
+from sentinel_market.train.data.tokenizer import count_token_bytes, load_tokenizer, saved_stop_ids
 from sentinel_market.train.data.truncation import cut_texts, truncate_examples
 from sentinel_market.train.evaluation.generation import Answers, TextGenerator
 from sentinel_market.train.evaluation.samples import answer_device, check_metrics, max_answer_tokens, measured_samples
@@ -52,6 +52,8 @@ class Evaluation:
     Attributes:
         loss: The mean cross-entropy of a target token, in nats. It is None if rewards were measured instead.
         perplexity: The exponential of the loss.
+        bits_per_byte: The cross-entropy in bits for each UTF-8 byte of the targets, without special tokens. Unlike the
+            loss, it compares models with different tokenizers.
         tokens: The number of target tokens. In a chat, only the answers count.
         seq_len: The length at which texts were split and examples truncated.
         metrics: The mean score of each metric that has scored an answer, by name. With rewards, also
@@ -61,6 +63,7 @@ class Evaluation:
 
     loss: float | None = None
     perplexity: float | None = None
+    bits_per_byte: float | None = None
     tokens: int = 0
     seq_len: int = 0
     metrics: dict[str, float]
@@ -131,11 +134,15 @@ def evaluate_model(model: str | Path, data: Data, values: Mapping[str, Any]) -> 
         metrics = _measure_metrics(generator, measured_samples(generator.model, samples, options), options)
 
     documents = _truncate_rows(chain(first_rows, rows), seq_len, report)
-    total = 0.0
-    tokens = 0
-    for token_loss in islice(generator.compute_losses(documents), options.tokens):
+    token_bytes = count_token_bytes(generator.tokenizer)
+    total = text_total = 0.0
+    tokens = text_bytes = 0
+    for token, token_loss in islice(generator.compute_losses(documents), options.tokens):
         total += token_loss
         tokens += 1
+        if token_bytes.get(token):
+            text_total += token_loss
+            text_bytes += token_bytes[token]
     rows.close()  # This completes the report.
     if not tokens:
         raise ConfigError(f"every prompt is longer than {seq_len} tokens; raise --seq-len")
@@ -144,6 +151,7 @@ def evaluate_model(model: str | Path, data: Data, values: Mapping[str, Any]) -> 
     return Evaluation(
         loss=loss,
         perplexity=perplexity,
+        bits_per_byte=text_total / math.log(2) / text_bytes if text_bytes else None,
         tokens=tokens,
         seq_len=seq_len,
         metrics=metrics,

@@ -126,7 +126,8 @@ def _describe_validation(point: ValidationPoint) -> str:
     if point.value is None:
         return f"no validation result {when}, because {point.error or 'the rewards skipped every completion'}"
     ranked = "" if point.accuracy is None else f", {100 * point.accuracy:.0f} % of the pairs ranked correctly"
-    return f"validation {_describe_value(point)} {when}{ranked}"
+    sources = ", ".join("none" if loss is None else f"{loss:.3f}" for loss in point.source_losses)
+    return f"validation {_describe_value(point)} {when}{ranked}" + (f" (by source: {sources})" if sources else "")
 
 
 def _describe_value(measured: TrainProgress | ValidationPoint) -> str:

@@ -48,6 +48,8 @@ def read_curves(
         points["eval/perplexity", step] = config.perplexity(point.loss)
         points["eval/accuracy", step] = point.accuracy
         points["eval/reward", step] = point.reward
+        for number, loss in enumerate(point.source_losses, 1):
+            points[f"eval/source_{number}/loss", step] = loss
     return {key: value for key, value in points.items() if value is not None}
 
 

@@ -7,6 +7,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+import torch
 
 from sentinel_market.protocol.messages import ValidationLossMessage, VoteMessage, to_micronats
 from sentinel_market.train.config.manifest import CheckpointManifest
@@ -34,6 +35,7 @@ def list_evaluated_steps(job: ScriptedJob) -> list[int]:
 def test_a_long_evaluation_delays_no_vote_and_gives_the_loss_of_a_local_run(
     start_job: StartJob, corpus: Corpus
 ) -> None:
+    corpus = replace(corpus, validation_sources=torch.arange(len(corpus.validation)) % 2 * 2)
     job = start_job(corpus=corpus, eval_sequences=63, eval_steps=100)
     weights = [state.weights for state in job.rebuild()]
     job.train(4)
@@ -44,6 +46,9 @@ def test_a_long_evaluation_delays_no_vote_and_gives_the_loss_of_a_local_run(
     local = evaluate(job.build_stages(), weights, validation_batch(job.spec, corpus), config=training_config(job.spec))
     assert local.loss is not None
     assert [message.loss for message in job.messages(ValidationLossMessage)] == [to_micronats(local.loss)]
+    first, unseen, last = job.messages(ValidationLossMessage)[0].to_point().source_losses
+    assert unseen is None
+    assert (first, last) == pytest.approx(local.source_losses[::2], abs=1e-6)
 
 
 @pytest.mark.slow

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import copy
+import csv
+import json
 import math
+import re
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,12 +17,13 @@ import pytest
 import torch
 from peft import PeftModel
 from tokenizers.processors import TemplateProcessing
-from transformers import AutoModelForCausalLM, AutoTokenizer
+from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaTokenizer
 
 from sentinel_market import UserError, evaluate, generate, resume, tune
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from tests.support.command_line import CommandLine
 from tests.support.models import ALL_CONFIGS, write_model
+from tests.support.own_tokenizers import train_tokenizer
 from tests.unit.submitter.support import write_rows
 
 TEMPLATE = (
@@ -84,6 +89,62 @@ def test_the_loss_agrees_with_transformers(name: str, kind: str) -> None:
     assert result.tokens == len(losses)
     assert difference < 1e-4
     assert result.perplexity == pytest.approx(math.exp(result.loss))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["bytes", "llama-bpe", "sentencepiece"])
+def test_bits_per_byte_agree_with_transformers(kind: str, sentinel: CommandLine) -> None:
+    if kind == "sentencepiece":
+        pieces = ["<unk>", "<s>", "</s>", *(f"<0x{byte:02X}>" for byte in range(256)), "\u2581", "é", "a", "\u2581a"]
+        vocabulary = {piece: index for index, piece in enumerate(pieces)}
+        tokenizer = LlamaTokenizer(vocabulary, [("\u2581", "a")], add_prefix_space=False)
+    else:
+        tokenizer = copy.deepcopy(train_tokenizer(kind))
+    tokenizer.bos_token, tokenizer.add_bos_token = tokenizer.eos_token, True  # So every byte of a text is a target.
+    model = write_model(Path(kind), changes={"vocab_size": len(tokenizer), "num_hidden_layers": 1})
+    tokenizer.save_pretrained(model)
+    texts = ["Größe, café and a llama: \U0001f999", "世界 is a word."]
+    network, nats = AutoModelForCausalLM.from_pretrained(model), 0.0
+    for text in texts:
+        ids = torch.tensor([tokenizer.encode(text)])
+        nats += network(ids, labels=ids).loss.item() * (ids.numel() - 1)
+    expected = nats / math.log(2) / len("".join(texts).encode())
+    Path("texts.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
+
+    measured = evaluate(model, "texts.jsonl").bits_per_byte
+
+    assert measured == pytest.approx(expected, rel=1e-5)
+    assert f"Bits per byte: {measured:.4f}" in sentinel("evaluate", kind, "texts.jsonl").output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("objective", ["sft", "dpo"])
+def test_each_source_of_a_mixture_has_the_validation_curve_of_its_own_rows(
+    objective: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    names = [f"{objective}-digits", f"{objective}-words"]
+    for name, word, count in zip(names, ("1234567", "one two three "), (3, 7), strict=True):
+        rows = [{"prompt": f"{name} {number}", "completion": word * (1 + number % 2)} for number in range(2 * count)]
+        if objective == "dpo":
+            rows = [{"prompt": row["prompt"][4:], "chosen": row["completion"][:15], "rejected": "no"} for row in rows]
+        Path(name).mkdir()
+        for split, part in (("train", rows[:count]), ("validation", rows[count:])):
+            Path(name, f"{split}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in part))
+    options = {"steps": 2, "batch_size": 2, "learning_rate": 0.01, "seq_len": 128, "eval_sequences": 64}
+
+    result = tune("base", names, out=f"{objective}-mixed", objective=objective, **options)
+
+    point = result.record.validation_after
+    if objective == "sft":
+        expected = [evaluate(result.folder, name).loss for name in names]
+        assert point.source_losses == pytest.approx(expected, abs=1e-4)
+    else:
+        assert point.loss == pytest.approx(0.3 * point.source_losses[0] + 0.7 * point.source_losses[1])
+    *_, last_row = csv.DictReader((result.folder / "loss.csv").read_text().splitlines())
+    assert [float(last_row[f"eval/source_{number}/loss"]) for number in (1, 2)] == pytest.approx(point.source_losses)
+    output = capsys.readouterr().out
+    assert "(by source: {:.3f}, {:.3f})".format(*point.source_losses) in output
+    assert re.search(rf"{names[1]}: \S+ before, {point.source_losses[1]:.3f} after", output)
 
 
 def test_each_chunk_of_a_text_begins_with_the_start_token() -> None:
