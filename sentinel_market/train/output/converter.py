@@ -81,6 +81,8 @@ def _convert(script: Path, pre_tokenizer: str) -> None:
 
     def write_with_vocabulary(model: Any) -> None:
         model.set_vocab = partial(_set_vocabulary, model, pre_tokenizer)
+        if "n_positions" in model.hparams:  # The converter reads GPT-2's context under an obsolete name.
+            model.hparams["n_ctx"] = model.hparams["n_positions"]
         write(model)
 
     converter.ModelBase.write = write_with_vocabulary

@@ -223,6 +223,7 @@ def check_templates_of_models_that_think(export: Path, ollama: httpx.Client) -> 
         pytest.param("llama-bpe with a start token", "gemma3_text", marks=pytest.mark.soak),
         pytest.param("smollm", "phi3", marks=pytest.mark.soak),
         pytest.param("dbrx", "gpt2", marks=pytest.mark.soak),
+        pytest.param("gpt-2", "qwen3", marks=pytest.mark.soak),
         pytest.param("qwen2", "qwen3", marks=pytest.mark.soak),
     ],
 )
@@ -240,6 +241,11 @@ def test_a_model_with_its_own_tokenizer_gives_the_tokens_of_transformers(kind: s
             expected = network.generate(**prompt, max_new_tokens=16)[0, prompt.input_ids.shape[1] :].tolist()
             settings = {"n_predict": 16, "temperature": 0, "return_tokens": True}
             assert post(client, "/completion", prompt=row["prompt"][:20], **settings)["tokens"] == expected
+    with run_ollama(export) as client:  # It shows only the number of a prompt's tokens.
+        options = {"num_predict": 1, "num_thread": 1, "num_ctx": 512}
+        text = f"{HARD_TEXT} {ROWS[0]['system']}"
+        reply = post(client, "/api/generate", model="tuned", prompt=text, stream=False, options=options)
+        assert reply["prompt_eval_count"] == len(tokenizer.encode(text))
 
 
 def test_a_tokenizer_that_llama_cpp_would_misread_is_refused() -> None:
@@ -256,6 +262,8 @@ def pretrain(tokenizer: Any, family: str, *, steps: int) -> Path:
     sizes = {"hidden_size": 64, "intermediate_size": 96, "num_attention_heads": 2, "num_key_value_heads": 2}
     config = {"model_type": family, "vocab_size": len(tokenizer), "num_hidden_layers": 2, "head_dim": 32, **sizes}
     config |= {"max_position_embeddings": 4096, "query_pre_attn_scalar": 32}
+    if family == "gemma3_text":  # llama.cpp needs a layer with global attention, which is every sixth.
+        config["num_hidden_layers"] = 6
     Path("base/config.json").write_text(json.dumps(config))
     texts = [{"text": f"{row['prompt']} {row['system']}"} for row in ROWS]
     recipe = {"steps": steps, "seq_len": 64, "batch_size": 4, "learning_rate": 0.005, "validation": 0}
