@@ -338,7 +338,7 @@ def prepare(
         truncate = partial(task.keep_gradable, encoder=encoder, report=report)
     earlier = TrainedRows(earlier_data)
     validation_streams = []
-    source_indices = {}
+    source_indices: dict[tuple[bytes, ...], int] = {}
     for index, source in enumerate(sources):
         part = source.split(truncate, seq_len, seed, earlier)
         source_indices |= {group.fingerprints: index for group in part}
