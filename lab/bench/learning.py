@@ -26,7 +26,14 @@ from torch import Tensor
 from lab.harness.corpus import small_llama, standard_library
 from lab.harness.rounds import train_round
 from lab.harness.tables import print_table
-from sentinel_market.train.config.spec import ComputeClass, DataSection, ParallelismSection, TrainingSection, TrainSpec
+from sentinel_market.train.config.spec import (
+    ComputeClass,
+    DataSection,
+    GradientBits,
+    ParallelismSection,
+    TrainingSection,
+    TrainSpec,
+)
 from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine import merge
 from sentinel_market.train.engine.batches import make_batch
@@ -47,6 +54,7 @@ class Trial:
         batch_size: The rows in a step of one replica.
         rounds: The rounds of local steps at full pace.
         slowest: The paces of the replicas are spread evenly from 1 to this.
+        bits: The bit width of an update of local steps.
     """
 
     recipe: str
@@ -58,6 +66,7 @@ class Trial:
     seed: int
     layers: int = 2
     slowest: float = 1
+    bits: GradientBits = 4
 
     @property
     def num_tokens(self) -> int:
@@ -76,13 +85,13 @@ class Run:
 
 
 def make_spec(trial: Trial) -> TrainSpec:
-    """Return a run with the planner's schedule. Local steps send 4 bits, and synchronous steps 8."""
+    """Return a run with the planner's schedule. Synchronous steps send 8 bits."""
     steps_each = trial.rounds * trial.local_steps
     training = TrainingSection(
         steps=steps_each * trial.replicas,
         local_steps=trial.local_steps,
         optimizer="adamw" if trial.recipe in {"synchronous", "adamw"} else "muon",
-        bits=4,
+        bits=trial.bits,
         batch_size=trial.batch_size,
         microbatch_size=64,
         learning_rate=trial.rate,
@@ -171,7 +180,8 @@ def interpolate_tokens(losses: dict[int, float], loss: float) -> float | None:
 def compare_recipes(arguments: argparse.Namespace) -> Iterator[list[object]]:
     """Yield a row for each run. A swarm is compared with the card that has its seed."""
     corpus = standard_library(8_000_000).corpus(_SEQ_LEN)
-    shared = {name: getattr(arguments, name) for name in ("replicas", "batch_size", "local_steps", "layers", "slowest")}
+    names = ("replicas", "batch_size", "local_steps", "layers", "slowest", "bits")
+    shared = {name: getattr(arguments, name) for name in names}
     card_settings = shared | {
         "replicas": 1,
         "batch_size": arguments.card_batch_size or arguments.replicas * arguments.batch_size,
@@ -205,6 +215,7 @@ def main() -> None:
     parser.add_argument("--batch-size", type=int, default=4, help="the rows in a step of one replica")
     parser.add_argument("--replicas", type=int, default=4)
     parser.add_argument("--local-steps", type=int, default=16)
+    parser.add_argument("--bits", type=int, default=4, help="the bit width of an update of local steps")
     parser.add_argument("--rounds", nargs="+", type=int, default=[36], help="the rounds of local steps at full pace")
     parser.add_argument("--slowest", type=float, default=1, help="the paces are spread evenly from 1 to this")
     parser.add_argument(

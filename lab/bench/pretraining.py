@@ -78,6 +78,7 @@ def make_recipe(steps: int, seed: int) -> dict[str, Any]:
     return {
         "validation": 0,
         "seed": seed,
+        "optimizer": "adamw",
         "steps": steps,
         "batch_size": _BATCH_SIZE,
         "microbatch_size": _MICROBATCH_SIZE,

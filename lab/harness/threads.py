@@ -44,6 +44,8 @@ _POLL_SECONDS: Final = 5
 class _InProcess(JobProcess):
     def call(self, function: Callable[..., T], *args: Any, num_passes: int = 1) -> list[T]:  # noqa: ARG002
         """Call the stage's method that a function of `node.rank` stands for."""
+        if function.__name__ == "run_microbatches":
+            args = args[:-1]  # A CPU keeps no layers.
         with _COMPUTING:
             return [getattr(self._models[args[0]], function.__name__)(*args[1:])]
 

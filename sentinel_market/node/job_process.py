@@ -50,6 +50,9 @@ _DOWNLOAD_SECONDS: Final = 12 * 3600
 _BUILD_SECONDS: Final = 3600
 _MIN_PASS_SECONDS: Final = 120
 
+_running: set[JobProcess] = set()
+"""The processes of this program that have children, or are starting them."""
+
 
 class RemoteStage(Stage):
     """A proxy of a stage that computes in a `JobProcess`. Its methods raise the errors of `JobProcess.call`.
@@ -89,8 +92,10 @@ class RemoteStage(Stage):
     ) -> list[MicrobatchOutput]:
         start = time.monotonic()
         num_passes = math.ceil(len(microbatches) / len(self.process.rank_devices))
+        # Only a job that is alone keeps layers, because other jobs count on the memory that its plan leaves.
+        kept_layers = self.process.memory_plan.kept_layers if len(_running) == 1 else 0
         shares = self.process.call(
-            rank.run_microbatches, self.key, microbatches, config, num_targets, num_passes=num_passes
+            rank.run_microbatches, self.key, microbatches, config, num_targets, kept_layers, num_passes=num_passes
         )
         self.compute_seconds += time.monotonic() - start
         return [output for share in shares for output in share]
@@ -201,6 +206,7 @@ class JobProcess:
         for child in self._children:
             child.close()
         self._children = []
+        _running.discard(self)
         self._cleanup.close()
 
     def call(self, function: Callable[..., T], *args: object, num_passes: int = 1) -> list[T]:
@@ -237,6 +243,7 @@ class JobProcess:
         if spec.classes[-1].is_portable:
             implementation = require_implementation(self.rank_devices[0], self.stopping)
         self._cleanup.enter_context(BACKGROUND_COMPILER.paused())
+        _running.add(self)
         for device in self.rank_devices:
             try:
                 child = ChildProcess(preload=[rank.__name__], stopping=self.stopping)

@@ -6,11 +6,13 @@ configuration, building it, and computing with it.
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final, Literal
 
+import torch
 import torch.distributed as dist
 from torch import Tensor
 
@@ -31,6 +33,7 @@ from sentinel_market.train.engine.batches import Batch, Microbatch
 from sentinel_market.train.engine.checks import require_trainable_spec
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput
+from sentinel_market.train.engine.layer_runner import LayerRunner
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.placement import make_stage, require_free_memory
 from sentinel_market.train.engine.self_test import enter_implementation
@@ -45,6 +48,8 @@ from sentinel_market.utils.isolation import limit_memory
 from sentinel_market.utils.logs import start_logging
 from sentinel_market.utils.memory import free_memory, reuse_freed_memory
 
+log = logging.getLogger(__name__)
+
 Role = Literal["worker", "verifier"]
 """A worker trains one stage, and a verifier audits all stages, one at a time."""
 
@@ -54,6 +59,8 @@ PORTABLE_KEY: Final = -1
 # The state of this child.
 _device = "cpu"
 _stages: dict[int, StageModel] = {}
+_runner = LayerRunner()
+_ran_out_of_memory = False
 
 
 def enter_classes(wanted: Sequence[ComputeClass], device: str, implementation: Implementation | None) -> dict[str, str]:
@@ -108,6 +115,8 @@ def admit_job(spec: JobSpec, policy: ModelPolicy | None, role: Role, num_ranks: 
         raise JobUnavailableError(str(error)) from None
     for in_class in spec.by_class:
         require_trainable_spec(in_class)
+    if _device.startswith("cuda") and num_ranks == 1:
+        return memory.keep_layers(spec.by_class[-1], plan, free_device_memory(_device) or 0)
     return plan
 
 
@@ -167,7 +176,7 @@ def build_stage(
         keeps_passes = role == "worker" and group == memory.RESIDENT and stage < spec.parallelism.stages - 1
         max_kept = _count_kept_passes(spec, stage) if keeps_passes else 0
         for key, in_class in zip((stage, PORTABLE_KEY), spec.by_class, strict=False):
-            _stages[key] = make_stage(in_class, stage, _device, group=group, max_kept=max_kept)
+            _stages[key] = make_stage(in_class, stage, _device, group=group, max_kept=max_kept, layer_runner=_runner)
     return _stages[stage].specs
 
 
@@ -191,6 +200,7 @@ def initial_weights(key: int, seed: int) -> Tensor | None:
 
 
 def load_weights(key: int, weights: Tensor) -> None:
+    _keep_layers(0)
     _unload_other_class(key)
     _stages[key].load_weights(weights)
 
@@ -204,9 +214,21 @@ def load_reference(key: int, weights: Tensor) -> None:
 
 
 def run_microbatches(
-    key: int, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
+    key: int, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None, kept_layers: int = 0
 ) -> list[MicrobatchOutput]:
-    return _stages[key].run_microbatches(microbatches, config, num_targets)
+    """Run the passes with this many kept layers. After the GPU has run out of memory once, recompute all layers."""
+    global _ran_out_of_memory  # noqa: PLW0603
+    model = _stages[key]
+    # A stage that keeps whole passes moves them to the host, which has room only for the inputs of the layers.
+    if kept_layers and not model.max_kept and not _ran_out_of_memory:
+        _keep_layers(kept_layers)
+        [microbatch] = microbatches  # Only a streamed or a sharded stage gets several, and it keeps no layers.
+        with suppress(torch.OutOfMemoryError), model.undo_on_failure():
+            return [model.run_microbatch(microbatch, config, num_targets)]
+        log.warning("The GPU has run out of memory, so all layers are recomputed from now on.")
+        _ran_out_of_memory = True
+    _keep_layers(0)
+    return model.run_microbatches(microbatches, config, num_targets)
 
 
 def step_locally(key: int, lr: float, config: TrainingConfig) -> float | None:
@@ -223,6 +245,7 @@ def compute_layer_gradient(key: int, batch: Batch, layer: int, config: TrainingC
 
 
 def pause_local_steps(key: int) -> None:
+    _keep_layers(0)
     _stages[key].pause_local_steps()
 
 
@@ -232,13 +255,22 @@ def resume_local_steps(key: int) -> None:
 
 
 def read_weights(key: int) -> Tensor:
+    _keep_layers(0)
     return _stages[key].read_weights()
 
 
 def accumulated_gradient(key: int) -> Tensor | None:
+    _keep_layers(0)
     gradient = _stages[key].accumulated_gradient()  # All ranks take part.
     _stages[key].zero_grad()  # A verifier's device then holds the gradient of only one stage.
     return gradient if _is_first_rank() else None
+
+
+def _keep_layers(count: int) -> None:
+    """Set the number of kept layers. Each update ends with 0, which frees their memory for other processes."""
+    if count < _runner.kept_layers:
+        torch.cuda.empty_cache()
+    _runner.kept_layers = count
 
 
 def _unload_other_class(key: int) -> None:

@@ -55,14 +55,14 @@ RANDOM_SEED: Final = 106
 
 
 def run_microbatches(
-    stage: int, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
+    stage: int, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None, kept_layers: int
 ) -> list[MicrobatchOutput]:
     """Misbehave as soon as the adapters have been trained, so that the trial pass and the first step are normal."""
     model = rank._stages[stage]
     is_trained = num_targets is not None and model.trained_parameters[-1].any()
     if is_trained and config.seed in FAULTS:
         FAULTS[config.seed]()
-    outputs = rank.run_microbatches(stage, microbatches, config, num_targets)
+    outputs = rank.run_microbatches(stage, microbatches, config, num_targets, kept_layers)
     if is_trained and config.seed == RANDOM_SEED:
         model.trained_parameters[-1].grad *= random.SystemRandom().uniform(1, 1.1)
     return outputs

@@ -234,8 +234,8 @@ class TrainOptions(spec.Hyperparameters):
 
     optimizer: spec.Optimizer | None = option(
         None,
-        "muon trains the hidden matrices with Muon and the rest with AdamW, and needs local steps. Default: muon for "
-        "local steps from scratch, and otherwise adamw.",
+        "muon trains the hidden matrices with Muon and the rest with AdamW, through local steps. Default: muon from "
+        "scratch with local steps, or in a local run of one replica and 150 steps or more, and otherwise adamw.",
         group=OPTIMIZER,
     )
     min_learning_rate: spec.MinLearningRate | None = option(
@@ -348,7 +348,8 @@ class TrainOptions(spec.Hyperparameters):
     )
     local_steps: spec.NumLocalSteps | None = option(
         None,
-        "The most steps that a replica takes between two merges (DiLoCo; SFT only). Default: 1, or more on slow links.",
+        "The most steps that a replica takes between two merges (DiLoCo; SFT only). Default: 1, or more with Muon "
+        "or on slow links.",
         group=COMPUTE,
         inherit="fixed",
     )

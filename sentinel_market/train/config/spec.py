@@ -540,8 +540,8 @@ class TrainSpec:
 
     @property
     def num_merges(self) -> int:
-        """How often the replicas' updates are merged if all deliver all their steps. A single replica merges none."""
-        if not self.is_swarm:
+        """The rounds if all replicas deliver all their steps. A single replica without local steps has none."""
+        if not self.is_swarm and self.training.local_steps == 1:
             return 0
         return math.ceil(self.training.steps / (self.training.local_steps * self.parallelism.replicas))
 
@@ -649,7 +649,7 @@ class TrainSpec:
         if self.num_saves > MAX_SAVES:
             problems.append(f"save_steps is {training.save_steps}; raise it, to keep at most {MAX_SAVES} checkpoints")
         if training.optimizer == "muon" and training.local_steps == 1:
-            problems.append("optimizer is muon; that needs --replicas and --local-steps of 2 or more")
+            problems.append("optimizer is muon; that needs the objective sft, --stages 1 and --local-steps 2 or more")
         problems += self._sampling_contradictions() + self._local_steps_contradictions()
         if self.data.shards and (OBJECTIVES[training.objective].uses_pairs or training.sampling):
             problems.append(f"the data has {self.data.shards} shards; {training.objective} cannot read any")
@@ -676,7 +676,6 @@ class TrainSpec:
             return []
         most = MAX_UPDATE_TOKENS // (training.batch_size * max(1, self.model.seq_len))
         needs = {
-            "--replicas 2 or more": self.as_replicas().is_swarm,
             "--stages 1": self.parallelism.stages == 1,
             f"the objective sft, and not {training.objective}": training.objective == "sft",
             "a compute class without tensor parallelism": self.compute_class.tensor_parallel == 1,

@@ -52,7 +52,7 @@ class StageModel(nn.Module, Stage):
         portable: Compute with `compute.portable`, which gives the same bits on every machine.
         max_kept: How many autograd graphs a pipeline stage keeps until their backward passes. Any further forward pass
             is recomputed, which changes no bit. With `checkpoint_activations`, a GPU offloads the graphs to the host.
-        layer_runner: A local run passes one to compile the layers, or to exempt some from activation checkpointing.
+        layer_runner: Compiles the layers, or exempts some from activation checkpointing.
 
     Attributes:
         trained_parameters: The parameters of `specs`, in the same order.
@@ -356,6 +356,23 @@ class StageModel(nn.Module, Stage):
             if start_gradient is not None:
                 torch.autograd.backward(result, start_gradient.expand_as(result))
         return self._make_output(inputs, result)
+
+    @contextmanager
+    def undo_on_failure(self) -> Iterator[None]:
+        """Add the gradient of one microbatch to the step's gradient only if its passes succeed. No bit changes."""
+        totals = [parameter.grad for parameter in self.trained_parameters]
+        num_deferred = len(self._deferred)
+        self.zero_grad()
+        try:
+            yield
+        except BaseException:
+            self.zero_grad()
+            del self._deferred[num_deferred:]
+            raise
+        finally:
+            for parameter, total in zip(self.trained_parameters, totals, strict=True):
+                if total is not None:
+                    parameter.grad = total if parameter.grad is None else total.add_(parameter.grad)
 
     def _run_forward_and_keep(
         self, microbatch: Microbatch, config: TrainingConfig, num_targets: int

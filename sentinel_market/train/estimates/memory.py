@@ -246,7 +246,7 @@ def keep_layers(spec: TrainSpec, plan: MemoryPlan, device_bytes: int) -> MemoryP
     # An optimizer on the GPU needs the quantized gradient and one of its vectors only after the passes.
     idle_bytes = decoded_update_bytes(spec) + sum(vector_sizes(spec)) if plan.device_optimizer else 0
     num_fitting = int((idle_bytes + _SPARE_SHARE * (device_bytes - plan.device_bytes)) / layer_bytes)
-    num_kept = min(num_fitting, _num_layers(spec, _DEEPEST_STAGE))
+    num_kept = min(max(0, num_fitting), _num_layers(spec, _DEEPEST_STAGE))
     added_bytes = max(0, num_kept * layer_bytes - idle_bytes)
     return plan._replace(kept_layers=num_kept, device_bytes=plan.device_bytes + added_bytes)
 

@@ -142,7 +142,7 @@ def _settings(record: RunRecord) -> dict[str, object]:
         rows["steps of earlier runs"] = spec.start.steps
     rows["steps"] = f"{record.steps} of {training.steps}"
     rows["pairs in a step" if uses_pairs else "sequences in a step"] = spec.step_size
-    if spec.is_swarm:
+    if spec.num_merges:
         rows |= {"replicas": spec.parallelism.replicas, "local steps": training.local_steps}
     sampling = training.sampling
     if sampling:

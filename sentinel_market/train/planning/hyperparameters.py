@@ -6,12 +6,12 @@ All functions are pure, and keep each value that the options give. Only the step
 from __future__ import annotations
 
 import math
-from dataclasses import fields
+from dataclasses import fields, replace
 from typing import Final
 
 from sentinel_market.train.config.objectives import OBJECTIVES
 from sentinel_market.train.config.options import TrainOptions, given_or
-from sentinel_market.train.config.spec import MAX_BATCH_SIZE, Hyperparameters, TrainingSection
+from sentinel_market.train.config.spec import MAX_BATCH_SIZE, MAX_UPDATE_TOKENS, Hyperparameters, TrainingSection
 from sentinel_market.train.estimates.workload import Workload, loading_seconds
 from sentinel_market.train.planning.plan import DataShape
 from sentinel_market.utils.errors import ConfigError
@@ -33,6 +33,11 @@ _PORTABLE_MICROBATCH_TOKENS: Final = 2048
 """The fewest tokens of a portable microbatch. With fewer, a GPU runs the kernels faster than Python launches them."""
 OVERHEAD_SHARE: Final = 0.1
 """Decoding, the optimizer, and a pipeline's bubble and link may each add this much to a step."""
+_LOCAL_STEPS: Final = (100, 50, 25, 10, 5)
+"""The default steps in a round of a local run. They divide the usual intervals of checkpoints and evaluations."""
+_MIN_ROUNDS: Final = 6
+_MIN_MUON_STEPS: Final = 25
+"""Muon is the default only if a round has this many steps, because Muon restarts in each round."""
 _MAX_EVALUATIONS: Final = 10
 _MAX_EVAL_SEQUENCES: Final = 64
 _MIN_EVAL_PROMPTS: Final = 32
@@ -107,6 +112,18 @@ def _divide_batch(batch_size: int, workload: Workload) -> int:
     if batch_size % multiple:
         raise ConfigError(f"{devices} devices cannot share --batch-size {batch_size}; use a multiple of {multiple}")
     return batch_size // devices
+
+
+def choose_local_steps(workload: Workload, data: DataShape, options: TrainOptions) -> int:
+    """Return the default local steps of a local run: 1 with AdamW, and the longest suitable round with Muon."""
+    if workload.inner_optimizer != "muon" or options.objective != "sft" or workload.parallelism.stages > 1:
+        return 1
+    draft = plan_training(replace(workload, local_steps=2), data, options)
+    step_tokens = draft.batch_size * workload.model.seq_len
+    most = min(draft.steps / options.replicas / _MIN_ROUNDS, MAX_UPDATE_TOKENS / step_tokens)
+    local_steps = next((steps for steps in _LOCAL_STEPS if steps <= most), 2)
+    is_default = local_steps >= _MIN_MUON_STEPS and options.replicas == workload.parallelism.devices == 1
+    return local_steps if options.optimizer or is_default else 1
 
 
 def choose_learning_rate(workload: Workload) -> float:

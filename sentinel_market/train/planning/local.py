@@ -38,7 +38,7 @@ from sentinel_market.train.planning.fitting import (
     find_streaming,
     fit_workload,
 )
-from sentinel_market.train.planning.hyperparameters import check_precision, plan_training
+from sentinel_market.train.planning.hyperparameters import check_precision, choose_local_steps, plan_training
 from sentinel_market.train.planning.plan import PreparedRun, TrainPlan, TrainRequest
 from sentinel_market.train.planning.prepare import complete_plan
 from sentinel_market.train.planning.speed import measure_disk_speed, measure_portable_flops, measure_speeds
@@ -198,6 +198,8 @@ def _choose_spec(
     options, device = request.options, devices[0]
     workload = draft_workload(request, compute_class, hardware)
     workload = replace(workload, parallelism=replace(workload.parallelism, devices=len(devices)))
+    if options.local_steps is None:
+        workload = replace(workload, local_steps=choose_local_steps(workload, request.shape, options))
 
     def write(fitted: Workload) -> TrainSpec:
         return request.to_spec(

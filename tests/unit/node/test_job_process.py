@@ -70,6 +70,32 @@ def test_a_child_that_streams_gives_the_same_bits(lora: ModelSection, monkeypatc
     assert streamed == streamed_bytes_per_step(spec)
 
 
+def admit_with_kept_layers(*_: object) -> MemoryPlan:
+    return MemoryPlan(RESIDENT, 0, 0, kept_layers=3)
+
+
+def count_kept_layers() -> int:
+    return rank._runner.kept_layers
+
+
+def test_only_a_job_that_is_alone_keeps_layers(lora: ModelSection, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rank, "admit_job", admit_with_kept_layers)
+    monkeypatch.setattr(job_process, "_running", set())
+    spec = make_job_spec(lora, batch_size=1)
+    with JobProcess(spec, [0], Devices()) as process:
+
+        def count_after_pass() -> list[int]:
+            process.stages[0].run_microbatches(train_batch(spec, chats(), 0, 0).microbatches, training_config(spec), 1)
+            return process.call(count_kept_layers)
+
+        assert count_after_pass() == [3]
+        with JobProcess(spec, [0], Devices()):
+            assert count_after_pass() == [0]
+        assert count_after_pass() == [3]
+        process.stages[0].accumulated_gradient()
+        assert process.call(count_kept_layers) == [0]
+
+
 def admit_always_streamed(*_: object) -> MemoryPlan:
     return MemoryPlan(group=1, host_bytes=0, device_bytes=0)
 

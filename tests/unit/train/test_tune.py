@@ -361,7 +361,7 @@ def test_a_stopped_swarm_resumes_and_continues_to_the_same_bits(
     assert train(continuation, "continued").end == whole.end
 
 
-def test_muon_is_the_default_only_for_local_steps_from_scratch() -> None:
+def test_a_swarm_takes_muon_only_for_local_steps_from_scratch() -> None:
     assert plan(replicas=2, local_steps=2).spec.training.optimizer == "adamw"
     Path("base/model.safetensors").unlink()
     scratch = {"replicas": 2, "lora_rank": None}
@@ -371,6 +371,42 @@ def test_muon_is_the_default_only_for_local_steps_from_scratch() -> None:
     assert default.optimizer == "muon"
     assert chosen.optimizer == "adamw"
     assert default.learning_rate == 4 * chosen.learning_rate
+
+
+def test_one_replica_takes_muon_in_a_long_run_from_scratch() -> None:
+    def choose(**changes: Any) -> tuple[str, int]:
+        training = plan(lora_rank=None, **changes).spec.training
+        return training.optimizer, training.local_steps
+
+    assert choose(steps=400) == ("adamw", 1)
+    assert choose(steps=400, optimizer="muon") == ("muon", 50)
+    with pytest.raises(SpecError, match=r"muon.*--stages 1"):
+        choose(optimizer="muon", stages=2)
+    Path("base/model.safetensors").unlink()
+    assert choose(steps=149) == ("adamw", 1)
+    assert choose(steps=150) == ("muon", 25)
+    assert choose(steps=5000) == ("muon", 100)
+    assert choose(steps=400, local_steps=7) == ("muon", 7)
+    for other in ({"optimizer": "adamw"}, {"local_steps": 1}, {"replicas": 2}, {"device": "cpu,cpu"}):
+        assert choose(steps=400, **other) == ("adamw", 1)
+
+
+def test_one_replica_with_muon_learns_resumes_and_continues(capsys: pytest.CaptureFixture[str]) -> None:
+    Path("base/model.safetensors").unlink()
+    options: dict[str, Any] = {"optimizer": "muon", "lora_rank": None}
+    whole = train(plan(**options), "whole")
+    assert "step 1/6" in capsys.readouterr().out
+    assert [point.steps for point in whole.validation] == [0, 2, 4, 6]
+    assert whole.validation[-1].loss < whole.validation[0].loss - 0.1
+    assert "| local steps | 2 |" in Path("whole/README.md").read_text()
+
+    with start(plan(**options)) as run:
+        list(islice(run.train(), 2))
+        assert run.write_result(Path("stopped")).steps == 2
+    again = plan(**options)
+    assert again.is_resumed
+    assert train(again, "resumed").files == whole.files
+    assert sentinel_market.resume("stopped", out="continued").record.end == whole.end
 
 
 def test_muon_is_in_the_plan_the_card_and_a_continued_run(sentinel: CommandLine) -> None:

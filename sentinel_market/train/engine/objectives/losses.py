@@ -41,8 +41,29 @@ def cross_entropy(logits: Tensor, targets: Tensor) -> Tensor:
         logits: fp32, shape [n, V].
         targets: int64, shape [n, 1].
     """
-    other_logits = logits.scatter(1, targets, -torch.inf)
-    return functional.softplus(other_logits.logsumexp(dim=1) - logits.gather(1, targets).squeeze(1))
+    log_odds: Tensor = _LogOdds.apply(logits, targets)  # type: ignore[no-untyped-call]
+    return functional.softplus(log_odds).squeeze(1)
+
+
+class _LogOdds(torch.autograd.Function):
+    """Computes `logsumexp(other logits) - target logit`: shape [n, 1].
+
+    Autograd's backward pass would allocate several tensors of the size of the logits. This backward pass has the same
+    bits and allocates none. It overwrites the saved tensor, so it can run only once.
+    """
+
+    @staticmethod
+    def forward(context: Any, logits: Tensor, targets: Tensor) -> Tensor:
+        other_logits = logits.scatter(1, targets, -torch.inf)
+        log_total = other_logits.logsumexp(dim=1, keepdim=True)
+        context.save_for_backward(other_logits, log_total, targets)
+        return log_total - logits.gather(1, targets)
+
+    @staticmethod
+    def backward(context: Any, gradient: Tensor) -> tuple[Tensor, None]:
+        other_logits, log_total, targets = context.saved_tensors
+        result = other_logits.sub_(log_total).exp_().mul_(gradient)
+        return result.scatter_(1, targets, -gradient), None
 
 
 def compute_token_losses(

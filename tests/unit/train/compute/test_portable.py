@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from contextlib import nullcontext
+from typing import Any
 
 import pytest
 import torch
@@ -130,6 +132,22 @@ def test_a_step_is_close_to_fp32(name: str) -> None:
     tolerance = 0.25 if any("expert" in key or "indexer" in key for key in case.model) else 0.05
     for result, expected in zip(results, references, strict=True):
         assert relative_error(result, expected) < tolerance
+
+
+@pytest.mark.parametrize("arithmetic", [nullcontext, portable_arithmetic])
+def test_the_cross_entropy_has_the_bits_of_autograd(arithmetic: Callable[[], Any]) -> None:
+    logits, targets = normals("logits", 6, 263) * 5, torch.arange(6).unsqueeze(1)
+    logits[0, 0] = 60  # The usual formula would round this loss and its gradient to zero.
+    original, weights = logits.clone(), normals("weights", 6)
+    logits.requires_grad_()
+    with arithmetic():
+        log_odds = logits.scatter(1, targets, -torch.inf).logsumexp(dim=1) - logits.gather(1, targets).squeeze(1)
+        expected, losses = functional.softplus(log_odds), cross_entropy(logits, targets)
+        gradients = [torch.autograd.grad(result, logits, weights)[0] for result in (expected, losses)]
+    assert same_bits(losses, expected)
+    assert same_bits(*gradients)
+    assert gradients[1][0, 0] != 0
+    assert torch.equal(logits, original)
 
 
 @pytest.mark.slow
