@@ -19,7 +19,6 @@ from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
-from unittest.mock import patch
 
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
@@ -28,26 +27,20 @@ from lab.bench.price_table import llama_config
 from lab.bench.training_speed import make_model
 from lab.harness.local_count import CARD, SEQ_LEN, Variant, count_pass, plan_run
 from lab.harness.machines import MACHINES
-from lab.harness.optimizer_count import count_optimizer
-from lab.harness.step_count import SLOW_LAUNCH_SECONDS, time_kernel
+from lab.harness.optimizer_count import count_merge, count_optimizer
 from lab.harness.tables import print_table
 from sentinel_market.train import tune
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.config.spec import ModelSection, TrainSpec
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.engine.codecs.gradients import quantize_gradient
-from sentinel_market.train.engine.inputs import training_config
-from sentinel_market.train.engine.merge import Contribution, merge_updates
 from sentinel_market.train.estimates.memory import decoded_update_bytes
 from sentinel_market.train.estimates.workload import COPY_SPEED
 from sentinel_market.train.loop import LocalRun
 from sentinel_market.train.models.architecture import with_architecture
-from sentinel_market.train.models.layout import flat_size
-from sentinel_market.train.planning import local
 from sentinel_market.train.planning.fitting import fit_workload
 from sentinel_market.utils.memory import reuse_freed_memory
 from sentinel_market.utils.settings import load_settings
-from tests.support.simulated_cuda import Gpu, call_on_gpu, trace_kernels
+from tests.support.simulated_cuda import call_on_gpu
 
 QWEN25_05B: Final = llama_config(
     896, 4864, layers=24, heads=14, model_type="qwen2", num_key_value_heads=2, head_dim=64, vocab_size=151_936,
@@ -108,25 +101,9 @@ def measure(steps: int) -> Iterator[list[object]]:
             yield [name, bits == bits_in_turn, f"{in_turn[0]:.0f}", *ratios]
 
 
-def count_merge(spec: TrainSpec) -> float:
-    """Return the seconds of the kernels that merge one update of each device. Call it on the simulated device."""
-    size = flat_size(spec.model, 0, 1)
-    update = quantize_gradient(torch.empty(size, device="cuda"), spec.training.bits)
-    with trace_kernels() as launches:
-        contributions = [Contribution(lambda: update)] * spec.parallelism.devices
-        merge_updates(contributions, training_config(spec), size, device="cuda")
-    return sum(max(time_kernel(launch), SLOW_LAUNCH_SECONDS) for launch in launches)
-
-
-def plan_devices(model: ModelSection, num_devices: int, batch_size: int | None) -> local.LocalPlan:
-    """Return the plan of a long run on several cards. Call it on the simulated device."""
-    with patch.object(local, "local_devices", return_value=("cuda",) * num_devices):
-        return plan_run(model, batch_size=batch_size, sequences=10**6)
-
-
 def count_step(model: ModelSection, num_devices: int, batch_size: int | None) -> tuple[TrainSpec, float, float]:
     """Return the planned spec, and the seconds of its step as planned and with the host's optimizer."""
-    plan = call_on_gpu(CARD, plan_devices, model, num_devices, batch_size)
+    plan = call_on_gpu(CARD, plan_run, model, num_devices=num_devices, batch_size=batch_size, sequences=10**6)
     spec, memory = plan.spec, plan.memory
     assert memory.device_optimizer
     count = call_on_gpu(CARD, count_pass, spec, Variant(kept_layers=memory.kept_layers, device_optimizer=True))
@@ -135,7 +112,7 @@ def count_step(model: ModelSection, num_devices: int, batch_size: int | None) ->
     on_host = passes + fit_workload(spec, MACHINES["24gb"], None).optimizer_seconds() * min(2, num_devices)
     if num_devices > 1:
         seconds += num_devices * decoded_update_bytes(spec) / COPY_SPEED
-        seconds += call_on_gpu(Gpu(has_values=False, memory_gib=1024), count_merge, spec)
+        seconds += count_merge(spec)
     return spec, seconds, on_host
 
 

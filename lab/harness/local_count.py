@@ -57,7 +57,9 @@ class PassCount(NamedTuple):
     peak_bytes: int
 
 
-def plan_run(model: ModelSection, *, batch_size: int | None = BATCH_SIZE, sequences: int = 3200) -> local.LocalPlan:
+def plan_run(
+    model: ModelSection, *, num_devices: int = 1, batch_size: int | None = BATCH_SIZE, sequences: int = 3200
+) -> local.LocalPlan:
     """Return the plan for batches of full sequences. Call it in a process that sees the device."""
     request = TrainRequest(
         model=model,
@@ -66,7 +68,10 @@ def plan_run(model: ModelSection, *, batch_size: int | None = BATCH_SIZE, sequen
         options=TrainOptions(batch_size=batch_size, steps=100, device="cuda"),
     )
     hardware = MACHINES["24gb"].model_copy(update={"gpu_bytes": CARD.memory_bytes - CONTEXT_BYTES})
-    with patch.object(local, "measure_hardware", return_value=hardware):
+    with (
+        patch.object(local, "measure_hardware", return_value=hardware),
+        patch.object(local, "local_devices", return_value=("cuda",) * num_devices),
+    ):
         return local.plan_locally(PreparedRun(request=request, source=RunSources(), data=b""))
 
 

@@ -20,6 +20,7 @@ from sentinel_market.train.engine.codecs.gradients import quantize_gradient
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import clip_gradient
 from sentinel_market.train.engine.inputs import training_config
+from sentinel_market.train.engine.merge import Contribution, merge_updates
 from sentinel_market.train.engine.placement import make_stage
 from sentinel_market.train.engine.stage import StageLayout
 from sentinel_market.train.estimates.memory import RESIDENT
@@ -72,6 +73,21 @@ def count_optimizer(spec: TrainSpec, *, on_device: bool) -> OptimizerCount:
         gpu=sum(max(time_kernel(launch), SLOW_LAUNCH_SECONDS) for launch in launches),
         host=0.0 if on_device else flat_size(spec.model, 0, 1) * measure_host(spec.training.bits).cpu,
     )
+
+
+def count_merge(spec: TrainSpec) -> float:
+    """Return the seconds in which a GPU merges one update of each of the run's devices."""
+    launches = call_on_gpu(Gpu(has_values=False, memory_gib=1024), _trace_merge, spec)
+    return sum(max(time_kernel(launch), SLOW_LAUNCH_SECONDS) for launch in launches)
+
+
+def _trace_merge(spec: TrainSpec) -> list[Launch]:
+    size = flat_size(spec.model, 0, 1)
+    update = quantize_gradient(torch.empty(size, device="cuda"), spec.training.bits)
+    contributions = [Contribution(lambda: update)] * spec.parallelism.devices
+    with trace_kernels() as launches:
+        merge_updates(contributions, training_config(spec), size, device="cuda")
+    return launches
 
 
 def _trace_step(spec: TrainSpec, *, on_device: bool) -> list[Launch]:
