@@ -4,6 +4,7 @@
 dict from column names to values, which are called *cells*.
 
 Plain text and JSON lines are read in chunks of lines, and Parquet and Arrow in batches. Other files are read at once.
+A line that cannot be read becomes a `BrokenLine`, and `LineCounter` refuses a source that has too many.
 """
 
 from __future__ import annotations
@@ -15,9 +16,10 @@ import json
 import re
 import zlib
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from io import BufferedIOBase, BufferedReader
+from itertools import filterfalse
 from pathlib import Path
 from typing import Any
 
@@ -31,17 +33,62 @@ CHUNK_BYTES = 1 << 20
 """Files are read in chunks of about this size. Each chunk of a plain text becomes one row."""
 _JSON_SUFFIXES = (".jsonl", ".ndjson", ".json")
 _CSV_SUFFIXES = (".csv", ".tsv")
-_ARROW_SUFFIXES = (".parquet", ".arrow")
+_ARROW_SUFFIXES = (".parquet", ".arrow", ".feather")
+_TOKEN_SUFFIXES = (".bin", ".idx", ".npy", ".npz", ".pt", ".ds")
+_ROWS_PER_BROKEN_LINE = 1000
+_EARLY_BROKEN_LINES = 100
+"""This many more broken lines are allowed until a source ends, because its size is unknown until then."""
+_NOT_TEXT = "has invalid UTF-8 or NUL bytes; save the file as UTF-8"
+_BAD_BYTE = re.compile("[\0\udc80-\udcff]")  # Invalid UTF-8 is decoded to these surrogates.
 COMPRESSION_SUFFIX = re.compile(r"\.(gz|zstd?)$")
 _GZIP_MAGIC = b"\x1f\x8b"
 _DOCUMENT_MAGIC = (b"%PDF-", b"{\\rtf")  # These formats can be valid UTF-8.
 _LFS_POINTER = re.compile(rb"version \S+git-lfs\S+\s+oid sha256:")
 # This matches the start of a JSON object, also inside one or two arrays.
 _JSON_ROWS = re.compile(r'\s*(\[\s*){0,2}\{\s*"[^"\n]*"\s*:')
-# This matches a first line that is a whole JSON value, after any byte-order mark.
-_JSON_LINE = re.compile(rb'(\xef\xbb\xbf)?\s*(\{.*\}|\[.*\]|".*")\s*\n')
+# This matches a first line that is a whole JSON value, after any byte-order mark. Unless the file is an array, a later
+# line that is an object will do, because the first may be broken.
+_JSON_LINE = re.compile(rb'(\xef\xbb\xbf)?+\s*+(\{.*\}|\[.*\]|".*"|(?!\[)(?s:.*?)\n\{.*\})\s*\n')
+# This matches what follows a JSON value on its line, unless that is another row.
+_TRAILING_TEXT = re.compile(r"[ \t]*[^\s\ufeff{[]")
+# This matches where reading goes on after a broken line: before a line that may begin a row.
+_NEXT_ROW = re.compile(r'\n(?=[{[]|".*"$)|\Z', re.MULTILINE)
 # This matches a TSV cell that starts with a quotation mark, but is not a properly quoted CSV cell.
 _MISQUOTED_CELL = re.compile(r'(?:^|\t)"(?!(?:[^"\t\n]|"")*+"(?:\t|$))', re.MULTILINE)
+
+
+class BrokenLine(Row):
+    """An empty row in place of a line that cannot be read. `problem` continues `location`, and ends with a fix."""
+
+    def __init__(self, path: Path, number: int, problem: str) -> None:
+        self.location = f"line {number} of {path}"
+        self.problem = problem
+
+
+class LineCounter:
+    """Counts the rows of one source, and refuses the source if over 0.1 % of them are broken lines."""
+
+    def __init__(self) -> None:
+        self._total = 0
+        self._broken: list[BrokenLine] = []
+
+    def count(self, rows: Iterable[Row], *, is_plain_file: bool) -> Iterator[Row]:
+        """Yield the rows of a file. Each line of a plain text counts as a row. Raises ConfigError."""
+        for row in rows:
+            self._total += row["text"].count("\n") if is_plain_file and row else 1
+            if isinstance(row, BrokenLine):
+                self._broken.append(row)
+                self.require_few_broken(_EARLY_BROKEN_LINES)
+            yield row
+
+    def require_few_broken(self, allowance: int = 0) -> None:
+        """Raise ConfigError if the broken lines exceed their share by more than `allowance`."""
+        if len(self._broken) > allowance + self._total // _ROWS_PER_BROKEN_LINE:
+            first = self._broken[0]
+            raise ConfigError(
+                f"{first.location} {first.problem} (broken lines: {len(self._broken):,} of {self._total:,} read, and "
+                "at most 0.1 % are dropped)"
+            )
 
 
 def get_format_suffix(path: Path) -> str:
@@ -63,6 +110,11 @@ def read_rows(path: Path) -> Iterator[Row]:
     """
     suffix = get_format_suffix(path)
     with _open(path) as file:
+        if suffix in _TOKEN_SUFFIXES:
+            raise NoDataError(
+                f"{path} seems to hold token ids without their tokenizer; pass the original text, or save each "
+                "document's ids as a list in the column input_ids of a Parquet or JSONL file"
+            )
         if suffix in _ARROW_SUFFIXES:
             yield from _arrow_rows(path, file)
             return
@@ -77,7 +129,7 @@ def read_rows(path: Path) -> Iterator[Row]:
                     "put it in a text column to train on the JSON itself"
                 )
             else:
-                yield {"text": text}
+                yield from _text_rows(path, text, first_line)
 
 
 def as_row(value: Any) -> Row:
@@ -153,17 +205,30 @@ def _read_chunks(path: Path, file: BufferedIOBase) -> Iterator[tuple[int, str]]:
 def _decode(path: Path, data: bytes, first_line: int) -> str:
     # A binary file named like a table is damaged, so the data is refused. Others, such as pictures, are left out.
     error_class = ConfigError if is_table(path) or first_line > 1 else NoDataError
-    way_out = "use plain text, JSONL or CSV in UTF-8, or Parquet"
+    way_out = "use plain text, JSONL or CSV in UTF-8, or Parquet, and no compression but gzip or Zstandard"
     if data.startswith(_DOCUMENT_MAGIC):
         raise error_class(f"{path} is a PDF or RTF document; {way_out}")
     try:
         text = decode_text(data)
-    except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + first_line
-        raise error_class(f"{path} is not UTF-8 text (line {line}); {way_out}") from None
-    if "\0" in text:
-        raise error_class(f"{path} has NUL bytes; {way_out}")
-    return text.replace("\r\n", "\n").replace("\r", "\n")
+    except UnicodeDecodeError:
+        text = data.decode("utf-8-sig", "surrogateescape")
+    text = text.replace("\r\n", "\n").replace("\r", "\n")
+    # A file is binary or in another encoding if it begins with bad bytes in over a tenth of its lines.
+    bad_lines = _find_bad_lines(text, first_line) if first_line == 1 else []
+    if 10 * len(bad_lines) > text.count("\n"):
+        raise error_class(f"{path} is not UTF-8 text (line {bad_lines[0]}); {way_out}")
+    return text
+
+
+def _find_bad_lines(text: str, first_line: int) -> list[int]:
+    return [number for number, line in enumerate(text.split("\n"), first_line) if _BAD_BYTE.search(line)]
+
+
+def _text_rows(path: Path, text: str, first_line: int) -> Iterator[Row]:
+    """Yield a chunk of plain text without its broken lines, and then those."""
+    bad_lines = _find_bad_lines(text, first_line)
+    yield {"text": "".join(filterfalse(_BAD_BYTE.search, _lines(text))) if bad_lines else text}
+    yield from (BrokenLine(path, number, _NOT_TEXT) for number in bad_lines)
 
 
 def _json_values(path: Path, text: str, first_line: int) -> Iterator[Any]:
@@ -175,12 +240,20 @@ def _json_values(path: Path, text: str, first_line: int) -> Iterator[Any]:
         is_first = end == 0 and first_line == 1
         try:
             value, end = decoder.raw_decode(text, start.start())
+            if flaw := _BAD_BYTE.search(text, start.start(), end) or _TRAILING_TEXT.match(text, end):
+                raise json.JSONDecodeError("", text, flaw.start())
         except (ValueError, RecursionError) as error:
             # The decoder notices an unclosed row of JSONL only on the next line, so the row's start is reported.
             is_json_array = is_first and start[0] == "["
             position = getattr(error, "pos", 0) if is_json_array else start.start()
             line = text.count("\n", 0, position) + first_line
-            raise ConfigError(f"line {line} of {path} is not valid JSON; correct or remove it") from None
+            skipped = _NEXT_ROW.split(text[position:], maxsplit=1)[0]
+            problem = _NOT_TEXT if _BAD_BYTE.search(skipped) else "is not valid JSON; correct or remove it"
+            if is_json_array:
+                raise ConfigError(f"line {line} of {path} {problem}") from None
+            yield from (BrokenLine(path, line + index, problem) for index in range(skipped.rstrip().count("\n") + 1))
+            end = position + len(skipped)
+            continue
         # If the whole file is one array, its items are the rows.
         if is_first and isinstance(value, list) and not visible.search(text, end):
             yield from value
@@ -207,14 +280,18 @@ def _csv_rows(path: Path, text: str) -> Iterator[Row]:
         if repeated:
             raise ConfigError(f"{path} has the column {repeated[0][:40]!r} twice; rename or remove one of them")
         for cells in rows:
-            if any(cells[len(columns) :]):
-                raise ConfigError(
-                    f"line {reader.line_num} of {path} has {len(cells)} cells, but the first line has {len(columns)}; "
-                    f"put cells that contain {delimiter!r} in double quotes"
-                )
             if delimiter == "\t" and any("\t" in cell and "\n" in cell for cell in cells):
                 raise csv.Error  # A stray quotation mark has joined several lines.
-            yield dict.fromkeys(columns) | dict(zip(columns, cells, strict=False))
+            if any(map(_BAD_BYTE.search, cells)):
+                yield BrokenLine(path, reader.line_num, _NOT_TEXT)
+            elif any(cells[len(columns) :]):
+                problem = (
+                    f"has {len(cells)} cells, but the first line has {len(columns)}; "
+                    f"put cells that contain {delimiter!r} in double quotes"
+                )
+                yield BrokenLine(path, reader.line_num, problem)
+            else:
+                yield dict.fromkeys(columns) | dict(zip(columns, cells, strict=False))
     except csv.Error:
         raise ConfigError(
             f'{path} has a misplaced " in or before line {reader.line_num}; quote the whole cell and write "" inside it'

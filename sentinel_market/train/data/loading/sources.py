@@ -14,7 +14,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeGuard
+from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias, TypeGuard
 
 from sentinel_market.train.data.errors import short_reason
 from sentinel_market.train.data.loading.files import (
@@ -32,9 +32,16 @@ from sentinel_market.utils.files import expand_path
 if TYPE_CHECKING:
     import datasets
 
+
+class ArrowTable(Protocol):
+    """A table with Arrow's stream interface, such as a `DataFrame` of pandas or Polars, or a `pyarrow.Table`."""
+
+    def __arrow_c_stream__(self, requested_schema: Any = None) -> Any: ...
+
+
 Data: TypeAlias = (
     "str | os.PathLike[str] | Sequence[Any] | datasets.Dataset | datasets.DatasetDict | datasets.IterableDataset"
-    " | datasets.IterableDatasetDict"
+    " | datasets.IterableDatasetDict | ArrowTable"
 )
 """A file, a folder, a pattern or a data set of the hub, rows in memory, or a list of such sources."""
 Split = Literal["train", "validation", "test"]
@@ -80,7 +87,13 @@ def is_source_list(data: Data) -> TypeGuard[Sequence[Data]]:
     if not isinstance(data, list | tuple):
         return False
     # A `DatasetDict` is a dict too.
-    return any(isinstance(item, str | os.PathLike) or hasattr(item, "with_format") for item in data)
+    return any(
+        isinstance(item, str | os.PathLike) or hasattr(item, "with_format") or _is_arrow_table(item) for item in data
+    )
+
+
+def _is_arrow_table(data: object) -> TypeGuard[ArrowTable]:
+    return hasattr(data, "__arrow_c_stream__")
 
 
 def get_data_name(data: Data) -> str:
@@ -283,6 +296,8 @@ def _load_from_hub(source: str) -> datasets.IterableDatasetDict:
 def _open_in_memory(name: str, data: Any) -> list[DataFile]:
     if isinstance(data, list | tuple):
         return [DataFile(name, _list_rows(name, data))]
+    if _is_arrow_table(data):
+        return [DataFile(name, _table_rows(name, data))]
     import datasets
 
     if isinstance(data, datasets.Dataset | datasets.IterableDataset):
@@ -293,8 +308,8 @@ def _open_in_memory(name: str, data: Any) -> list[DataFile]:
             DataFile(label, _dataset_rows(label, data[split]), infer_split(split)) for split, label in names.items()
         ]
     raise ConfigError(
-        f"{name} cannot be read as data; pass a path, a list of paths or of dicts, or a Dataset or IterableDataset, "
-        "such as IterableDataset.from_generator(function)"
+        f"{name} cannot be read as data; pass a path, a DataFrame, a list of paths or of dicts such as "
+        "{'text': ...} or {'input_ids': ...}, Dataset.from_dict(columns), or IterableDataset.from_generator(function)"
     )
 
 
@@ -303,6 +318,19 @@ def _list_rows(name: str, rows: Iterable[Any]) -> Iterator[Row]:
         if not isinstance(row, Mapping | list):
             raise ConfigError(f"row {number} of {name} is a {type(row).__name__}; each example must be a dict")
         yield as_row(_as_json_types(row))
+
+
+def _table_rows(name: str, table: ArrowTable) -> Iterator[Row]:
+    import pyarrow
+
+    try:
+        for batch in pyarrow.table(table).to_batches(max_chunksize=1024):
+            yield from map(ArrowRow, batch.to_pylist())
+    except (pyarrow.ArrowException, TypeError, ValueError, OverflowError) as error:
+        raise ConfigError(
+            f"{name} cannot be read as a table ({short_reason(error)}); pass a list with a dict for each row, such as "
+            "frame.to_dict('records')"
+        ) from None
 
 
 def _dataset_rows(name: str, dataset: datasets.Dataset | datasets.IterableDataset) -> Iterator[Row]:

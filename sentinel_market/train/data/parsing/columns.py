@@ -70,6 +70,8 @@ _KNOWN_LAYOUTS: Final[tuple[Layout, ...]] = (
     {"instruction": "prompt", "output": "completion"},
     {"instruction": "prompt", "response": "completion"},
     {"text": "text"},
+    {"content": "text"},
+    {"raw_content": "text"},
 )
 """The main columns of each format. If a row matches several formats, the first wins."""
 

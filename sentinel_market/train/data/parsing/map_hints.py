@@ -47,6 +47,7 @@ _CLASS_COLUMNS: Final = (
     *("label_text", "label_name", "category", "class", "intent", "sentiment", "emotion", "topic", "tag"),
     *("translation", "correction"),
 )
+_TEXT_COLUMNS: Final = ("code", "document", "article", "story", "body", "contents", "markdown", "raw_text", "maintext")
 _PLACEHOLDER: Final = "COLUMN"
 
 
@@ -136,7 +137,8 @@ def _propose_map(row: Row) -> str:
     texts = [column for column, cell in usable.items() if isinstance(cell, str) and not cell.isdigit()]
     if len(texts) == 1 and len(usable) == len(row):
         return _map(f"text={texts[0]}")
-    return _map(f"prompt={_PLACEHOLDER},completion={_PLACEHOLDER}")
+    text = _first_filled(row, _TEXT_COLUMNS) or _PLACEHOLDER
+    return f"--map prompt={_PLACEHOLDER},completion={_PLACEHOLDER}, or for language modeling, use --map text={text}"
 
 
 def _preference_map(row: Row, chosen: str) -> str:

@@ -19,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from sentinel_market.train.data.errors import DropRowError, RefuseDataError
-from sentinel_market.train.data.loading.files import Row
+from sentinel_market.train.data.loading.files import BrokenLine, Row
 from sentinel_market.train.data.parsing.examples import ChatExample, Example, TextExample, TokenizedExample
 from sentinel_market.train.data.parsing.messages import Message
 from sentinel_market.train.data.parsing.reward_rows import chat_as_row
@@ -157,6 +157,9 @@ class Encoder:
         rest = ""
         is_chat = False
         for row in rows:
+            if isinstance(row, BrokenLine):
+                yield row
+                continue
             text, rest = rest + row["text"], ""
             is_chat = self._is_formatted_chat(text) and (is_chat or bool(self._formatted_start.match(text)))
             if is_chat:  # Its end tokens end turns.

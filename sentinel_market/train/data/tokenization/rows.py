@@ -18,7 +18,7 @@ from typing import Final
 from blake3 import blake3
 
 from sentinel_market.train.data.errors import ColumnsError, DropRowError, NoDataError, RefuseDataError
-from sentinel_market.train.data.loading.files import ArrowRow, Row
+from sentinel_market.train.data.loading.files import ArrowRow, BrokenLine, LineCounter, Row
 from sentinel_market.train.data.loading.sources import DataFile, Split
 from sentinel_market.train.data.parsing.columns import ColumnMap, Layout, find_text_columns, flatten_openai_input
 from sentinel_market.train.data.parsing.examples import RowReader, TextExample
@@ -72,7 +72,7 @@ def encode_files(
 
     Raises:
         NoDataError: No row can be used. The report is unchanged then.
-        ConfigError: A file is damaged, or a row asks for something that training does not support.
+        ConfigError: A file is damaged, over 0.1 % of the lines are broken, or a row uses an unsupported feature.
     """
     batch: list[EncodedRow] = []
     size = total = 0
@@ -106,6 +106,7 @@ def _read_files(
     num_rows = num_texts = num_plain_texts = 0
     left_out: list[NoDataError] = []
     own_report = DataReport()
+    lines = LineCounter()
     has_examples = False
     for file in sorted(files, key=lambda file: file.is_plain_file):
         if has_examples and file.is_plain_file:
@@ -115,8 +116,9 @@ def _read_files(
         file_report = DataReport(files=1)
         rows_before = num_rows
         texts_before = num_texts
+        counted_file = replace(file, rows=lines.count(file.rows, is_plain_file=file.is_plain_file))
         try:
-            for row in _encode_file(file, column_map, encoder, report=file_report):
+            for row in _encode_file(counted_file, column_map, encoder, report=file_report):
                 num_rows += 1
                 if row.is_text:
                     num_texts += 1
@@ -135,6 +137,8 @@ def _read_files(
         has_only_texts = rows_in_file > 0 and rows_in_file == num_texts - texts_before
         if not file.is_plain_file and not has_only_texts:
             has_examples = True
+    else:  # The source has been read to its end.
+        lines.require_few_broken()
     if not num_rows and own_report.dropped:
         reason = own_report.drops_by_count()[0][0]
         raise NoDataError(f"no row of {name} can be used: {reason}; correct the rows")
@@ -167,6 +171,9 @@ def _encode_file(
         if number > _MAX_UNKNOWN_ROWS and not has_layout:
             break
         report.rows += 1
+        if isinstance(file_row, BrokenLine):
+            report.drop(f"it {file_row.problem}", file_row.location)
+            continue
         full_row = flatten_openai_input(file_row)
         location = file.name if file.is_plain_file else f"row {number} of {file.name}"
         try:

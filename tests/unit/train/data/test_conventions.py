@@ -286,7 +286,7 @@ def test_an_advised_map_teaches_the_answer_with_all_that_it_depends_on(row: dict
     ],
 )
 def test_no_answer_is_guessed_from_an_unknown_name(row: dict[str, Any]) -> None:
-    assert re.search(r"name yours in place of COLUMN in --map \S*(completion|messages)=COLUMN$", get_refusal([row]))
+    assert re.search(r"name yours in place of COLUMN in --map \S*(completion|messages)=COLUMN(,|$)", get_refusal([row]))
 
 
 def test_the_context_of_dolly_is_part_of_the_prompt_and_the_rest_is_named() -> None:

@@ -110,7 +110,7 @@ def test_every_format_gives_the_same_examples(name: str) -> None:
 REFUSED = {
     "cat.jpg": (JPEG, "{} is not UTF-8 text (line 1); use plain text, JSONL or CSV in UTF-8, or Parquet"),
     "a.pdf": ("%PDF-1.4", "{} is a PDF or RTF document"),
-    "nul.txt": ("a\0b", "{} has NUL bytes"),
+    "nul.txt": ("a\0b", "{} is not UTF-8 text (line 1)"),
     "latin.txt": (b"a\ncaf\xe9", "{} is not UTF-8 text (line 2)"),
     "empty.jsonl": ("", "{} is empty; put your texts or examples in it"),
     "blank.txt": (" \n", "{} is empty; put your texts or examples in it"),

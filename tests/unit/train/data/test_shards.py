@@ -155,10 +155,7 @@ def test_a_hostile_shard_is_refused(fetch: Any, problem: str) -> None:
 def test_a_file_is_read_in_chunks_of_whole_lines() -> None:
     rows: Iterator[Any] = read_rows(Path(write("a.jsonl.gz", gzip.compress(jsonl(ROWS).encode() + b"\xff"))))
     assert [next(rows) for _ in range(190)] == ROWS[:190]
-    with pytest.raises(ConfigError, match="line 201"):
-        list(rows)
-    with pytest.raises(ConfigError, match="line 201"):
-        list(read_rows(Path(write("a.jsonl", jsonl(ROWS) + "{"))))
+    assert list(rows)[-1].location == "line 201 of a.jsonl.gz"
 
     text = "caf\u00e9 au lait\n" * 30
     chunks = [row["text"] for row in read_rows(Path(write("a.txt", text)))]

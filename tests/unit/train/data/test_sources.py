@@ -8,6 +8,8 @@ from typing import Any
 
 import datasets
 import numpy as np
+import pandas
+import pyarrow
 import pytest
 
 from sentinel_market.train.data.corpus import Sequences
@@ -253,3 +255,38 @@ def test_arrays_in_a_list_are_read() -> None:
 def test_data_in_memory_that_cannot_be_used(data: Any, sentence: str) -> None:
     with pytest.raises(ConfigError, match=sentence):
         run(data)
+
+
+def test_a_table_in_memory_gives_the_corpus_of_its_rows() -> None:
+    rows = rows_about("a")
+    frame, table = pandas.DataFrame(rows, index=[7, 3, 5]), pyarrow.Table.from_pylist(rows)
+    assert run(frame).corpus.digest == run(table).corpus.digest == run(rows).corpus.digest
+    assert run(pandas.DataFrame(ROWS)).corpus.digest == run(ROWS).corpus.digest
+    assert words_by_split(run(rows_about("b"), validation=frame)) == ({"b"}, {"a"})
+    assert len(run([frame, table], validation=0).report.sources) == 2
+
+
+def test_the_advice_for_a_table_that_arrow_refuses_works() -> None:
+    frame = pandas.DataFrame({"text": ["one", "two"], "id": [1, "b"]})
+    with pytest.raises(ConfigError, match=r"to_dict\('records'\)"):
+        run(frame)
+    assert run(frame.to_dict("records")).report.rows == 2
+
+
+@pytest.mark.parametrize("name", ["train.bin", "train.npy"])
+def test_the_advice_for_a_file_of_token_ids_works(name: str) -> None:
+    ids = np.array([[70, 71, 256], [72, 73, 256]], np.uint16)
+    with pytest.raises(ConfigError, match=f"{name} .*token ids.* input_ids .*Parquet"):
+        run(write(name, ids.tobytes()))
+    pandas.DataFrame({"input_ids": list(ids)}).to_parquet("ids.parquet")
+    assert run("ids.parquet", validation=0).report.tokens == 4
+
+
+@pytest.mark.parametrize("column", ["content", "raw_content", "code", "document"])
+def test_the_usual_columns_of_corpora_work_or_get_a_map_that_does(column: str) -> None:
+    rows = [{"path": f"src/{name}.py", "lang": "Python", column: f"#{name}"} for name in "ab"]
+    mapping = f"text={column}" if "content" not in column else ""
+    if mapping:
+        with pytest.raises(ConfigError, match=f"--map {mapping}$"):
+            run(rows)
+    assert run(rows, mapping=mapping).corpus.digest == run([{"text": row[column]} for row in rows]).corpus.digest
