@@ -53,9 +53,9 @@ def tune(
 
     Args:
         model: The name of a model on the Hugging Face Hub, or a folder. One without weights is pretrained.
-        data: A path, the name of a Hub dataset, a list of dicts, a `datasets.Dataset`, an `IterableDataset` or a
-            `DatasetDict`. A list of these is a mixture, with the option `data_weights`. A list of only lists is
-            read as chats, so wrap those in `Dataset.from_list` to mix them.
+        data: A path, the name of a Hub dataset, a list of dicts, a `DataFrame`, a `datasets.Dataset`, an
+            `IterableDataset` or a `DatasetDict`. A list of these is a mixture, with the option `data_weights`. A list
+            of only lists is read as chats, so wrap those in `Dataset.from_list` to mix them.
         out: A new or empty folder for the result. The default is `MODEL-tuned`.
         merge: Save the merged model instead of only the adapter.
         report_to: Any of "tensorboard" and "wandb", which then get the curves.

@@ -8,6 +8,7 @@ without examples is left out.
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
@@ -74,6 +75,9 @@ def encode_files(
         NoDataError: No row can be used. The report is unchanged then.
         ConfigError: A file is damaged, over 0.1 % of the lines are broken, or a row uses an unsupported feature.
     """
+    if "TOKENIZERS_PARALLELISM" not in os.environ:
+        # `Dataset.map(num_proc=...)` sets it to false, and then restores only Python's copy of the environment.
+        os.unsetenv("TOKENIZERS_PARALLELISM")
     batch: list[EncodedRow] = []
     size = total = 0
     with closing(_read_files(name, files, column_map=column_map, encoder=encoder, report=report)) as rows:

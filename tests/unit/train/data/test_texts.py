@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import subprocess
 import sys
@@ -101,6 +102,18 @@ def test_the_corpus_is_the_same_on_any_number_of_cores() -> None:
     result = subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, check=True)
     on_seven, on_one = result.stdout.split()
     assert on_seven == on_one
+
+
+@pytest.mark.parametrize("setting", [None, b"false"])
+def test_only_the_user_turns_the_cores_off(setting: bytes | None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TOKENIZERS_PARALLELISM", "false")
+    if not setting:
+        monkeypatch.delenv("TOKENIZERS_PARALLELISM")
+        os.putenv("TOKENIZERS_PARALLELISM", "false")  # `Dataset.map` with several processes leaves this behind.
+    list(read_ids([{"text": "a"}], byte_tokenizer()))
+    getenv = ctypes.CDLL(None).getenv
+    getenv.restype = ctypes.c_char_p
+    assert getenv(b"TOKENIZERS_PARALLELISM") == setting
 
 
 def test_a_text_that_the_tokenizer_removes_is_dropped() -> None:
