@@ -190,12 +190,12 @@ class JobSpec(TrainSpec):
         return self.from_bytes(self.to_bytes())
 
     def find_contradictions(self) -> list[str]:
-        portable, local_steps = self.portable, self.training.local_steps
-        if not self.is_swarm and (local_steps > 1 or self.training.optimizer == "muon"):
-            return ["on a network, --optimizer muon and --local-steps need --replicas 2 or more; or use a local run"]
         problems = TrainSpec.find_contradictions(self)
         if self.parallelism.devices > 1:
             problems.append(f"devices is {self.parallelism.devices}; only a local run has several")
+        portable, local_steps = self.portable, self.training.local_steps
+        if local_steps > 1 and not self.is_swarm:
+            problems.append(f"local_steps is {local_steps}; on a network, that needs --replicas 2 or more")
         if portable is None:
             return problems
         second = portable.compute_class

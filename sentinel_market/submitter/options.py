@@ -186,6 +186,8 @@ class Options(TrainOptions):
             raise ConfigError("--compile changes the bits of a step, which verifiers replay; remove it, or add --local")
         if self.bits == 32:
             raise ConfigError("--bits is 32, with which verifiers cannot prove their audits; use --bits 8, or --local")
+        if self.optimizer == "muon" and self.replicas == 1:
+            raise ConfigError("on a network, --optimizer muon needs --replicas 2 or more; add them, or use --local")
         if self.reply_seconds and self.objective != "grpo":
             raise ConfigError(f"--reply-seconds is {self.reply_seconds}, but only GRPO waits for answers; remove it")
         if self.round_steps is not None and self.replicas > 1:

@@ -352,3 +352,8 @@ def test_the_summary_blames_the_record_and_not_a_fast_link() -> None:
     summary = summary_text(quote(replicas=2, local_steps=1, steps=40, market=network(uplink=10**10)))
     assert "wait longest for the merge and the record" in summary
     assert "link" not in summary
+
+
+def test_muon_needs_several_replicas_on_a_network() -> None:
+    with pytest.raises(ConfigError, match=r"muon needs --replicas 2.*--local"):
+        Options(optimizer="muon")

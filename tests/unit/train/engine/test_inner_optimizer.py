@@ -166,11 +166,5 @@ def test_muon_is_refused_without_local_steps() -> None:
         make_job_spec(MODEL, replicas=2, optimizer="muon").checked()
 
 
-@pytest.mark.parametrize("local_steps", [1, 4])
-def test_a_job_of_one_replica_gets_one_reason_against_muon(local_steps: int) -> None:
-    [problem] = make_job_spec(MODEL, optimizer="muon", local_steps=local_steps).find_contradictions()
-    assert "--replicas 2" in problem
-
-
 def test_a_spec_with_adamw_does_not_name_its_optimizer() -> None:
     assert b"optimizer" not in make_job_spec(MODEL).to_bytes()
