@@ -33,14 +33,14 @@ def start_job(
     downloads_adapter = (options.adapter or "").isdecimal()  # Downloading a job's adapter needs the key.
     client = unlocked_client(context, run.key) if downloads_adapter else Client(run.key, context.settings)
     with client:
-        _confirm_and_post(context, client, client.quote(model, data, options), run)
+        _confirm_and_post(context, client, client.quote(model, data, options, dry_run=run.plan_only), run)
 
 
 def continue_from(context: CommandContext, earlier: EarlierJob, changes: Mapping[str, Any], *, run: RunFlags) -> None:
     """Quote a job that continues a checkpoint, ask, post it, and follow it to its result."""
     require_outputs(run.out, run.report_to)
     with Client(run.key, context.settings) as client:
-        _confirm_and_post(context, client, client.quote_continuation(earlier, **changes), run)
+        _confirm_and_post(context, client, client.quote_continuation(earlier, dry_run=run.plan_only, **changes), run)
 
 
 def find_checkpoint(context: CommandContext, job: str, *, key: str, best: bool) -> EarlierJob:

@@ -45,13 +45,13 @@ def start_run(
 ) -> None:
     """Plan a new run, ask, and train it in this process."""
     tune.require_outputs(run.out, run.report_to)
-    _confirm_and_train(context, tune.plan_run(model, data, options, context.settings), run)
+    _confirm_and_train(context, tune.plan_run(model, data, options, context.settings, dry_run=run.plan_only), run)
 
 
 def continue_run(context: CommandContext, earlier: EarlierRun, changes: Mapping[str, Any], *, run: RunFlags) -> None:
     """Plan a run that continues a checkpoint, ask, and train it in this process."""
     tune.require_outputs(run.out, run.report_to)
-    _confirm_and_train(context, tune.plan_continuation(earlier, changes, context.settings), run)
+    _confirm_and_train(context, tune.plan_continuation(earlier, changes, context.settings, dry_run=run.plan_only), run)
 
 
 def plan_json(plan: TrainPlan) -> dict[str, Any]:

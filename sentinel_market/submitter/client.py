@@ -172,13 +172,14 @@ class Client:
         """
         self._settings = replace(self._settings, password=PasswordSource(value=password))
 
-    def quote(self, model: str | Path, data: Data, options: Options | None = None) -> Quote:
+    def quote(self, model: str | Path, data: Data, options: Options | None = None, *, dry_run: bool = False) -> Quote:
         """Tokenize the data, and plan a job with its price and time. No weights are downloaded, and nothing is paid.
 
         Args:
             model: The name of a model on the Hugging Face hub, or a folder.
             data: A path, the name of a data set on the hub, a list of dicts, a `datasets.Dataset` or a `DatasetDict`.
             options: The settings that should differ from the defaults.
+            dry_run: Estimate a large dataset from a sample. Such a quote cannot be posted.
 
         Returns:
             The quote. Print it to see the data, the machines, the time and the price.
@@ -200,14 +201,16 @@ class Client:
             # Workers read the adapter, so by default the new job allows only the workers that the earlier job allowed.
             options = replace(options, allowed_workers=options.allowed_workers or history.job.terms.allowed_workers)
         return make_quote(
-            prepare_run(require_model_name(model), data, options, adapter=adapter, store=self._store), market
+            prepare_run(require_model_name(model), data, options, adapter=adapter, store=self._store, dry_run=dry_run),
+            market,
         )
 
-    def quote_continuation(self, earlier: EarlierJob, **changes: Any) -> Quote:
+    def quote_continuation(self, earlier: EarlierJob, *, dry_run: bool = False, **changes: Any) -> Quote:
         """Plan a job that continues from a checkpoint, with the same optimizer state and order of the data.
 
         Args:
             earlier: The checkpoint, from `read_checkpoint` or `fetch_checkpoint`.
+            dry_run: See `quote`.
             **changes: The options that should differ from the earlier job. By default its remaining steps are done.
                 `data` or `seq_len` begins a second stage, which reads first what no earlier stage has read.
 
@@ -217,7 +220,7 @@ class Client:
         Raises:
             UserError: No steps remain, an option changes the model, or the job cannot run.
         """
-        return quote_continuation(earlier, changes, self._read_market())
+        return quote_continuation(earlier, changes, self._read_market(), dry_run=dry_run)
 
     def read_checkpoint(self, folder: str | Path, *, best: bool = False) -> EarlierJob:
         """Read the checkpoint of a result folder. This needs no network.
@@ -341,6 +344,8 @@ class Client:
             JobRefusedError: The verifiers did not accept the job. It is closed, and the whole budget is refunded.
             CoordinatorUnavailableError: The job is paid, but its upload failed. Call `post` again, or `close_job`.
         """
+        if quote.report and quote.report.is_estimate:
+            raise ConfigError("this quote has read only a sample of the data; quote again without dry_run")
         spec = with_base_digest(quote.spec, quote.source)
         if self._sender.market.is_posting_job():  # Posting again could pay twice.
             raise ChainUnavailableError("a job that you posted earlier has not been mined yet; try again in a minute")

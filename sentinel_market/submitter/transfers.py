@@ -97,7 +97,7 @@ class ShardUpload:
             if not coordinator.has_blob(job.id, digest):
                 shard = self._fetch(digest)
                 if shard is None:
-                    raise ShardError(digest, "is damaged on this machine; the same `tune` with --dry-run rewrites it")
+                    raise ShardError(digest, "is damaged on this machine; to rewrite it, repeat `tune` and answer no")
                 coordinator.put_blob(job.id, shard)
             self._newest = self._pending.popleft()
             if time.monotonic() >= deadline:

@@ -48,7 +48,7 @@ def tune_on_network(
     if isinstance(network, str):
         join_network(settings, network)
     with Client(key, settings) as client:
-        quote = client.quote(model, data, options)
+        quote = client.quote(model, data, options, dry_run=dry_run)
         if dry_run:
             return quote
         folder = choose_folder(quote, out)

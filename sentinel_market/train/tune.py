@@ -79,7 +79,7 @@ def tune_locally(
     """Plan, train and evaluate a new run. See `sentinel_market.tune`."""
     options, settings = TrainOptions.from_values(values), load_settings()
     require_outputs(out, report_to)
-    plan = plan_run(model, data, options, settings)
+    plan = plan_run(model, data, options, settings, dry_run=dry_run)
     if dry_run:
         return plan
     return _run_plan(plan, settings, out=out, merge=merge, report_to=report_to)
@@ -100,7 +100,7 @@ def resume_locally(
     settings = load_settings()
     require_outputs(out, report_to)
     earlier = read_checkpoint(folder, settings, best=best)
-    plan = plan_continuation(earlier, changes, settings)
+    plan = plan_continuation(earlier, changes, settings, dry_run=dry_run)
     if dry_run:
         return plan
     return _run_plan(plan, settings, out=out, merge=merge, report_to=report_to)
@@ -113,14 +113,18 @@ def require_outputs(out: str | Path | None, report_to: Collection[str]) -> None:
         require_empty_folder(expand_path(out), allow_checkpoints=True)
 
 
-def plan_run(model: str | Path, data: Data, options: TrainOptions, settings: Settings) -> LocalPlan:
+def plan_run(
+    model: str | Path, data: Data, options: TrainOptions, settings: Settings, *, dry_run: bool = False
+) -> LocalPlan:
     """Tokenize the data, and plan a run for this machine. If the same run was interrupted, the plan resumes it.
+
+    With `dry_run`, a large dataset is only estimated from a sample, so the plan must not be trained.
 
     Raises:
         UserError: The model or the data cannot be used, or the run does not fit this machine.
     """
     local_devices(options)  # A wrong device is reported before the first download.
-    run = prepare_run(require_model_name(model), data, options, store=RunStore(settings.data_dir))
+    run = prepare_run(require_model_name(model), data, options, store=RunStore(settings.data_dir), dry_run=dry_run)
     return plan_or_resume(run, settings.runs_dir)
 
 
@@ -129,12 +133,14 @@ def read_checkpoint(folder: str | Path, settings: Settings, *, best: bool) -> Ea
     return read_earlier_run(expand_path(require_model_name(folder)), RunStore(settings.data_dir), best=best)
 
 
-def plan_continuation(earlier: EarlierRun, changes: Mapping[str, Any], settings: Settings) -> LocalPlan:
+def plan_continuation(
+    earlier: EarlierRun, changes: Mapping[str, Any], settings: Settings, *, dry_run: bool = False
+) -> LocalPlan:
     """Plan a run that continues from a checkpoint, with the earlier options apart from `changes`. Raises UserError."""
     if not earlier.spec.model.is_on_hub and not Path(earlier.source.model).is_dir():  # The result needs its tokenizer.
         folder = escape_controls(earlier.source.model)
         raise ConfigError(f"the model's folder {folder} is not on this machine; put a copy there")
-    return plan_or_resume(prepare_continuation(earlier, changes), settings.runs_dir)
+    return plan_or_resume(prepare_continuation(earlier, changes, dry_run=dry_run), settings.runs_dir)
 
 
 def choose_folder(plan: TrainPlan, out: str | Path | None) -> Path:

@@ -136,7 +136,9 @@ def make_quote(run: PreparedRun, market: MarketState, earlier: EarlierJob | None
     return Quote(**vars(completed), terms=terms, plan=plan, fingerprint=_fingerprint(run, job), earlier_job=job)
 
 
-def quote_continuation(earlier: EarlierJob, changes: Mapping[str, Any], market: MarketState) -> Quote:
+def quote_continuation(
+    earlier: EarlierJob, changes: Mapping[str, Any], market: MarketState, *, dry_run: bool = False
+) -> Quote:
     """Quote a job that continues a checkpoint, with the earlier options apart from `changes`. Raises UserError."""
     changes = dict(changes)
     # An inherited option is reset if it could contradict a changed option.
@@ -146,7 +148,7 @@ def quote_continuation(earlier: EarlierJob, changes: Mapping[str, Any], market: 
         changes = {"round_steps": None} | changes
     if not changes.get("allowed_workers"):  # Only the user may open the data to more workers.
         changes["allowed_workers"] = earlier.allowed_workers
-    return make_quote(prepare_continuation(earlier, changes, Options), market, earlier)
+    return make_quote(prepare_continuation(earlier, changes, Options, dry_run=dry_run), market, earlier)
 
 
 def _fingerprint(run: PreparedRun, earlier_job: Job | None) -> str:

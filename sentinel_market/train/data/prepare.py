@@ -23,6 +23,7 @@ import torch
 from sentinel_market.train.config.metrics import MAX_SOURCE_CURVES
 from sentinel_market.train.config.spec import PPM
 from sentinel_market.train.config.tool_format import ToolFormat
+from sentinel_market.train.data.cache import TokenCache, find_folder
 from sentinel_market.train.data.corpus import IGNORED, Corpus, Sequences, mix_sequences
 from sentinel_market.train.data.errors import NoDataError
 from sentinel_market.train.data.loading.sources import (
@@ -135,12 +136,13 @@ class _Source:
         reopen: Callable[[], DataSource],
         share: float,
         size: float,
-        encoder: Encoder,
+        make_encoder: Callable[[], Encoder],
         report: DataReport,
     ) -> None:
         report.left_out += files.left_out
-        self._encode = partial(encode_files, files.name, column_map=column_map, encoder=encoder)
-        self.reader = self._encode(files.train, report=report)
+        self._encode = partial(encode_files, files.name, column_map=column_map)
+        self._make_encoder = make_encoder
+        self.reader = self._encode(files.train, encoder=make_encoder(), report=report)
         rows = _take_block(self.reader, size)
         if not _has_training_rows(rows):  # Test rows may come first, and fill the block of a small budget.
             rows += _take_block(self.reader, share * BLOCK_TOKENS)
@@ -148,7 +150,7 @@ class _Source:
         self._has_splits = _has_training_rows(rows)
         ppm = parse_share(validation)
         validation_rows = _read_validation(
-            files, validation if ppm is None else None, column_map, encoder=encoder, report=report
+            files, validation if ppm is None else None, column_map, encoder=make_encoder(), report=report
         )
         if self._has_splits:
             rows, validation_rows = _apply_split_column(rows, validation_rows, report, may_validate=ppm is None)
@@ -224,7 +226,8 @@ class _Source:
         report = DataReport() if self._is_read else self._report  # Only the first pass reports what it drops.
         rows: Iterator[EncodedRow] = self.reader
         if self._has_later_blocks:  # The reader has ended, and only the first block is still in memory.
-            rows = islice(self._encode(self._reopen().train, report=report), self._num_first_rows, None)
+            all_rows = self._encode(self._reopen().train, encoder=self._make_encoder(), report=report)
+            rows = islice(all_rows, self._num_first_rows, None)
         self._is_read = True
         # A lone source that has split its own validation set off has no overlap with it.
         may_overlap = self.share < 1 or self.validation_rows
@@ -283,7 +286,7 @@ def prepare(
     """
     if not 0 <= seq_len <= max_seq_len:
         raise ConfigError(f"the sequence length {seq_len} does not fit the model; choose 1 to {max_seq_len}")
-    encoder = Encoder(tokenizer)
+    encoder, folder = Encoder(tokenizer), find_folder(tokenizer)
     report = DataReport()
     column_map = ColumnMap.parse(mapping, prompt=prompt, completion=completion, pairs=pairs, prompts=task is not None)
     if task:
@@ -305,7 +308,7 @@ def prepare(
         return shuffle(open_sources(data)[index])
 
     sources = []
-    for index, share in enumerate(_normalize_weights(weights, len(opened))):
+    for index, share in enumerate(normalize_weights(weights, len(opened))):
         files = shuffle(opened[index])
         if is_mixture:
             require_no_validation_file(files)
@@ -318,7 +321,7 @@ def prepare(
                 reopen=partial(reopen, index),
                 share=share,
                 size=size,
-                encoder=encoder,
+                make_encoder=lambda: encoder.with_cache(TokenCache(folder)),
                 report=report,
             )
         )
@@ -448,7 +451,8 @@ def find_tool_format(groups: list[DocumentGroup], encoder: Encoder, column_map: 
         return None  # SFT and DPO can learn any format. Their metrics then get the calls as text.
 
 
-def _normalize_weights(weights: Sequence[float], num_sources: int) -> list[float]:
+def normalize_weights(weights: Sequence[float], num_sources: int) -> list[float]:
+    """Return each source's share of the tokens. Raises ConfigError unless each source has one weight, or none has."""
     weights = weights or [1] * num_sources
     if len(weights) != num_sources:
         raise ConfigError(f"--data-weights needs one number for each source; give {num_sources}, not {len(weights)}")

@@ -20,6 +20,11 @@ _MAX_SENTENCES: Final = 20
 _MAX_NAMES: Final = 50
 _MAX_SPANS: Final = 8
 _MAX_SPAN_CHARACTERS: Final = 300
+_ESTIMATE: Final = (
+    "A dry run reads only this sample. The sizes and shares below are estimates, and so are the steps, the time and "
+    "any price. The sequence length, the validation set and the remarks on rows hold for the sample. Only the real run "
+    "compares the data with earlier stages.",
+)
 # This matches between a tag that ends a line and one that begins the next, where the turns of a chat usually meet.
 _END_OF_TURN: Final = re.compile(r"(?<=>\n)(?=<)")
 
@@ -37,6 +42,7 @@ class DataReport:
     """The statistics of a prepared dataset, and the rows, columns and files that were skipped.
 
     Attributes:
+        is_estimate: Whether only a sample was read, from which the sizes of the training set are estimated.
         files: The number of files read, including validation files.
         rows: The number of rows read, including validation and dropped rows. Plain text has one for each MiB.
         tokens: The number of tokens in one epoch, without padding.
@@ -61,6 +67,7 @@ class DataReport:
         rejected_example: If that example is the chosen side of a pair, the rejected side without the prompt.
     """
 
+    is_estimate: bool = False
     files: int = 0
     rows: int = 0
     tokens: int = 0
@@ -114,6 +121,7 @@ class DataReport:
         shares = [f"{100 * count / self.tokens:.1f} % of the tokens are from {name}." for name, count in self.sources]
         sentences = [
             f"Read {format_count(self.rows, 'row')} from {format_count(self.files, 'file')}.",
+            *(_ESTIMATE if self.is_estimate else ()),
             *self._size_sentences(),
             *_limit_sentences(shares),
             self._validation_sentence(),

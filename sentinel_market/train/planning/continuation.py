@@ -99,12 +99,17 @@ def require_unchanged_base(model: ModelSection, source: RunSources) -> None:
 
 
 def prepare_continuation(
-    earlier: EarlierRun, changes: Mapping[str, Any], options_class: type[TrainOptions] = TrainOptions
+    earlier: EarlierRun,
+    changes: Mapping[str, Any],
+    options_class: type[TrainOptions] = TrainOptions,
+    *,
+    dry_run: bool = False,
 ) -> PreparedRun:
     """Prepare the run that continues `earlier`. By default it does the steps that were left.
 
     Args:
         changes: The options that differ from those of the earlier run, and optionally other `data`.
+        dry_run: See `prepare_run`.
 
     Raises:
         ConfigError: No steps remain, an option is wrong or cannot change, or the data is missing or has changed.
@@ -138,11 +143,13 @@ def prepare_continuation(
     options = options_class(**values)
 
     wanted_sequences = (options.steps or 0) * changes.get("batch_size", spec.step_size)
-    prepare_stage = partial(_prepare_second_stage, earlier, data, values, wanted_sequences, options=options)
+    prepare_stage = partial(
+        _prepare_second_stage, earlier, data, values, wanted_sequences, options=options, dry_run=dry_run
+    )
     if is_second_stage:
         run = prepare_stage()
     else:
-        run = _prepare_same_data(earlier, options)
+        run = _prepare_same_data(earlier, options, dry_run=dry_run)
         shape = run.request.shape
         end = start.sequences + (wanted_sequences or (options.tokens or 0) // shape.mean_length)
         if earlier.source.fills_budget and changes.keys() & LENGTH_OPTIONS and end > shape.sequences:
@@ -161,7 +168,13 @@ def prepare_continuation(
 
 
 def _prepare_second_stage(
-    earlier: EarlierRun, data: Data | None, values: dict[str, Any], num_sequences: int, *, options: TrainOptions
+    earlier: EarlierRun,
+    data: Data | None,
+    values: dict[str, Any],
+    num_sequences: int,
+    *,
+    options: TrainOptions,
+    dry_run: bool,
 ) -> PreparedRun:
     """Tokenize `data`, or else the earlier sources, as for a new run, but keep the model of the checkpoint.
 
@@ -185,12 +198,14 @@ def _prepare_second_stage(
     if not source.model:
         raise ConfigError("this job was posted from another machine; continue from its result folder")
     earlier_data = (*source.earlier_data, earlier.spec.data.digest)
-    run = prepare_run(source.model, data, options, default_template=source.chat_template, earlier_data=earlier_data)
+    run = prepare_run(
+        source.model, data, options, default_template=source.chat_template, earlier_data=earlier_data, dry_run=dry_run
+    )
     model = normalize_architecture(replace(model, seq_len=run.request.model.seq_len))
     return replace(run, request=replace(run.request, model=model), source=replace(run.source, adapter=source.adapter))
 
 
-def _prepare_same_data(earlier: EarlierRun, options: TrainOptions) -> PreparedRun:
+def _prepare_same_data(earlier: EarlierRun, options: TrainOptions, *, dry_run: bool) -> PreparedRun:
     """Take over the earlier run's data and rewards. If no copy of the data is left, it is tokenized again."""
     spec, sampling = earlier.spec, earlier.spec.training.sampling
     corpus = read_corpus(spec, earlier.data) if earlier.data else rebuild_data(spec, earlier.source)
@@ -211,7 +226,7 @@ def _prepare_same_data(earlier: EarlierRun, options: TrainOptions) -> PreparedRu
         sampling = replace(sampling, environment=environment.spec if environment else None)
         sampling = _with_rewards(sampling, [grader.reward for grader in graders])
     samples = []
-    if options.metrics or not has_local_shards(corpus):
+    if options.metrics or not (dry_run or has_local_shards(corpus)):
         samples = prepare_again(spec, earlier.source, reference_adapter=corpus.reference_adapter).samples
     return PreparedRun(
         request=make_request(spec.model, corpus, data, options=options, sampling=sampling),

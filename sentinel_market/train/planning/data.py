@@ -6,6 +6,7 @@ import glob
 import math
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,13 +14,16 @@ from torch import Tensor
 
 from sentinel_market.train.config.objectives import OBJECTIVES, ObjectiveName
 from sentinel_market.train.config.spec import ModelSection, SamplingSection, TrainSpec
+from sentinel_market.train.data import cache
 from sentinel_market.train.data.corpus import Corpus
-from sentinel_market.train.data.loading.sources import Data, get_data_name, is_source_list
+from sentinel_market.train.data.estimate import SAMPLE_TOKENS, estimate_data
+from sentinel_market.train.data.loading.sources import Data, get_data_name, is_source_list, open_sources
 from sentinel_market.train.data.prepare import PreparedData, prepare
 from sentinel_market.train.data.prompts import PromptTask
 from sentinel_market.train.data.shards import make_shard_reader, open_local_shards
 from sentinel_market.train.data.splitting import parse_share
 from sentinel_market.train.data.tokenizer import load_tokenizer
+from sentinel_market.train.data.trained_rows import TrainedRows
 from sentinel_market.train.data.vocabulary import make_vocabulary
 from sentinel_market.train.models.architecture import max_seq_len
 from sentinel_market.train.models.base_model import resolve_model
@@ -51,8 +55,11 @@ def prepare_data(
     seed: int,
     objective: ObjectiveName,
     sampling: SamplingSection | None = None,
+    dry_run: bool = False,
 ) -> PreparedData:
     """Turn data into the sequences of a model. A `seq_len` of 0 is chosen from the data.
+
+    The result for large files is kept in the cache, and is used again while they and the arguments are unchanged.
 
     Args:
         weights: The relative share of the tokens for each source.
@@ -62,6 +69,7 @@ def prepare_data(
         mapping: The meaning of the data's columns, as `--map` gives it.
         prompt: The template of `--prompt`.
         completion: The template of `--completion`.
+        dry_run: Whether to read only a sample of a large dataset; see `data.estimate`.
 
     Raises:
         ConfigError: The data or the tokenizer cannot be used.
@@ -70,9 +78,8 @@ def prepare_data(
     if sampling is not None:
         vocabulary = make_vocabulary(tokenizer, model.vocab_size)
         task = PromptTask(sampling=sampling, vocabulary=vocabulary)
-    prepared = prepare(
-        data,
-        tokenizer,
+    prepare_sources = partial(
+        prepare,
         weights=weights,
         tokens=tokens,
         mapping=mapping,
@@ -88,6 +95,7 @@ def prepare_data(
         from_scratch=not model.is_pretrained,
         task=task,
     )
+    prepared = _load_or_prepare(data, tokenizer, prepare_sources, dry_run=dry_run)
     tokenizer_size = max(tokenizer.get_vocab().values()) + 1
     if tokenizer_size > model.vocab_size:
         # Some tokenizers have more tokens than their model and never use them. So it is an error only if the data has
@@ -96,7 +104,7 @@ def prepare_data(
         read_shard = make_shard_reader(open_local_shards(corpus), **sizes)
         try:
             Corpus.from_bytes(corpus.to_bytes(), **sizes, num_shards=len(corpus.shards))
-            for digest in corpus.shards:
+            for digest in () if dry_run else corpus.shards:
                 read_shard(digest)
         except ConfigError:
             advice = "use the model's own tokenizer" if model.is_pretrained else "raise vocab_size in its config.json"
@@ -105,6 +113,29 @@ def prepare_data(
                 f"{advice}"
             ) from None
     return prepared
+
+
+def _load_or_prepare(
+    data: Data, tokenizer: PreTrainedTokenizerBase, prepare_sources: partial[PreparedData], *, dry_run: bool
+) -> PreparedData:
+    settings = prepare_sources.keywords
+    sources, validation = open_sources(data), settings["validation"]
+    names_data = parse_share(validation) is None and get_data_name(validation)
+    path = cache.find_result(sources + (open_sources(validation) if names_data else []), tokenizer, settings)
+    kept: PreparedData | None = cache.load(path) if path else None
+    if kept and (dry_run or _has_sound_files(kept.corpus)):
+        return kept
+    if dry_run and (estimate := estimate_data(sources, tokenizer, settings)):
+        return estimate
+    prepared = prepare_sources(data, tokenizer)
+    if path and (prepared.corpus.shards or prepared.report.tokens > SAMPLE_TOKENS):
+        cache.save(path, prepared)
+    return prepared
+
+
+def _has_sound_files(corpus: Corpus) -> bool:
+    """Return whether the shards and the trained rows of a corpus are undamaged on this machine."""
+    return all(map(open_local_shards(corpus), corpus.shards)) and not TrainedRows([corpus.digest]).missing
 
 
 def rebuild_data(spec: TrainSpec, source: RunSources) -> Corpus:

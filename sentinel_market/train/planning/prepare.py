@@ -49,6 +49,7 @@ def prepare_run(
     store: RunStore | None = None,
     default_template: str | dict[str, str] = "",
     earlier_data: tuple[str, ...] = (),
+    dry_run: bool = False,
 ) -> PreparedRun:
     """Check the model and tokenize the data. No weights of the base model are downloaded.
 
@@ -57,6 +58,7 @@ def prepare_run(
         store: The runs that this machine has started. Their adapters pass on the revision of the base model.
         default_template: The chat template that replaces the model's, unless the options name one.
         earlier_data: See `RunSources.earlier_data`.
+        dry_run: Whether a large dataset is only estimated from a sample. Such a run cannot be started.
 
     Raises:
         UserError: The model or the data cannot be used. `HubUnreachableError` is among these errors.
@@ -100,6 +102,7 @@ def prepare_run(
         seed=options.seed,
         objective=options.objective,
         sampling=make_sampling(),
+        dry_run=dry_run,
     )
     sampling = make_sampling(tool_format=prepared.tool_format)
     corpus = prepared.corpus

@@ -16,12 +16,12 @@ import json
 import re
 import zlib
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from io import BufferedIOBase, BufferedReader
 from itertools import filterfalse
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 from sentinel_market.train.data.errors import NoDataError, short_reason
 from sentinel_market.utils.errors import ConfigError
@@ -101,15 +101,18 @@ def is_table(path: Path) -> bool:
     return get_format_suffix(path) in (*_JSON_SUFFIXES, *_CSV_SUFFIXES, *_ARROW_SUFFIXES)
 
 
-def read_rows(path: Path) -> Iterator[Row]:
+def read_rows(path: Path, on_open: Callable[[BinaryIO], object] = id) -> Iterator[Row]:
     """Yield the rows of a file. Each chunk of a plain text is one row with the column `text`.
+
+    Args:
+        on_open: Receives the stored file, whose position tells how much has been read.
 
     Raises:
         NoDataError: The file is empty or is not text.
         ConfigError: The file is damaged or cannot be read.
     """
     suffix = get_format_suffix(path)
-    with _open(path) as file:
+    with _open(path, on_open) as file:
         if suffix in _TOKEN_SUFFIXES:
             raise NoDataError(
                 f"{path} seems to hold token ids without their tokenizer; pass the original text, or save each "
@@ -160,10 +163,11 @@ def _without_nulls(value: Any) -> Any:
 
 
 @contextmanager
-def _open(path: Path) -> Iterator[BufferedReader | gzip.GzipFile]:
+def _open(path: Path, on_open: Callable[[BinaryIO], object]) -> Iterator[BufferedReader | gzip.GzipFile]:
     """Open and decompress a file. An error while it is read becomes a ConfigError."""
     try:
         with path.open("rb") as stored:
+            on_open(stored)
             file = gzip.GzipFile(fileobj=stored) if stored.peek().startswith(_GZIP_MAGIC) else stored
             if _LFS_POINTER.match(file.peek(256)):
                 raise ConfigError(f"{path} is only a Git LFS pointer; get the data with `git lfs pull`")

@@ -13,6 +13,7 @@ import os
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from operator import length_hint
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias, TypeGuard
 
@@ -41,7 +42,7 @@ class ArrowTable(Protocol):
 
 Data: TypeAlias = (
     "str | os.PathLike[str] | Sequence[Any] | datasets.Dataset | datasets.DatasetDict | datasets.IterableDataset"
-    " | datasets.IterableDatasetDict | ArrowTable"
+    " | datasets.IterableDatasetDict | ArrowTable | DataSource"
 )
 """A file, a folder, a pattern or a data set of the hub, rows in memory, or a list of such sources."""
 Split = Literal["train", "validation", "test"]
@@ -52,6 +53,7 @@ _SPLIT_WORDS: Final[dict[str, Split]] = {
     **dict.fromkeys(("test", "testing", "eval", "evaluation"), "test"),
 }
 _HUB_NAME: Final = re.compile(r"\w[\w.-]*/\w[\w.-]*(:[\w.-]+)?", re.ASCII)
+_ENDLESS: Final = 1e15
 _METADATA_STEMS: Final = ("readme", "license", "licence", "dataset_info", "dataset_infos", "dataset_dict")
 
 
@@ -64,6 +66,9 @@ class DataFile:
     split: Split | None = None
     """The split that its name indicates, or None."""
     is_plain_file: bool = False
+    path: Path | None = None
+    num_rows: float = _ENDLESS
+    """The rows of a split that has no path, as far as they are known without reading."""
 
 
 @dataclass(frozen=True)
@@ -88,7 +93,8 @@ def is_source_list(data: Data) -> TypeGuard[Sequence[Data]]:
         return False
     # A `DatasetDict` is a dict too.
     return any(
-        isinstance(item, str | os.PathLike) or hasattr(item, "with_format") or _is_arrow_table(item) for item in data
+        isinstance(item, str | os.PathLike | DataSource) or hasattr(item, "with_format") or _is_arrow_table(item)
+        for item in data
     )
 
 
@@ -100,6 +106,8 @@ def get_data_name(data: Data) -> str:
     """Return the display name of a dataset: its paths, or the type of an in-memory object."""
     if is_source_list(data):
         return ", ".join(map(get_data_name, data))
+    if isinstance(data, DataSource):
+        return data.name
     return os.fspath(data) if isinstance(data, str | os.PathLike) else f"the {type(data).__name__}"
 
 
@@ -144,6 +152,8 @@ def require_no_validation_file(source: DataSource) -> None:
 
 def open_source(data: Data, position: str = "") -> DataSource:
     """Like `open_sources` for one source. `position` tells the names of objects in a list apart."""
+    if isinstance(data, DataSource):
+        return data
     name = get_data_name(data)
     if is_source_list(data):
         raise ConfigError(f'[{name:.200}] is a list of sources; pass one source, or texts as [{{"text": ...}}]')
@@ -274,7 +284,7 @@ def _exact_split(names: Sequence[str]) -> Split | None:
 
 
 def _open_file(file: Path) -> DataFile:
-    return DataFile(str(file), read_rows(file), is_plain_file=not is_table(file))
+    return DataFile(str(file), read_rows(file), is_plain_file=not is_table(file), path=file)
 
 
 # ---- the hub, and rows in memory
@@ -295,21 +305,27 @@ def _load_from_hub(source: str) -> datasets.IterableDatasetDict:
 
 def _open_in_memory(name: str, data: Any) -> list[DataFile]:
     if isinstance(data, list | tuple):
-        return [DataFile(name, _list_rows(name, data))]
+        return [DataFile(name, _list_rows(name, data), num_rows=len(data))]
     if _is_arrow_table(data):
-        return [DataFile(name, _table_rows(name, data))]
+        return [DataFile(name, _table_rows(name, data), num_rows=length_hint(data) or _ENDLESS)]
     import datasets
 
     if isinstance(data, datasets.Dataset | datasets.IterableDataset):
-        return [DataFile(name, _dataset_rows(name, data))]
+        return [_open_dataset(name, data)]
     if isinstance(data, datasets.DatasetDict | datasets.IterableDatasetDict) and data:
         names = {split: f"the split {split} of {name}" for split in sorted(map(str, data))}
-        return [
-            DataFile(label, _dataset_rows(label, data[split]), infer_split(split)) for split, label in names.items()
-        ]
+        return [_open_dataset(label, data[split], infer_split(split)) for split, label in names.items()]
     raise ConfigError(
         f"{name} cannot be read as data; pass a path, a DataFrame, a list of paths or of dicts such as "
         "{'text': ...} or {'input_ids': ...}, Dataset.from_dict(columns), or IterableDataset.from_generator(function)"
+    )
+
+
+def _open_dataset(name: str, dataset: Any, split: Split | None = None) -> DataFile:
+    # The card of a data set on the hub usually states the rows of each split.
+    stated = getattr((dataset.info.splits or {}).get(str(dataset.split)), "num_examples", 0)
+    return DataFile(
+        name, _dataset_rows(name, dataset), split, num_rows=getattr(dataset, "num_rows", stated or _ENDLESS)
     )
 
 

@@ -7,17 +7,20 @@ same way, for generation.
 
 from __future__ import annotations
 
+import copy
+import operator
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import accumulate, chain, groupby, islice, pairwise
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
 
+from sentinel_market.train.data.cache import TokenCache
 from sentinel_market.train.data.errors import DropRowError, RefuseDataError
 from sentinel_market.train.data.loading.files import BrokenLine, Row
 from sentinel_market.train.data.parsing.examples import ChatExample, Example, TextExample, TokenizedExample
@@ -84,6 +87,7 @@ class Encoder:
                 "save its tokenizer with an eos_token, or choose another model"
             )
         self._tokenizer = tokenizer
+        self._call: Callable[..., Any] = operator.call
         self.template = ChatTemplate(tokenizer)
         self.start_ids = [token for token in tokenizer.encode("a")[:1] if token == tokenizer.bos_token_id]
         self.end_id: int = tokenizer.eos_token_id
@@ -101,6 +105,12 @@ class Encoder:
         self._turn_tokens = sorted(self.template.end_tokens.union(turn_starts) - {"<think>", "</think>"})
         self._foreign_markers = [marker for marker in _KNOWN_MARKERS if not self._is_own_marker(marker)]
         self._template_notes = self._describe_template()
+
+    def with_cache(self, cache: TokenCache) -> Encoder:
+        """Return a copy that takes the tokens of its examples from this cache, and keeps new tokens there."""
+        encoder = copy.copy(self)
+        encoder._call = cache.call
+        return encoder
 
     def tokenize(self, text: str) -> list[int]:
         """Return the token ids of a text, without adding special tokens."""
@@ -142,14 +152,12 @@ class Encoder:
 
         A document has length 0 if the tokenizer has removed all of its text.
         """
-        backend = self._tokenizer.backend_tokenizer
         for has_quote, run in groupby(documents, key=lambda document: document.has_quote):
             batch = list(run)
             chunks = [_TEXT_CHUNK.findall(document.pending_text) for document in batch]
-            backend.encode_special_tokens = has_quote  # transformers sets this anew in each of its own calls.
-            encodings = iter(backend.encode_batch_fast(list(chain(*chunks)), add_special_tokens=False))
+            tokens = iter(self._call(self._tokenize_batch, list(chain(*chunks)), has_quote))
             for document, parts in zip(batch, chunks, strict=True):
-                yield self._with_tokens(document, [part.ids for part in islice(encodings, len(parts))])
+                yield self._with_tokens(document, islice(tokens, len(parts)))
 
     def split_documents(self, rows: Iterable[Row], notes: Counter[str]) -> Iterator[Row]:
         """Cut the chunks of a text file at its end tokens, and yield each document as a row."""
@@ -238,7 +246,7 @@ class Encoder:
             borders = (text.text[max(0, span.start - 8) : span.start + 1] for span in text.answers)
             is_apart = self.template.is_raw or any("think>\n\n" in border for border in borders)
             tokenize = self._tokenize_per_span if is_apart else self._tokenize_with_mask
-            ids, learned = tokenize(text.text, text.answers)
+            ids, learned = self._call(tokenize, text.text, text.answers)
             row = chat_as_row(messages[: answers[0]], messages[answers[0]])
             del answers[: len(text.answers)]
             document = Document(ids, learned, is_chat=True, system=system, question=text.question, row=row)
@@ -285,14 +293,19 @@ class Encoder:
         borders = [0, *accumulate(map(len, pieces[:-1])), len(ended)]
         spans = [range(start, stop) for start, stop in pairwise(borders)]
         learned_spans = [span for span, (_, is_learned) in zip(spans, example.segments, strict=True) if is_learned]
-        ids, learned = self._tokenize_with_mask(ended, learned_spans)
+        ids, learned = self._call(self._tokenize_with_mask, ended, learned_spans)
         start = np.array(self.start_ids, np.int32)
         document = Document(np.concatenate([start, ids]), np.concatenate([np.zeros(len(start), np.bool_), learned]))
         return self._trim_document(replace(document, is_chat=is_chat), notes)
 
-    def _with_tokens(self, document: Document, chunks: list[list[int]]) -> Document:
+    def _tokenize_batch(self, texts: list[str], has_quote: bool) -> list[NDArray[np.int32]]:
+        backend = self._tokenizer.backend_tokenizer
+        backend.encode_special_tokens = has_quote  # transformers sets this anew in each of its own calls.
+        return [np.array(part.ids, np.int32) for part in backend.encode_batch_fast(texts, add_special_tokens=False)]
+
+    def _with_tokens(self, document: Document, chunks: Iterable[NDArray[np.int32]]) -> Document:
         """Return a document with the start token and the tokens of its pending text."""
-        ids = np.fromiter(chain(self.start_ids, *chunks, document.ids), np.int32)
+        ids = np.concatenate([np.array(self.start_ids, np.int32), *chunks, document.ids])
         ids = ids[self._count_extra_starts(ids) :]
         learned = np.arange(len(ids)) >= len(self.start_ids)
         return replace(document, ids=ids, learned=learned, has_start_token=ids[0] in self.start_ids, pending_text="")

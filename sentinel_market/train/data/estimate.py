@@ -1,0 +1,136 @@
+"""Estimates the size of a large dataset from its first rows, so that a dry run need not read it all."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+from operator import truediv
+from typing import TYPE_CHECKING, Any, BinaryIO, Final
+
+import torch
+
+from sentinel_market.train.config.spec import MAX_SHARDS, SHARD_TOKENS, shard_rows
+from sentinel_market.train.data.errors import NoDataError
+from sentinel_market.train.data.loading.files import Row, read_rows
+from sentinel_market.train.data.loading.sources import DataFile, DataSource
+from sentinel_market.train.data.prepare import BLOCK_TOKENS, PreparedData, normalize_weights, prepare
+from sentinel_market.utils.errors import ConfigError
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+SAMPLE_CHARACTERS: Final = 1 << 23
+"""The size of the sample, which the sources share equally."""
+SAMPLE_TOKENS: Final = 1 << 21
+"""A budget up to this size is read exactly, because that takes no longer than a sample."""
+_MAX_TOKENS: Final = MAX_SHARDS * SHARD_TOKENS
+
+
+def estimate_data(
+    sources: Sequence[DataSource], tokenizer: PreTrainedTokenizerBase, settings: dict[str, Any]
+) -> PreparedData | None:
+    """Prepare a sample of each source, and scale the result to the whole data. `settings` are those of `prepare`.
+
+    Returns:
+        None if preparing the whole data takes no longer. Otherwise the corpus has the estimated size, but it consists
+        of copies and placeholders, so it cannot be trained on.
+
+    Raises:
+        ConfigError: The sample cannot be used, or the data has no known end.
+    """
+    weights, tokens = settings["weights"], settings["tokens"]
+    is_small_budget = (tokens or math.inf) <= SAMPLE_TOKENS
+    if is_small_budget and not settings["earlier_data"]:  # A later stage first skips the text of earlier stages.
+        return None
+    samples, fractions = zip(
+        *(_take_sample(source, SAMPLE_CHARACTERS / len(sources)) for source in sources), strict=True
+    )
+    if min(fractions) == 1 and (is_small_budget or not (weights and tokens)):
+        return None
+    prepared = prepare(
+        samples, tokenizer, **settings | {"weights": (), "tokens": tokens and _MAX_TOKENS, "earlier_data": ()}
+    )
+    report = prepared.report
+    counts = report.sources or [(sources[0].name, report.tokens)]
+    sizes = [count / fraction for (_, count), fraction in zip(counts, fractions, strict=True)]
+    parts = _divide_budget(tokens or math.inf, sizes, weights)
+    if sum(parts) > _MAX_TOKENS:
+        raise ConfigError(f"the data has no known end within {_MAX_TOKENS:,} tokens; pass --tokens")
+
+    scale = sum(parts) / report.tokens
+    report.is_estimate = True
+    report.tokens = round(sum(parts))
+    report.trained_tokens = round(scale * report.trained_tokens)
+    report.sequences = math.ceil(scale * report.sequences)
+    report.fills_budget = report.tokens == tokens
+    report.sources = [(name, round(part)) for (name, _), part in zip(report.sources, parts, strict=False)]
+    report.epochs = [
+        (name, part / size) for (name, _), part, size in zip(counts, parts, sizes, strict=True) if part > size
+    ]
+
+    corpus, train = prepared.corpus, prepared.corpus.train
+    if report.tokens > BLOCK_TOKENS and not (report.pairs or report.prompts):
+        num_shards = math.ceil((report.sequences - len(train)) / shard_rows(corpus.seq_len))
+        return replace(prepared, corpus=replace(corpus, shards=("0" * 64,) * num_shards))
+    rows = torch.arange(report.sequences) % len(train)
+    train = replace(train, tokens=train.tokens[rows], targets=train.targets[rows])
+    return replace(prepared, corpus=replace(corpus, train=train))
+
+
+def _divide_budget(budget: float, sizes: list[float], weights: Sequence[float]) -> list[float]:
+    """Return the tokens that `mixing.interleave` would take from sources of these sizes."""
+    if weights:
+        shares = normalize_weights(weights, len(sizes))
+        if budget == math.inf:
+            budget = min(map(truediv, sizes, shares))
+        return [budget * share for share in shares]
+    # Each source gets an equal share of what the smaller sources leave.
+    limit = max((budget - sum(sorted(sizes)[:index])) / (len(sizes) - index) for index in range(len(sizes)))
+    return [min(size, limit) for size in sizes]
+
+
+def _take_sample(source: DataSource, room: float) -> tuple[DataSource, float]:
+    """Return a source with only its first `room` characters of training rows, and their fraction of all rows."""
+    files = []
+    read = total = 0.0
+    for file in sorted(source.train, key=lambda file: file.is_plain_file):  # Text files count only without tables.
+        size = file.path.stat().st_size if file.path else file.num_rows
+        total += size
+        if room > 0:
+            try:
+                rows, fraction, room = _read_start(file, room, size)
+                files.append(replace(file, rows=iter(rows)))
+            except NoDataError:  # `prepare` reads the file again, and reports the error.
+                files.append(file)
+                fraction = 1
+            read += size * fraction
+    return replace(source, train=files), read / total if read < total else 1
+
+
+def _read_start(file: DataFile, room: float, size: float) -> tuple[list[Row], float, float]:
+    """Return the first `room` characters of a file's rows, their fraction of the file, and the room that is left.
+
+    `size` is the file's bytes, or its rows if it has no path.
+    """
+    stored: list[BinaryIO] = []
+    rows: list[Row] = []
+    length = fraction = 0.0
+    for row in read_rows(file.path, stored.append) if file.path else file.rows:
+        if not rows and file.name.endswith(".parquet") and stored:  # Its columns are not read from first byte to last.
+            import pyarrow.parquet
+
+            size, stored = pyarrow.parquet.read_metadata(file.path).num_rows, []
+        position = (stored[0].tell() if stored else len(rows) + 1) / size
+        # A file is read in chunks, so its position belongs to the rows only after the last row of a chunk.
+        if length >= room and position > fraction:
+            break
+        rows.append(row)
+        length += len(str(row))
+        fraction = position
+    else:
+        fraction = 1
+    if length > room:  # A CSV file or a JSON array is a single chunk.
+        count = math.ceil(len(rows) * room / length)
+        rows, fraction = rows[:count], fraction * count / len(rows)
+    return rows, fraction, room - length
