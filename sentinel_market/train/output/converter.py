@@ -19,6 +19,10 @@ from tokenizers.pre_tokenizers import ByteLevel
 
 UNKNOWN_TOKENIZER: Final = 3
 """The exit code if neither the converter nor `name_pre_tokenizer` knows the tokenizer."""
+OLLAMA_WARNING: Final = (
+    "Run this model with llama.cpp. For some families, such as Qwen3 and Gemma 3, Ollama splits text as for the "
+    "published model, and so differently from this model's own tokenizer."
+)
 _LLAMA_3: Final = (
     r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+"
     r"|\s+(?!\S)|\s+"
@@ -72,6 +76,8 @@ def _set_vocabulary(model: Any, pre_tokenizer: str) -> None:
         model.gguf_writer.add_token_merges(["<no> <merge>"])
         model.get_vocab_base_pre = lambda _: pre_tokenizer
         model._set_vocab_gpt2()
+        if model.hparams["model_type"] != "llama":
+            sys.stdout.write(OLLAMA_WARNING)
 
 
 def _convert(script: Path, pre_tokenizer: str) -> None:

@@ -6,6 +6,7 @@ llama.cpp's own script does the conversion. `converter` runs it as a child proce
 from __future__ import annotations
 
 import json
+import logging
 import re
 import shutil
 import subprocess
@@ -18,7 +19,7 @@ from sentinel_market.train.data.errors import DropRowError, RefuseDataError
 from sentinel_market.train.data.parsing.messages import Message
 from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenizer import load_tokenizer
-from sentinel_market.train.output.converter import UNKNOWN_TOKENIZER, name_pre_tokenizer
+from sentinel_market.train.output.converter import OLLAMA_WARNING, UNKNOWN_TOKENIZER, name_pre_tokenizer
 from sentinel_market.train.output.folder import staging_folder
 from sentinel_market.train.output.merge import merge_result, require_outside, require_unchanged
 from sentinel_market.train.output.record import read_record
@@ -27,6 +28,8 @@ from sentinel_market.utils.text import escape_controls
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
+
+log = logging.getLogger(__name__)
 
 GGUF_FILE: Final = "model.gguf"
 MODELFILE: Final = "Modelfile"
@@ -78,6 +81,8 @@ def _run_converter(arguments: list[object]) -> None:
     command = [sys.executable, "-P", "-m", name_pre_tokenizer.__module__, *map(str, arguments)]
     finished = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
     if finished.returncode == 0:
+        if OLLAMA_WARNING in finished.stdout:
+            log.warning(OLLAMA_WARNING)
         return
     if finished.returncode == UNKNOWN_TOKENIZER:
         raise ConfigError(

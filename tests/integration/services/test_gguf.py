@@ -227,7 +227,9 @@ def check_templates_of_models_that_think(export: Path, ollama: httpx.Client) -> 
         pytest.param("qwen2", "qwen3", marks=pytest.mark.soak),
     ],
 )
-def test_a_model_with_its_own_tokenizer_gives_the_tokens_of_transformers(kind: str, family: str) -> None:
+def test_a_model_with_its_own_tokenizer_gives_the_tokens_of_transformers(
+    kind: str, family: str, caplog: pytest.LogCaptureFixture
+) -> None:
     result, export = pretrain(train_tokenizer(kind), family, steps=40), Path("export")
 
     export_gguf(result, export, weight_type="f32")
@@ -241,6 +243,9 @@ def test_a_model_with_its_own_tokenizer_gives_the_tokens_of_transformers(kind: s
             expected = network.generate(**prompt, max_new_tokens=16)[0, prompt.input_ids.shape[1] :].tolist()
             settings = {"n_predict": 16, "temperature": 0, "return_tokens": True}
             assert post(client, "/completion", prompt=row["prompt"][:20], **settings)["tokens"] == expected
+    assert ("Ollama" in caplog.text) == (family != "llama")
+    if family != "llama":
+        return
     with run_ollama(export) as client:  # It shows only the number of a prompt's tokens.
         options = {"num_predict": 1, "num_thread": 1, "num_ctx": 512}
         text = f"{HARD_TEXT} {ROWS[0]['system']}"
