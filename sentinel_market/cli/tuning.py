@@ -14,8 +14,7 @@ from sentinel_market.train import tune
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.evaluation.task_metrics import choose_shown
 from sentinel_market.train.models.hub import HubUnreachableError
-from sentinel_market.train.output.folder import holds_unfinished_result
-from sentinel_market.train.output.record import RECORD_FILE
+from sentinel_market.train.output.record import RECORD_FILE, read_record
 from sentinel_market.train.planning.continuation import EarlierRun
 from sentinel_market.train.planning.local import LocalPlan
 from sentinel_market.train.planning.plan import TrainPlan
@@ -100,13 +99,13 @@ def _confirm_and_train(context: CommandContext, plan: LocalPlan, run: RunFlags) 
         with interruptible():
             tune.train(plan, folder, context.settings, terminal=terminal, merge=run.merge, report_to=run.report_to)
     except KeyboardInterrupt:
-        terminal.print(_advise_resume(folder))
+        terminal.print(_advise_resume(plan, folder))
         raise
     result = tune.evaluate(plan, folder, terminal)
     if context.as_json:
         context.print_result(result_json(result), "")
 
 
-def _advise_resume(folder: Path) -> str:
-    is_finished = (folder / RECORD_FILE).exists() and not holds_unfinished_result(folder)
+def _advise_resume(plan: LocalPlan, folder: Path) -> str:
+    is_finished = (folder / RECORD_FILE).exists() and read_record(folder).steps == plan.spec.training.steps
     return "All its steps were done." if is_finished else "To resume, run the same command again."

@@ -12,11 +12,12 @@ A peer sends *calls* to the first process, and waits for the answer:
 | `reset`, `reply`, `score` | The methods of a `Responder`. The user's code runs only in the first process.    |
 | `finish`                  | The peer has computed its update, and is ready to broadcast. It has the metrics. |
 
-No process begins a collective until all are ready for it. So an error in one process leaves no other one stuck.
+No process begins a collective until all are ready for it, and the first process kills the peers after any error.
 """
 
 from __future__ import annotations
 
+import logging
 import os
 import tempfile
 import time
@@ -44,6 +45,8 @@ from sentinel_market.utils.errors import ProcessFailedError
 from sentinel_market.utils.isolation import START_SECONDS, ChildProcess, ask_parent
 from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.text import first_line
+
+log = logging.getLogger(__name__)
 
 _POLL_SECONDS: Final = 0.001
 _ADVICE: Final = "run the same command again to resume"
@@ -256,10 +259,16 @@ class _Group:
 def _train_peer(setup: TrainerSetup, data: bytes, blobs: Sequence[Blob], rank: int, rendezvous: str) -> None:
     """Train one replica in a child process, until the run ends."""
     prepare_child(setup.devices[rank])
-    trainer = DeviceTrainer(setup, read_corpus(setup.spec, data), blobs, rank=rank)
+    trainer = DeviceTrainer(setup, read_corpus(setup.replica_spec, data), blobs, rank=rank)
     ask_parent("join")
     group = _Group(setup, rank, rendezvous)
     while batches := trainer.read_batches():
         update = trainer.compute(batches[rank], lambda *_: _PeerResponder())
         ask_parent("finish", update.metrics)
-        trainer.apply(batches, group.exchange(update.gradients))
+        try:
+            gradients = group.exchange(update.gradients)
+        except ProcessFailedError as error:
+            log.warning("On %s, %s.", setup.devices[rank], error)
+            os._exit(1)  # During the exchange, the first process notices only whether a peer has ended.
+        trainer.apply(batches, gradients)
+        del update, gradients  # The next step needs their memory.

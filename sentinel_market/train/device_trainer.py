@@ -55,7 +55,7 @@ class TrainedState:
     """
 
     checkpoints: Sequence[Checkpoint] = field(repr=False)
-    steps: int = 0
+    replica_steps: int = 0
     digest_merged: Callable[[], Sequence[str]] = tuple
 
     def to_blobs(self) -> list[Blob]:
@@ -77,17 +77,17 @@ class TrainerSetup:
     """The settings that the trainers of all devices share.
 
     Attributes:
-        spec: The result of `TrainSpec.as_replicas`. Its base model must be on this machine.
+        replica_spec: The result of `TrainSpec.as_replicas`. Its base model must be on this machine.
         devices: The device of each rank.
         memory: The planned memory of one process.
-        steps: The steps of `spec` that are done already.
+        replica_steps: The steps of all replicas that are done already. A step of D devices counts D times.
     """
 
-    spec: TrainSpec
+    replica_spec: TrainSpec
     devices: Sequence[str]
     memory: MemoryPlan
     is_compiled: bool
-    steps: int
+    replica_steps: int
 
 
 class DeviceTrainer:
@@ -101,8 +101,8 @@ class DeviceTrainer:
     """
 
     def __init__(self, setup: TrainerSetup, corpus: Corpus, blobs: Sequence[Blob], *, rank: int = 0) -> None:
-        spec, device = setup.spec, setup.devices[rank]
-        self.spec = spec
+        spec, device = setup.replica_spec, setup.devices[rank]
+        self._spec = spec
         self.config = training_config(spec)
         self.corpus = corpus
         with class_settings(spec.compute_class.threads):
@@ -116,15 +116,15 @@ class DeviceTrainer:
                 make_stage(spec, stage, device, group=memory.group, layer_runner=self._layer_runner)
                 for stage in range(spec.parallelism.stages)
             ]
-        self.state = self._read_state(blobs, setup.steps)
+        self.state = self._read_state(blobs, setup.replica_steps)
         self._optimizer_device = device if memory.device_optimizer else "cpu"
         self.run_with_fallback(self._place_optimizer)
 
     def read_batches(self) -> list[Batch]:
         """Return the next batch of each replica. The last round may have too few steps left for all replicas."""
-        config, steps = self.config, self.state.steps
+        config, steps = self.config, self.state.replica_steps
         replicas = range(min(config.replicas, config.steps - steps))
-        return [train_batch(self.spec, self.corpus, replica, steps // config.replicas) for replica in replicas]
+        return [train_batch(self._spec, self.corpus, replica, steps // config.replicas) for replica in replicas]
 
     def compute(
         self, batch: Batch, make_responder: MakeResponder, after_local_step: StepCallback = lambda _: None
@@ -168,7 +168,7 @@ class DeviceTrainer:
         If the action fails with the optimizer on a GPU, the optimizer moves to the host, and the action is repeated.
         Nothing is lost, because a step never overwrites the checkpoint from which it starts.
         """
-        with class_settings(self.spec.compute_class.threads):
+        with class_settings(self._spec.compute_class.threads):
             if not is_cpu(self._optimizer_device):
                 try:
                     return action()
@@ -187,7 +187,7 @@ class DeviceTrainer:
 
     def _read_state(self, blobs: Sequence[Blob], steps: int) -> TrainedState:
         if not blobs:
-            initial = partial(Checkpoint.initial, seed=self.spec.seed, local_steps=self.config.local_steps)
+            initial = partial(Checkpoint.initial, seed=self._spec.seed, local_steps=self.config.local_steps)
             return TrainedState(list(map(initial, self.stages)))
         checkpoints = [Checkpoint.from_bytes(blobs[stage.stage], size=stage.size) for stage in self.stages]
         merged = CheckpointManifest.from_bytes(bytes(blobs[-1])).updates
@@ -205,17 +205,17 @@ class DeviceTrainer:
             self.corpus = replace(self.corpus, reference_adapter=self.corpus.reference_adapter.to(device))
 
     def _apply(self, batches: Sequence[Batch], gradients: Sequence[StageGradients]) -> Sequence[int]:
-        config, start = self.config, self.state.steps
+        config, start = self.config, self.state.replica_steps
         steps = range(start, min(start + config.replicas * config.local_steps, config.steps))
         checkpoints, merged = [], []
         left_out: Sequence[int] = ()
         for model, checkpoint in zip(self.stages, self.state.checkpoints, strict=True):
             updates = [replica[model.stage].to(self._optimizer_device) for replica in gradients]
-            if not self.spec.num_merges:
+            if self._spec.num_merges == 0:  # One replica without local steps applies its gradient as it is.
                 checkpoints.append(apply_gradient(model, checkpoint, updates[0], config=config, position=start))
                 continue
             contributions = [Contribution.for_batch(*pair, config) for pair in zip(batches, updates, strict=True)]
-            rows = self.corpus.train if self.spec.is_swarm else None  # A single replica has no update to leave out.
+            rows = self.corpus.train if self._spec.is_swarm else None  # A single replica has no update to leave out.
             merge = merge_round(model, checkpoint, contributions, config=config, steps=steps, common_rows=rows)
             checkpoints.append(merge.state)
             merged.append(merge.update)

@@ -153,11 +153,11 @@ class LocalRun:
             require_base_model(spec.model)
             blobs, steps = self._restore(plan.start_blobs)
             setup = TrainerSetup(
-                spec=spec.as_replicas(),
+                replica_spec=spec.as_replicas(),
                 devices=plan.devices,
                 memory=plan.memory._replace(host_bytes=plan.memory.host_bytes // len(plan.devices)),
                 is_compiled=plan.request.options.compile,
-                steps=steps * len(plan.devices),
+                replica_steps=steps * len(plan.devices),
             )
             self._peers = Peers(setup, plan.data, blobs) if len(plan.devices) > 1 else None
             if self._peers:
@@ -175,7 +175,7 @@ class LocalRun:
     @property
     def steps(self) -> int:
         """The steps of this run that are done."""
-        return self._trainer.state.steps // self.spec.parallelism.devices
+        return self._trainer.state.replica_steps // self.spec.parallelism.devices
 
     @property
     def _previous_steps(self) -> int:
