@@ -48,6 +48,7 @@ def estimate_data(
     )
     if min(fractions) == 1 and (is_small_budget or not (weights and tokens)):
         return None
+    # The whole sample is read. A huge budget keeps the packing that any budget implies.
     prepared = prepare(
         samples, tokenizer, **settings | {"weights": (), "tokens": tokens and _MAX_TOKENS, "earlier_data": ()}
     )
@@ -94,7 +95,8 @@ def _take_sample(source: DataSource, room: float) -> tuple[DataSource, float]:
     """Return a source with only its first `room` characters of training rows, and their fraction of all rows."""
     files = []
     read = total = 0.0
-    for file in sorted(source.train, key=lambda file: file.is_plain_file):  # Text files count only without tables.
+    # Beside tables, other files are often notes or pictures that `prepare` leaves out. So only the tables count.
+    for file in [file for file in source.train if not file.is_plain_file] or source.train:
         size = file.path.stat().st_size if file.path else file.num_rows
         total += size
         if room > 0:

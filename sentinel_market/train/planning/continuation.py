@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from sentinel_market.train.compute.device import list_devices
 from sentinel_market.train.config.fields import DATA, get_options, validate_values
 from sentinel_market.train.config.options import LENGTH_OPTIONS, TrainOptions
 from sentinel_market.train.config.rewards import Reward
@@ -142,7 +143,10 @@ def prepare_continuation(
     values, start = _plan_schedule(earlier, inherited, changes, is_second_stage=is_second_stage)
     options = options_class(**values)
 
-    wanted_sequences = (options.steps or 0) * changes.get("batch_size", spec.step_size)
+    # With local steps, the option `batch_size` counts the batch of one device, and otherwise that of all devices.
+    num_batches = len(list_devices(options.device)) if options.device and spec.training.local_steps > 1 else 1
+    step_size = changes["batch_size"] * num_batches if changes.get("batch_size") else spec.step_size
+    wanted_sequences = (options.steps or 0) * step_size
     prepare_stage = partial(
         _prepare_second_stage, earlier, data, values, wanted_sequences, options=options, dry_run=dry_run
     )
@@ -155,14 +159,12 @@ def prepare_continuation(
         if earlier.source.fills_budget and changes.keys() & LENGTH_OPTIONS and end > shape.sequences:
             with suppress(ConfigError):  # Without the sources, the run repeats its data, and `complete_plan` warns.
                 run = prepare_stage()
-    if run.report:  # The data is new.
+    if run.report:  # Only data that was prepared anew has a report.
         start = replace(start, sequences=0)
     request = run.request
     # A step keeps its number of sequences, but the option counts examples.
-    batch_size = request.shape.examples_in(spec.training.batch_size)
-    if spec.training.local_steps == 1:  # With local steps, the option counts the batch of one device.
-        batch_size *= spec.parallelism.devices
-    batch_size = changes.get("batch_size", batch_size)
+    examples = request.shape.examples_in(spec.training.batch_size) * spec.parallelism.devices
+    batch_size = changes.get("batch_size", max(1, examples // num_batches))
     request = replace(request, start=start, options=replace(options, batch_size=batch_size))
     return replace(run, request=request, start_blobs=earlier.blobs)
 

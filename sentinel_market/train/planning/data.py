@@ -128,7 +128,8 @@ def _load_or_prepare(
     if dry_run and (estimate := estimate_data(sources, tokenizer, settings)):
         return estimate
     prepared = prepare_sources(data, tokenizer)
-    if path and (prepared.corpus.shards or prepared.report.tokens > SAMPLE_TOKENS):
+    is_large = prepared.corpus.shards or prepared.report.tokens > SAMPLE_TOKENS
+    if path and is_large and prepared.report.knows_earlier_rows:  # Otherwise a restored list would change the data.
         cache.save(path, prepared)
     return prepared
 

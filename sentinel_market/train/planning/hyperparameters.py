@@ -123,7 +123,7 @@ def choose_local_steps(workload: Workload, data: DataShape, options: TrainOption
     most = min(draft.steps / options.replicas / _MIN_ROUNDS, MAX_UPDATE_TOKENS / step_tokens)
     local_steps = next((steps for steps in _LOCAL_STEPS if steps <= most), 2)
     is_default = local_steps >= _MIN_MUON_STEPS and options.replicas == workload.parallelism.devices == 1
-    return local_steps if options.optimizer or is_default else 1
+    return local_steps if options.optimizer == "muon" or is_default else 1
 
 
 def choose_learning_rate(workload: Workload) -> float:
@@ -207,6 +207,13 @@ def _count_rows(data: DataShape, options: TrainOptions) -> float:
     if options.tokens:
         return options.tokens / data.mean_length
     return data.sequences * (options.epochs or data.default_epochs)
+
+
+def check_intervals(local_steps: int, options: TrainOptions) -> tuple[str, ...]:
+    """Return a warning if a given interval of checkpoints or evaluations ends inside a round of local steps."""
+    if options.save_steps % local_steps == given_or(options.eval_steps, 0) % local_steps == 0:
+        return ()
+    return (f"Checkpoints and evaluations wait for the end of a round of {local_steps} steps; see --local-steps.",)
 
 
 def check_precision(workload: Workload) -> tuple[str, ...]:

@@ -38,7 +38,12 @@ from sentinel_market.train.planning.fitting import (
     find_streaming,
     fit_workload,
 )
-from sentinel_market.train.planning.hyperparameters import check_precision, choose_local_steps, plan_training
+from sentinel_market.train.planning.hyperparameters import (
+    check_intervals,
+    check_precision,
+    choose_local_steps,
+    plan_training,
+)
 from sentinel_market.train.planning.plan import PreparedRun, TrainPlan, TrainRequest
 from sentinel_market.train.planning.prepare import complete_plan
 from sentinel_market.train.planning.speed import measure_disk_speed, measure_portable_flops, measure_speeds
@@ -121,7 +126,8 @@ def plan_locally(run: PreparedRun, training: TrainingSection | None = None) -> L
     if 2 * memory.kept_layers * spec.parallelism.stages > spec.model.num_layers:
         # The estimate recomputes either all layers or none, and none is closer.
         workload = replace(workload, activation_checkpointing=False)
-    plan = complete_plan(replace(run, warnings=(*run.warnings, *check_precision(workload))), spec)
+    warnings = (*check_precision(workload), *check_intervals(spec.training.local_steps, run.request.options))
+    plan = complete_plan(replace(run, warnings=run.warnings + warnings), spec)
     return LocalPlan(**vars(plan), devices=devices, memory=memory, seconds=math.ceil(_estimate_seconds(workload, spec)))
 
 

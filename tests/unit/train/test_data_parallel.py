@@ -224,6 +224,17 @@ def test_a_continued_run_keeps_its_batch_on_any_number_of_devices(monkeypatch: p
     assert alone.start.sequences == 2 * whole.spec.step_size
 
 
+def test_local_steps_continue_with_their_global_batch_on_more_devices() -> None:
+    first = train(plan(device="cpu", steps=2, local_steps=2), "first")
+    assert sentinel_market.resume("first", steps=2, device=TWO, dry_run=True).spec.step_size == first.spec.step_size
+
+
+def test_an_interval_inside_a_round_gets_a_warning() -> None:
+    assert not plan(local_steps=3, save_steps=6).warnings
+    assert "round of 3 steps" in plan(local_steps=3, save_steps=4).warnings[-1]
+    assert "round of 3 steps" in plan(local_steps=3, eval_steps=2).warnings[-1]
+
+
 def test_an_epoch_is_shared_among_the_devices() -> None:
     one, two = (plan(steps=None, epochs=4, batch_size=4, device=name).spec for name in ("cpu", TWO))
     assert (two.training.steps, two.step_size) == (one.training.steps, one.step_size)

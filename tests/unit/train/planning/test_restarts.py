@@ -213,6 +213,21 @@ def test_a_dry_run_estimates_the_mixture_of_the_real_run(options: dict[str, Any]
     assert estimate.request.data.shards == pytest.approx(real.request.data.shards, rel=0.5)
 
 
+def test_a_dry_run_does_not_count_other_files_beside_tables() -> None:
+    Path("folder").mkdir()
+    FILE.rename("folder/a.jsonl")
+    Path("folder/picture.dat").write_bytes(bytes(10**6))
+    assert run("folder", dry_run=True, validation=0)[0].report.tokens == pytest.approx(300 * 64, rel=0.05)
+
+
+def test_data_that_lacks_the_earlier_rows_is_not_kept() -> None:
+    options = TrainOptions(seq_len=64, validation=0)
+    for _ in range(2):
+        with count_work(FILE) as counts:
+            prepare_run("base", FILE, options, earlier_data=("0" * 64,))
+        assert counts.read
+
+
 def test_a_dry_run_of_little_data_is_exact_and_a_stream_needs_a_budget() -> None:
     for data, options in ((make_rows(20), {}), (FILE, {"tokens": 640})):
         assert describe(run(data, dry_run=True, **options)[0]) == describe(run(data, **options)[0])
