@@ -39,7 +39,6 @@ _ROWS_PER_BROKEN_LINE = 1000
 _EARLY_BROKEN_LINES = 100
 """This many more broken lines are allowed until a source ends, because its size is unknown until then."""
 _NOT_TEXT = "has invalid UTF-8 or NUL bytes; save the file as UTF-8"
-_BAD_BYTE = re.compile("[\0\udc80-\udcff]")  # Invalid UTF-8 is decoded to these surrogates.
 COMPRESSION_SUFFIX = re.compile(r"\.(gz|zstd?)$")
 _GZIP_MAGIC = b"\x1f\x8b"
 _DOCUMENT_MAGIC = (b"%PDF-", b"{\\rtf")  # These formats can be valid UTF-8.
@@ -89,6 +88,14 @@ class LineCounter:
                 f"{first.location} {first.problem} (broken lines: {len(self._broken):,} of {self._total:,} read, and "
                 "at most 0.1 % are dropped)"
             )
+
+
+def has_bad_characters(text: str) -> bool:
+    """Return whether a text has NUL or a surrogate, which no tokenizer takes. Invalid UTF-8 is decoded to those."""
+    try:
+        return b"\0" in text.encode()  # This is many times faster than a regular expression.
+    except UnicodeEncodeError:
+        return True
 
 
 def get_format_suffix(path: Path) -> str:
@@ -225,13 +232,14 @@ def _decode(path: Path, data: bytes, first_line: int) -> str:
 
 
 def _find_bad_lines(text: str, first_line: int) -> list[int]:
-    return [number for number, line in enumerate(text.split("\n"), first_line) if _BAD_BYTE.search(line)]
+    lines = text.split("\n") if has_bad_characters(text) else []
+    return [number for number, line in enumerate(lines, first_line) if has_bad_characters(line)]
 
 
 def _text_rows(path: Path, text: str, first_line: int) -> Iterator[Row]:
     """Yield a chunk of plain text without its broken lines, and then those."""
     bad_lines = _find_bad_lines(text, first_line)
-    yield {"text": "".join(filterfalse(_BAD_BYTE.search, _lines(text))) if bad_lines else text}
+    yield {"text": "".join(filterfalse(has_bad_characters, _lines(text))) if bad_lines else text}
     yield from (BrokenLine(path, number, _NOT_TEXT) for number in bad_lines)
 
 
@@ -244,16 +252,19 @@ def _json_values(path: Path, text: str, first_line: int) -> Iterator[Any]:
         is_first = end == 0 and first_line == 1
         try:
             value, end = decoder.raw_decode(text, start.start())
-            if flaw := _BAD_BYTE.search(text, start.start(), end) or _TRAILING_TEXT.match(text, end):
-                raise json.JSONDecodeError("", text, flaw.start())
+            if has_bad_characters(text[start.start() : end]) or _TRAILING_TEXT.match(text, end):
+                raise json.JSONDecodeError("", text, end)
         except (ValueError, RecursionError) as error:
             # The decoder notices an unclosed row of JSONL only on the next line, so the row's start is reported.
             is_json_array = is_first and start[0] == "["
             position = getattr(error, "pos", 0) if is_json_array else start.start()
             line = text.count("\n", 0, position) + first_line
             skipped = _NEXT_ROW.split(text[position:], maxsplit=1)[0]
-            problem = _NOT_TEXT if _BAD_BYTE.search(skipped) else "is not valid JSON; correct or remove it"
+            problem = _NOT_TEXT if has_bad_characters(skipped) else "is not valid JSON; correct or remove it"
             if is_json_array:
+                bad_lines = _find_bad_lines(text, first_line)
+                if bad_lines:
+                    line, problem = bad_lines[0], _NOT_TEXT
                 raise ConfigError(f"line {line} of {path} {problem}") from None
             yield from (BrokenLine(path, line + index, problem) for index in range(skipped.rstrip().count("\n") + 1))
             end = position + len(skipped)
@@ -286,7 +297,7 @@ def _csv_rows(path: Path, text: str) -> Iterator[Row]:
         for cells in rows:
             if delimiter == "\t" and any("\t" in cell and "\n" in cell for cell in cells):
                 raise csv.Error  # A stray quotation mark has joined several lines.
-            if any(map(_BAD_BYTE.search, cells)):
+            if any(map(has_bad_characters, cells)):
                 yield BrokenLine(path, reader.line_num, _NOT_TEXT)
             elif any(cells[len(columns) :]):
                 problem = (

@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from sentinel_market.train.data.errors import DropRowError
+from sentinel_market.train.data.loading.files import has_bad_characters
 
 LOSS_FLAGS: Final = {
     **dict.fromkeys(("weight", "sample_weight", "loss_weight", "loss_scale", "loss", "step_loss_mask"), True),
@@ -25,7 +26,6 @@ LOSS_FLAGS: Final = {
 REASONING_KEYS: Final = ("reasoning_content", "reasoning", "thinking", "thought")
 MEDIA_KEYS: Final = ("image", "images", "image_url", "video", "videos", "audio", "audios", "pixel_values")
 
-_NUL_OR_SURROGATE: Final = re.compile("[\0\ud800-\udfff]")
 _FLAG_WORDS: Final = {
     **dict.fromkeys(("true", "yes", "1", "1.0"), True),
     **dict.fromkeys(("false", "no", "0", "0.0"), False),
@@ -61,7 +61,7 @@ def read_text(cell: Any) -> str:
 
 def require_valid_characters(cell: Any) -> None:
     """Raise DropRowError if a text anywhere in the cell has characters that no tokenizer takes."""
-    if any(isinstance(value, str) and _NUL_OR_SURROGATE.search(value) for value in leaves(cell, with_keys=True)):
+    if any(isinstance(value, str) and has_bad_characters(value) for value in leaves(cell, with_keys=True)):
         raise DropRowError("the text contains NUL or invalid characters")
 
 

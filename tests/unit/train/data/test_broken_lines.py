@@ -86,3 +86,10 @@ def test_a_file_whose_first_line_is_broken_is_still_streamed(monkeypatch: pytest
     monkeypatch.setattr("sentinel_market.train.data.loading.files.CHUNK_BYTES", 100)
     without_end = gzip.compress(b'{"te\n' + 2000 * JSON_LINE)[:-5]
     assert next(read_texts(write("a.jsonl.gz", without_end), DataReport())) == "good"
+
+
+def test_a_json_array_with_a_bad_byte_is_refused_with_its_line() -> None:
+    rows = 9 * [JSON_LINE.strip()]
+    content = b"[\n" + b",\n".join([*rows, b'{"text": "caf\xe9"}', *rows]) + b"\n]"
+    with pytest.raises(ConfigError, match=r"line 11 of a\.json has invalid UTF-8"):
+        list(read_rows(Path(write("a.json", content))))
