@@ -102,7 +102,7 @@ def _take_sample(source: DataSource, room: float) -> tuple[DataSource, float]:
         if room > 0:
             try:
                 rows, fraction, room = _read_start(file, room, size)
-                files.append(replace(file, rows=iter(rows)))
+                files.append(replace(file, rows=iter(rows), is_sample=room <= 0))
             except NoDataError:  # `prepare` reads the file again, and reports the error.
                 files.append(file)
                 fraction = 1

@@ -69,6 +69,8 @@ class DataFile:
     path: Path | None = None
     num_rows: float = _ENDLESS
     """The rows of a split that has no path, as far as they are known without reading."""
+    is_sample: bool = False
+    """Whether a dry run's sample ends with this file, so that the source may go on beyond `rows`."""
 
 
 @dataclass(frozen=True)

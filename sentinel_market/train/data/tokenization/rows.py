@@ -141,8 +141,9 @@ def _read_files(
         has_only_texts = rows_in_file > 0 and rows_in_file == num_texts - texts_before
         if not file.is_plain_file and not has_only_texts:
             has_examples = True
-    else:  # The source has been read to its end.
-        lines.require_few_broken()
+    else:
+        if not any(file.is_sample for file in files):  # The source has been read to its end.
+            lines.require_few_broken()
     if not num_rows and own_report.dropped:
         reason = own_report.drops_by_count()[0][0]
         raise NoDataError(f"no row of {name} can be used: {reason}; correct the rows")

@@ -247,3 +247,8 @@ def test_a_dry_run_says_that_it_estimates_and_its_quote_cannot_be_posted() -> No
     assert "estimates" in summary_text(quote)
     with pytest.raises(ConfigError, match="dry_run"):
         Client.post(Mock(), quote)
+
+
+def test_a_broken_line_in_the_sample_does_not_stop_a_dry_run() -> None:
+    write(FILE.name, jsonl(make_rows(1)) + "{\n" + jsonl(make_rows(3000)))
+    assert list(run(dry_run=True)[0].report.dropped.values()) == [["line 2 of a.jsonl"]]
