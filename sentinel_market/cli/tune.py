@@ -79,6 +79,7 @@ def continue_job(context: CommandContext, *, job: str, best: bool, data: tuple[s
     changes["data"] = data or None
     if best and job.isdecimal():
         raise ConfigError(f"--best needs a result folder; write one with `sentinel job pull {job} FOLDER`")
+    context.print_note("Reading the checkpoint and the data ...")
     from sentinel_market.cli import tuning
     from sentinel_market.train.tune import read_checkpoint
 

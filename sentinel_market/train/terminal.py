@@ -161,12 +161,12 @@ def _describe_group(group: SampledGroup) -> str:
 def _describe_outcome(record: RunRecord) -> list[str]:
     before, after = record.validation_before, record.validation_after
     values_by_name = {
-        "Training": zip(("at first", "at the end"), record.first_and_last, strict=True),
-        "Validation": zip(("before", "after"), (before.value, after.value), strict=True),
+        "Training": record.first_and_last,
+        "Validation": {"before": before.value, "after": after.value},
     }
     lines = []
     for name, values in values_by_name.items():
-        known = [f"{value:.3f} {when}" for when, value in values if value is not None]
+        known = [f"{value:.3f} {when}" for when, value in values.items() if value is not None]
         if known:
             lines.append(f"{name} {record.spec.training.main_metric}: {', '.join(known)}.")
     # A result that was pulled on another machine does not know the names of its sources.

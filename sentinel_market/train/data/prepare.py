@@ -74,8 +74,8 @@ _MIN_FIRST_BLOCK: Final = 65_536
 """However small its share of the budget, a source's first block has this many tokens to split a validation set off."""
 _MIN_ROW_TOKENS: Final = 64
 """A row counts as at least this many tokens, because its Python objects take more memory than its tokens."""
-# A sample of plain text has no prompt of its own, so its first tokens, up to this many, are the prompt.
-_TEXT_PROMPT_LEN: Final = 16
+TEXT_PROMPT_LEN: Final = 16
+"""A sample of plain text has no prompt of its own, so its first tokens, up to this many, are the prompt."""
 _MAX_SAMPLES: Final = 1000
 _MAX_PRETRAINING_SEQ_LEN: Final = 8192
 """The longest default. A configuration with a longer context describes a model that was extended after pretraining."""
@@ -186,10 +186,10 @@ class _Source:
                 "with --validation 0"
             )
         trained, untrained = earlier.separate(groups)
-        if trained:
-            note = "an earlier stage has trained on the text, so it cannot serve for validation"
-            self._report.notes[note] += len(trained)
         if self.validation_rows:
+            if trained:
+                note = "an earlier stage has trained on the text, so it cannot serve for validation"
+                self._report.notes[note] += len(trained)
             return untrained
 
         # The source has no validation set of its own, so one is split off its untrained groups.
@@ -209,9 +209,12 @@ class _Source:
     ) -> Iterator[DocumentGroup]:
         """Yield each training group once. The groups of earlier stages come last, and the report counts them."""
         read_blocks = partial(self._read_blocks, truncate, seq_len, validation)
-        has_trained = False
+        has_trained, is_first_epoch = False, not self._is_read
         for trained, untrained in map(earlier.separate, read_blocks()):
             has_trained |= bool(trained)
+            if trained and is_first_epoch:
+                note = "an earlier stage has trained on the text, so it comes last, and cannot serve for validation"
+                self._report.notes[note] += len(trained)
             yield from cut_texts(untrained, seq_len)
         if has_trained:
             for trained, _ in map(earlier.separate, read_blocks()):
@@ -597,7 +600,7 @@ def _make_sample(document: Document, encoder: Encoder) -> Sample:
     ids = document.ids.tolist()
     # The added False ends an answer that reaches the end of the document.
     learned = [*document.learned.tolist(), False]
-    start = learned.index(True, 1) if document.has_prompt else min(_TEXT_PROMPT_LEN, len(ids) // 2)
+    start = learned.index(True, 1) if document.has_prompt else min(TEXT_PROMPT_LEN, len(ids) // 2)
     prompt = encoder.decode(ids[:start], skip_special_tokens=True)
     answer_ids = ids[start : learned.index(False, start)]
     answer = next(iter(document.row.references), encoder.read_response(ids[:start], answer_ids).answer)

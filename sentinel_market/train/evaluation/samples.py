@@ -8,7 +8,7 @@ from typing import Final
 from sentinel_market.train.compute.device import is_cpu, list_devices
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.config.spec import ModelSection, SamplingSection, TrainSpec
-from sentinel_market.train.data.prepare import Sample
+from sentinel_market.train.data.prepare import TEXT_PROMPT_LEN, Sample
 from sentinel_market.train.evaluation.generation import choose_precision, plan_generation
 from sentinel_market.train.models.architecture import max_seq_len
 from sentinel_market.train.rewards.builtin import check_reference
@@ -47,6 +47,8 @@ def choose_answered(model: ModelSection, samples: Sequence[Sample], options: Tra
     usable = [sample for sample in samples if len(sample.prompt_tokens) < max_seq_len(model)]
     if not usable or is_slow_to_generate(model, options):
         return []
+    # The last chunk of a text can be as short as one token, so short texts come last.
+    usable.sort(key=lambda sample: not sample.has_prompt and len(sample.prompt_tokens) < TEXT_PROMPT_LEN)
     return [usable[index] for index in choose_varied([sample.answer for sample in usable], SAMPLES_SHOWN)]
 
 

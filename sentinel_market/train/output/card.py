@@ -175,10 +175,8 @@ def _describe_trained_part(spec: TrainSpec) -> str:
 
 def _outcomes(record: RunRecord) -> dict[str, str]:
     metric_name = record.spec.training.main_metric
-    first, last = record.first_and_last
     values = {
-        f"{metric_name} in the first step": first,
-        f"{metric_name} in the last step": last,
+        **{f"{metric_name} {when}": value for when, value in record.first_and_last.items()},
         f"validation {metric_name} before": record.validation_before.value,
         f"validation {metric_name} after": record.validation_after.value,
     }

@@ -106,7 +106,7 @@ class RunRecord(BaseModel):
     Attributes:
         version: The version of this format.
         end: The folder's checkpoint, as the `start` of a run that continues from it.
-        first_loss: The training loss of the first step in nats, if it is known.
+        first_loss: The training loss of the first step in nats, if it is known. With local steps, a round's mean.
         last_loss: The training loss of the last step in nats, if it is known.
         first_reward: In GRPO, which has no loss, the mean reward of the first step, if it is known.
         last_reward: The same for the last step.
@@ -200,11 +200,13 @@ class RunRecord(BaseModel):
         return hint
 
     @property
-    def first_and_last(self) -> tuple[float | None, float | None]:
-        """The training loss of the first and of the last step, or in GRPO their rewards."""
+    def first_and_last(self) -> dict[str, float | None]:
+        """The first and the last training loss, or in GRPO reward, by a phrase such as "in the first step"."""
+        first, last = self.first_loss, self.last_loss
         if self.spec.training.main_metric == "reward":
-            return self.first_reward, self.last_reward
-        return self.first_loss, self.last_loss
+            first, last = self.first_reward, self.last_reward
+        unit = "round" if self.spec.training.local_steps > 1 else "step"
+        return {f"in the first {unit}": first, f"in the last {unit}": last}
 
     def to_bytes(self) -> bytes:
         """Return the content of `run.json`. Its checksum shows damage to the record itself."""

@@ -14,7 +14,7 @@ from sentinel_market.train.estimates.memory import MemoryPlan
 from sentinel_market.train.models.architecture import get_meta_model
 from sentinel_market.train.models.layout import has_frozen_embedding
 from sentinel_market.train.output.record import RECORD_FILE
-from sentinel_market.train.planning.plan import DataShape, TrainPlan
+from sentinel_market.train.planning.plan import TrainPlan
 from sentinel_market.utils.text import escape_controls, format_count, format_gigabytes
 
 LABEL_COLUMNS: Final = 10
@@ -32,7 +32,7 @@ def summarize(plan: TrainPlan, additions: Mapping[str, Sequence[str]]) -> str:
         "Model": _wrap(_describe_model(plan)),
         "Data": _wrap(report.sentences() if report else ["The same data as in the earlier run."]),
         "Example": report.example_lines(_TEXT_COLUMNS) if report else [],
-        "Training": _wrap(_describe_training(plan.spec, plan.request.shape)),
+        "Training": _wrap(_describe_training(plan)),
     }
     for label, sentences in {**additions, "Warning": plan.warnings}.items():
         sections[label] = [*sections.get(label, ()), *_wrap(sentences)]
@@ -76,7 +76,8 @@ def _describe_model(plan: TrainPlan) -> list[str]:
     return sentences
 
 
-def _describe_training(spec: TrainSpec, shape: DataShape) -> list[str]:
+def _describe_training(plan: TrainPlan) -> list[str]:
+    spec, shape = plan.spec, plan.request.shape
     training, size = spec.training, spec.step_size
     rows = training.rows_per_step * spec.parallelism.devices
     examples = format_count(shape.examples_in(size), "example" if spec.model.is_pretrained else "sequence")
@@ -87,7 +88,9 @@ def _describe_training(spec: TrainSpec, shape: DataShape) -> list[str]:
         examples = f"{format_count(rows, 'prompt')} with {sampling.group_size} completions each"
     epochs = training.steps * rows / shape.sequences
     read = f"{epochs:.1f} epochs" if epochs >= 0.995 else f"{100 * epochs:.2g} % of an epoch"
-    sentences = [f"{format_count(training.steps, 'step')} of {examples} ({read})."]
+    # A training set that ends at the budget is always read once, however much of the user's data that is.
+    read = "" if plan.report and plan.report.fills_budget else f" ({read})"
+    sentences = [f"{format_count(training.steps, 'step')} of {examples}{read}."]
     if not sampling:
         tokens = size * shape.mean_length
         sentences.append(f"About {tokens:,} tokens in a step, and {training.steps * tokens:,} in all.")
@@ -136,6 +139,8 @@ def _describe_schedule(spec: TrainSpec) -> str:
 
 def _describe_merges(spec: TrainSpec) -> str:
     training = spec.training
+    if not spec.is_swarm:
+        return f"It trains in rounds of up to {training.local_steps:,} steps, and evaluates and saves between them."
     num_replicas = min(spec.parallelism.replicas, training.steps)  # A short job may not use all replicas.
     share = f"{num_replicas} replicas share them" if num_replicas > 1 else "One replica computes them"
     rounds = format_count(spec.num_merges, "round")

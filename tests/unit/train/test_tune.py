@@ -127,7 +127,9 @@ def test_a_folder_is_continued_locally_without_the_market(
     train(plan(steps=2), "model")
     monkeypatch.delattr("sentinel_market.cli.posting", raising=False)
     monkeypatch.setitem(sys.modules, "sentinel_market.cli.posting", None)
-    assert "after step 2" in sentinel("job", "continue", "model", "--steps", "1", "--dry-run").output
+    output = sentinel("job", "continue", "model", "--steps", "1", "--dry-run").output
+    assert output.startswith("Reading the checkpoint and the data")
+    assert "after step 2" in output
 
 
 def test_a_job_that_is_paid_without_a_question_needs_a_budget() -> None:

@@ -113,7 +113,7 @@ def test_a_run_logs_rewards_of_any_sign_and_size_and_warns_without_a_gradient(
         "tune", "base", "rows.jsonl", *grpo, "--steps", "5", "--out", "out", "-y"
     ).output
 
-    assert "Training reward: -300.000 at first" in output
+    assert "Training reward: -300.000 in the first step" in output
     assert "steps 1 to 5" in output
     assert "4 of 4 groups" in output
     *_, row = csv.DictReader(Path("out/reward.csv").read_text().splitlines())

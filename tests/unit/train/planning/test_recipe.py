@@ -18,13 +18,16 @@ from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.inputs import training_config
+from sentinel_market.train.evaluation.samples import choose_answered
 from sentinel_market.train.loop import LocalRun
 from sentinel_market.train.output.blobs import read_checkpoints
+from sentinel_market.train.output.record import read_record
 from sentinel_market.train.output.verify import find_changes
 from sentinel_market.train.planning.continuation import EarlierRun, prepare_continuation
 from sentinel_market.train.planning.data import rebuild_data
 from sentinel_market.train.planning.local import LocalPlan, plan_locally
 from sentinel_market.train.planning.tiny_model import tiny_model
+from sentinel_market.train.terminal import Terminal
 from sentinel_market.train.tune import read_checkpoint
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.settings import load_settings
@@ -128,6 +131,38 @@ def test_a_continuation_says_when_it_repeats_data() -> None:
     Path("a.jsonl").unlink()
     assert "repeats data" in summary_text(plan_after(first, 4, tokens=640))
     assert not plan_after(first, 4, tokens=256, data="b.txt", validation=0).warnings
+
+
+def test_a_budget_that_ends_within_the_data_is_not_called_an_epoch() -> None:
+    assert "10 steps of 2 sequences." in summary_text(plan_first(tokens=640))
+    assert "(2.0 epochs)" in summary_text(plan_first(tokens=6400))
+
+
+def test_a_second_stage_counts_all_rows_that_it_passes_over() -> None:
+    first = plan_first(tokens=640)
+    assert "In 80 rows, an earlier stage has trained" in summary_text(plan_after(first, 10, steps=10))
+    twice = {"data": ["a.jsonl", "b.txt"], "data_weights": [9, 1], "tokens": 9600, "validation": 0}
+    assert "In 80 rows, an earlier stage has trained" in summary_text(plan_after(first, 10, **twice))
+
+
+def test_the_mean_loss_of_a_round_is_not_called_the_loss_of_a_step(capsys: pytest.CaptureFixture[str]) -> None:
+    planned = plan_first(steps=4, local_steps=2)
+    assert "rounds of up to 2 steps" in summary_text(planned)
+    assert "replica" not in summary_text(planned)
+    train(planned, "result")
+    record = read_record(Path("result"))
+    assert f"| loss in the first round | {record.first_loss:.4f} |" in Path("result/README.md").read_text()
+    Terminal().show_result(Path("result"), record)
+    assert f"{record.last_loss:.3f} in the last round." in capsys.readouterr().out
+
+
+def test_the_end_of_a_text_is_not_shown_as_a_prompt() -> None:
+    write_rows(Path("held.jsonl"), [{"text": f"{number:02}" * 17} for number in range(20)])
+    planned = plan_first(validation="held.jsonl")
+    samples = sorted(planned.samples, key=lambda sample: len(sample.prompt_tokens))
+    assert len(samples[0].prompt_tokens) == 1
+    shown = choose_answered(planned.spec.model, samples, planned.request.options)
+    assert [len(sample.prompt_tokens) for sample in shown] == [16] * 3
 
 
 def test_the_plan_shows_no_warm_up_that_is_over() -> None:
