@@ -52,7 +52,7 @@ def test_defaults(epochs: int) -> None:
     assert training.bits == 8
     assert quoted.spec.verification.audit == "sample"
     assert quoted.spec.verification.num_audits == 20
-    assert plan(epochs=epochs).spec.training == training
+    assert plan(epochs=epochs, optimizer="adamw").spec.training == training
 
 
 def test_long_examples_do_not_set_the_size_of_all_steps(tmp_path: Path) -> None:
