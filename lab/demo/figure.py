@@ -69,7 +69,7 @@ def read_figure(history: JobHistory, names: Mapping[str, str]) -> Figure | None:
     ]
     return Figure(
         model=history.spec.model.name.rpartition("/")[2],
-        losses=[loss for _, loss in sorted(history.losses.items())],
+        losses=[metrics["loss"] for _, metrics in sorted(history.metrics.items()) if "loss" in metrics],
         slashes=slashes,
         metric=get_metric_title(flagged.ema),
         points=read_ema_points(flagged.ema),

@@ -178,7 +178,7 @@ def _describe_progress(network: LabNetwork, history: JobHistory, progress: JobPr
     """Add the demo's events to the progress. Count only recorded steps, because a cheat's steps are rolled back."""
     notes = describe_events(history, get_party_names(network))
     step = history.job.recorded_steps
-    loss = history.losses.get(step - 1)
+    loss = history.metrics.get(step - 1, {}).get("loss")
     progress = replace(progress, perplexity=None, tokens=0, tokens_per_second=None)
     return replace(progress, step=step, loss=loss, seconds_left=None, wait=None, notes=tuple(notes))
 

@@ -34,6 +34,8 @@ DEVICE_HELP: Final = (
 DEFAULT_DEVICE_HELP: Final = f"{DEVICE_HELP} Default: cuda, if available."
 PATH: Final = click.Path(path_type=Path)
 yes_option = click.option("--yes", "-y", is_flag=True, help="Skip the confirmation prompt.")
+device_option = click.option("--device", help=DEFAULT_DEVICE_HELP)
+base_option = click.option("--base", type=PATH, help="Local copy of a base model that is not on the Hub.")
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 
@@ -240,11 +242,15 @@ def subcommand(group: click.Group, name: str, *, example: str, json_flag: bool =
     return decorate
 
 
-def add_options(function: _F, options: Sequence[Callable[[_F], _F]]) -> _F:
-    """Add click's options to a command. The help shows them in this order."""
-    for option in reversed(options):
-        function = option(function)
-    return function
+def combine_options(*options: Callable[[Any], Any]) -> Callable[[_F], _F]:
+    """Return a decorator that adds click's options to a command. The help shows them in this order."""
+
+    def decorate(function: _F) -> _F:
+        for option in reversed(options):
+            function = option(function)
+        return function
+
+    return decorate
 
 
 def _format_examples(example: str) -> str:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from sentinel_market.cli.common import DEFAULT_DEVICE_HELP, CommandContext, command
+from sentinel_market.cli.common import CommandContext, command, device_option
 from sentinel_market.cli.output import format_fields, format_table, to_json
 from sentinel_market.utils.files import write_atomically
 
@@ -19,7 +19,7 @@ _SHOWN_DIGITS: Final = 16
 
 
 @command("doctor", example="sentinel doctor\nsentinel doctor --device cuda --burn-in 10")
-@click.option("--device", help=DEFAULT_DEVICE_HELP)
+@device_option
 @click.option(
     "--burn-in",
     "burn_in_minutes",

@@ -13,7 +13,7 @@ from typing import Any
 
 import click
 
-from sentinel_market.cli.common import PATH, CommandContext, subcommand
+from sentinel_market.cli.common import PATH, CommandContext, base_option, subcommand
 from sentinel_market.cli.output import format_fields, format_table, to_json
 from sentinel_market.cli.prompts import use_join_line
 from sentinel_market.cli.tune import continue_job
@@ -157,7 +157,7 @@ def watch(
 @click.option(
     "--record", type=int, metavar="NUMBER", help="Download the checkpoint of this round record instead of the latest."
 )
-@click.option("--base", type=PATH, help="Local copy of a base model that is not on the Hub.")
+@base_option
 @click.option(
     "--chat", is_flag=True, help="Mark the result as a chat model, if the job was posted from another machine."
 )

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from sentinel_market.cli.common import DEFAULT_DEVICE_HELP, CommandContext, command, yes_option
+from sentinel_market.cli.common import CommandContext, command, device_option, yes_option
 from sentinel_market.cli.output import format_fields
 from sentinel_market.cli.prompts import confirm, ensure_identity, use_join_line
 from sentinel_market.cli.roles import (
@@ -52,7 +52,7 @@ sentinel join https://market.example:8700#DIGEST --service
 )
 @yes_option
 @click.option("--key", metavar="NAME", help="Identity to use, which is created if needed. Default: the role's name.")
-@click.option("--device", help=DEFAULT_DEVICE_HELP)
+@device_option
 @click.option(
     "--stake",
     metavar="AMOUNT",

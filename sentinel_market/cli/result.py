@@ -11,7 +11,14 @@ from typing import Any
 
 import click
 
-from sentinel_market.cli.common import DEFAULT_DEVICE_HELP, PATH, CommandContext, command, subcommand
+from sentinel_market.cli.common import (
+    PATH,
+    CommandContext,
+    base_option,
+    command,
+    device_option,
+    subcommand,
+)
 from sentinel_market.cli.options import OptionFlag, collect_values
 from sentinel_market.train.config.fields import get_options
 from sentinel_market.train.config.options import EVALUATE_OPTIONS, TrainOptions
@@ -23,7 +30,6 @@ CHECK_FAILED = 6
 _MAX_LINES = 20
 """The most problems that `model verify` prints."""
 _folder = click.argument("folder", type=PATH)
-_base = click.option("--base", type=PATH, help="Local copy of a base model that is not on the Hub.")
 
 
 @click.group()
@@ -54,7 +60,7 @@ def _parse_row(text: str) -> dict[str, Any]:
 @click.option("--row", type=_parse_row, default="{}", metavar="JSON", help="Columns for the environment's reset.")
 @click.option("--environment", "environment_factory", metavar="FILE.py:CLASS", help="An agent's environment.")
 @click.option("--tool", "tools", multiple=True, metavar="FILE.py:FUNCTION", help="An agent's tool; repeatable.")
-@click.option("--device", help=DEFAULT_DEVICE_HELP)
+@device_option
 def generate(context: CommandContext, folder: Path, prompt: str, **flags: Any) -> None:
     """Generate text with a trained model.
 
@@ -133,7 +139,7 @@ def verify(context: CommandContext, folder: Path, *, chain: bool) -> int:
 @subcommand(model, "merge", example="sentinel model merge my-model my-merged-model")
 @_folder
 @click.argument("out", type=PATH)
-@_base
+@base_option
 def merge_adapter(context: CommandContext, folder: Path, out: Path, base: Path | None) -> None:
     """Merge a LoRA adapter into its base model, and save the result to a new directory."""
     from sentinel_market.train.output.merge import merge_result
@@ -161,7 +167,7 @@ def merge_adapter(context: CommandContext, folder: Path, out: Path, base: Path |
     type=PATH,
     help="Path to llama.cpp's convert_hf_to_gguf.py. Default: the one on the PATH.",
 )
-@_base
+@base_option
 def export(
     context: CommandContext, folder: Path, out: Path, *, weight_type: str, converter: Path | None, base: Path | None
 ) -> None:

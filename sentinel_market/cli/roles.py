@@ -6,11 +6,11 @@ import logging
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from sentinel_market.cli.common import CommandContext, add_options
+from sentinel_market.cli.common import CommandContext, combine_options
 from sentinel_market.train.compute.device import Devices, choose_device, describe_untested, is_cpu
 from sentinel_market.utils.errors import RecoverableError, SentinelError
 from sentinel_market.utils.files import disk_errors
@@ -23,79 +23,74 @@ if TYPE_CHECKING:  # It is slow to import.
 
 log = logging.getLogger(__name__)
 
-Function = TypeVar("Function", bound=Callable[..., Any])
 _RETRY_SECONDS: Final = 2.0
 
 
-def shared_options(function: Function) -> Function:
-    """Add the options that workers and verifiers both have."""
-    options = (
-        click.option(
-            "--name",
-            "display_name",
-            metavar="TEXT",
-            default="",
-            help="A public name for the network's page and its leaderboard, of up to 32 characters.",
-        ),
-        click.option(
-            "--min-pay",
-            metavar="AMOUNT",
-            help="Minimum estimated pay per hour. Default: in proportion to the measured speed.",
-        ),
-        click.option(
-            "--private-for",
-            "private_submitters",
-            metavar="ADDRESS",
-            multiple=True,
-            help="Allow this submitter to use local, gated and private models; repeatable. '*' allows everyone.",
-        ),
-        click.option(
-            "--max-disk-gb",
-            type=click.IntRange(1, 1_000_000),
-            metavar="GB",
-            default=150,
-            show_default=True,
-            help="Size of the model cache, beyond which the least recently used models are evicted. "
-            "It also limits a swarm's files.",
-        ),
-        click.option(
-            "--num-devices",
-            type=click.IntRange(1, 16),
-            metavar="N",
-            default=1,
-            help="Shard each model across this many identical GPUs with FSDP2, with bit-identical results.",
-        ),
-        click.option(
-            "--tensor-parallel",
-            is_flag=True,
-            help="Use tensor parallelism instead of FSDP2, which forms a separate compute class.",
-        ),
-    )
-    return add_options(function, options)
+shared_options = combine_options(
+    click.option(
+        "--name",
+        "display_name",
+        metavar="TEXT",
+        default="",
+        help="A public name for the network's page and its leaderboard, of up to 32 characters.",
+    ),
+    click.option(
+        "--min-pay",
+        metavar="AMOUNT",
+        help="Minimum estimated pay per hour. Default: in proportion to the measured speed.",
+    ),
+    click.option(
+        "--private-for",
+        "private_submitters",
+        metavar="ADDRESS",
+        multiple=True,
+        help="Allow this submitter to use local, gated and private models; repeatable. '*' allows everyone.",
+    ),
+    click.option(
+        "--max-disk-gb",
+        type=click.IntRange(1, 1_000_000),
+        metavar="GB",
+        default=150,
+        show_default=True,
+        help="Size of the model cache, beyond which the least recently used models are evicted. "
+        "It also limits a swarm's files.",
+    ),
+    click.option(
+        "--num-devices",
+        type=click.IntRange(1, 16),
+        metavar="N",
+        default=1,
+        help="Shard each model across this many identical GPUs with FSDP2, with bit-identical results.",
+    ),
+    click.option(
+        "--tensor-parallel",
+        is_flag=True,
+        help="Use tensor parallelism instead of FSDP2, which forms a separate compute class.",
+    ),
+)
+"""The options that workers and verifiers both have."""
 
 
-def worker_options(function: Function) -> Function:
-    """Add the options that only workers have."""
-    options = (
-        click.option(
-            "--hours",
-            metavar="WINDOW",
-            multiple=True,
-            help="Work only at these local times, such as 22:00-07:00, sat,sun or 'mon-fri 18:00-08:00'; repeatable.",
-        ),
-        click.option(
-            "--max-mbps",
-            type=click.IntRange(1, 1_000_000),
-            metavar="MBIT/S",
-            help="Limit uploads and downloads to this speed each, and skip the jobs that need more.",
-        ),
-        click.option(
-            "--max-stake", metavar="AMOUNT", help="Maximum stake to reserve for one slot. Default: all free stake."
-        ),
-        click.option("--job", type=click.IntRange(min=1), help="Work only for the job with this number."),
-        click.option("--slot", type=click.IntRange(min=0), help="Claim only this slot."),
-    )
-    return add_options(function, options)
+worker_options = combine_options(
+    click.option(
+        "--hours",
+        metavar="WINDOW",
+        multiple=True,
+        help="Work only at these local times, such as 22:00-07:00, sat,sun or 'mon-fri 18:00-08:00'; repeatable.",
+    ),
+    click.option(
+        "--max-mbps",
+        type=click.IntRange(1, 1_000_000),
+        metavar="MBIT/S",
+        help="Limit uploads and downloads to this speed each, and skip the jobs that need more.",
+    ),
+    click.option(
+        "--max-stake", metavar="AMOUNT", help="Maximum stake to reserve for one slot. Default: all free stake."
+    ),
+    click.option("--job", type=click.IntRange(min=1), help="Work only for the job with this number."),
+    click.option("--slot", type=click.IntRange(min=0), help="Claim only this slot."),
+)
+"""The options that only workers have."""
 
 
 def parse_role_options(context: CommandContext, role: ListedRole, **flags: Any) -> RoleOptions:

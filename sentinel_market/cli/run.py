@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 import click
 
-from sentinel_market.cli.common import DEFAULT_DEVICE_HELP, CommandContext, subcommand
+from sentinel_market.cli.common import CommandContext, device_option, subcommand
 from sentinel_market.cli.coordinator import coordinator
 from sentinel_market.cli.roles import (
     load_libraries,
@@ -19,8 +19,6 @@ from sentinel_market.cli.roles import (
     start_patiently,
     worker_options,
 )
-
-_device_option = click.option("--device", help=DEFAULT_DEVICE_HELP)
 
 
 @click.group()
@@ -44,7 +42,7 @@ run.add_command(coordinator)
 @click.argument("name")
 @shared_options
 @worker_options
-@_device_option
+@device_option
 def worker(context: CommandContext, name: str, **flags: Any) -> None:
     """Train for one job after another, and collect the pay.
 
@@ -57,7 +55,7 @@ def worker(context: CommandContext, name: str, **flags: Any) -> None:
 @subcommand(run, "verifier", example="sentinel run verifier victor", json_flag=False)
 @click.argument("name")
 @shared_options
-@_device_option
+@device_option
 def verifier(context: CommandContext, name: str, **flags: Any) -> None:
     """Run a verifier, which audits the jobs assigned to it and confirms other verifiers' reports.
 

@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Final
 
 import click
 
-from sentinel_market.cli.common import PATH, add_options, yes_option
+from sentinel_market.cli.common import PATH, combine_options, yes_option
 from sentinel_market.cli.options import format_flags
 from sentinel_market.train.config.fields import get_options
 from sentinel_market.train.config.options import LENGTH_OPTIONS, TrainOptions
-
-Function = TypeVar("Function", bound=Callable[..., Any])
 
 _NOT_REPEATED: Final = (*LENGTH_OPTIONS, "verifiers")
 """The options left out of a resume command. A resumed run trains the remaining steps, and may need new verifiers."""
@@ -52,26 +49,22 @@ class RunFlags:
         return shlex.join(words)
 
 
-def add_run_flags(function: Function) -> Function:
-    """Add the flags that both commands have."""
-    flags = (
-        click.option("--out", type=PATH, help="Output directory, which must be new or empty. Default: MODEL-tuned."),
-        click.option("--merge", is_flag=True, help="Save the merged model instead of only the adapter."),
-        click.option("--config", type=PATH, metavar="FILE", help="TOML file with options, which flags override."),
-        click.option("--dry-run", "plan_only", is_flag=True, help="Print the plan and exit."),
-        yes_option,
-        click.option(
-            "--report-to",
-            type=click.Choice(["tensorboard", "wandb"]),
-            multiple=True,
-            help="Log training and validation curves to this tracker. TensorBoard logs go to runs/.",
-        ),
-        click.option(
-            "--network", metavar="LINE", help="Join line of the network to train on, which later commands remember."
-        ),
-        click.option(
-            "--local", is_flag=True, help="Train on this machine. This is the default until you join a network."
-        ),
-        click.option("--key", default="", metavar="NAME", help="Key to pay with on a network, if you have several."),
-    )
-    return add_options(function, flags)
+add_run_flags = combine_options(
+    click.option("--out", type=PATH, help="Output directory, which must be new or empty. Default: MODEL-tuned."),
+    click.option("--merge", is_flag=True, help="Save the merged model instead of only the adapter."),
+    click.option("--config", type=PATH, metavar="FILE", help="TOML file with options, which flags override."),
+    click.option("--dry-run", "plan_only", is_flag=True, help="Print the plan and exit."),
+    yes_option,
+    click.option(
+        "--report-to",
+        type=click.Choice(["tensorboard", "wandb"]),
+        multiple=True,
+        help="Log training and validation curves to this tracker. TensorBoard logs go to runs/.",
+    ),
+    click.option(
+        "--network", metavar="LINE", help="Join line of the network to train on, which later commands remember."
+    ),
+    click.option("--local", is_flag=True, help="Train on this machine. This is the default until you join a network."),
+    click.option("--key", default="", metavar="NAME", help="Key to pay with on a network, if you have several."),
+)
+"""The flags that both commands have."""

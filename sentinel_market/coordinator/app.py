@@ -20,7 +20,7 @@ from fastapi.staticfiles import StaticFiles
 from sqlalchemy.exc import DatabaseError
 from starlette.exceptions import HTTPException
 
-from sentinel_market.coordinator.api import directory, jobs, network, wheel
+from sentinel_market.coordinator.api import directory, jobs, network
 from sentinel_market.coordinator.api.openapi import build_schema, errors
 from sentinel_market.coordinator.gateway.gateway import Gateway
 from sentinel_market.coordinator.gateway.middleware import GatewayMiddleware
@@ -43,7 +43,6 @@ router = APIRouter(responses=errors(429, 503, 507), generate_unique_id_function=
 router.include_router(jobs.router)
 router.include_router(directory.router)
 router.include_router(network.router)
-router.include_router(wheel.router)
 router.include_router(page.router)
 
 

@@ -177,11 +177,6 @@ class JobHistory:
         return [round_.record for round_ in self.rounds]
 
     @property
-    def losses(self) -> dict[int, float]:
-        """The training losses among the `metrics`."""
-        return {position: metrics["loss"] for position, metrics in self.metrics.items() if "loss" in metrics}
-
-    @property
     def steps_seen(self) -> int:
         """The recorded steps, and those that a single replica has published since."""
         recorded = self.rounds[-1].record.total_steps if self.rounds else 0

@@ -242,4 +242,4 @@ def is_loopback(hostname: str) -> bool:
 
 
 def _is_url(text: str) -> bool:
-    return text.startswith(("http://", "https://")) and len(text.split("://", 1)[1]) > 0
+    return bool(re.match("https?://.", text, re.DOTALL))

@@ -9,6 +9,7 @@ from typing import Any
 
 from sentinel_market.network.chain.abis import ZERO_ADDRESS, encode_call, load_contract
 from sentinel_market.protocol.market import GAP, NO_CHECKPOINT, Job, LeaseId, Report, RoundRecord, Terms, Work
+from sentinel_market.submitter.history import JobHistory
 from tests.support.localnet import Party, TestNetwork
 
 
@@ -114,3 +115,8 @@ def slash(report: Report, reporter: Party, countersigners: Sequence[Party]) -> s
     countersignatures = {party.account: party.key.sign(digest) for party in countersigners}
     reporter.chain.court.slash(report, reporter.key.sign(digest), countersignatures)
     return case_id
+
+
+def training_losses(history: JobHistory) -> dict[int, float]:
+    """Return the training losses among a history's metrics, by position."""
+    return {position: metrics["loss"] for position, metrics in history.metrics.items() if "loss" in metrics}

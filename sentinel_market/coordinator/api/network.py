@@ -1,13 +1,13 @@
-"""The public routes that belong to no job: the JSON-RPC relay, the manifest, the faucet, health and metrics."""
+"""The public routes that belong to no job: the JSON-RPC relay, manifest, faucet, health, metrics and wheel."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import shutil
-from typing import Final
+from typing import Annotated, Final
 
-from fastapi import APIRouter, HTTPException, Response
+from fastapi import APIRouter, HTTPException, Path, Response
 from fastapi.responses import PlainTextResponse
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 from sqlalchemy.exc import SQLAlchemyError
@@ -18,6 +18,7 @@ from sentinel_market.coordinator.api.openapi import BODY_ERRORS, errors, json_bo
 from sentinel_market.coordinator.gateway.rpc_filter import MAX_REQUEST_BYTES, RpcRequest
 from sentinel_market.coordinator.gateway.rpc_relay import RpcResponse
 from sentinel_market.coordinator.services.chain_cache import FRESH
+from sentinel_market.coordinator.wheel import build_wheel
 from sentinel_market.network.manifest import Manifest
 from sentinel_market.network.transport.api import FaucetRequest, Health
 from sentinel_market.protocol.limits import StorageCaps
@@ -106,3 +107,16 @@ async def get_metrics(*, coordinator: CoordinatorDep, gateway: GatewayDep, conte
             payouts = await asyncio.wait_for(gateway.faucet.count_payouts_in_thread(), _METRICS_CHAIN_SECONDS)
             gateway.metrics.faucet_payouts_left.set(payouts)
     return Response(generate_latest(gateway.metrics.registry), media_type=CONTENT_TYPE_LATEST)
+
+
+@router.get(
+    "/wheel/{filename}",
+    response_class=Response,
+    responses=errors(404, 422) | {200: {"content": {"application/zip": {}}}},
+)
+async def get_wheel(filename: Annotated[str, Path(description="The wheel's name, as in the pip line.")]) -> Response:
+    """Download the wheel of the network's release. The header `Sentinel-Release` gives its version and its SHA-256."""
+    wheel = build_wheel()
+    if filename != wheel.release.filename:
+        raise HTTPException(404, "the network runs another release; copy the pip line from its page again")
+    return Response(wheel.content, media_type="application/zip")

@@ -119,8 +119,9 @@ async def get_case(case_id: _CaseId, page: _PageDep) -> Response:
     if "-" in case_id:
         job_number, finding_number = map(int, case_id.split("-"))
         read = partial(page.reader.read_finding, job_number, finding_number)
-        return await page.case_cache.get_response(case_id, read)
-    return await page.case_cache.get_response(case_id, partial(page.reader.read_case, case_id))
+    else:
+        read = partial(page.reader.read_case, case_id)
+    return await page.case_cache.get_response(case_id, read)
 
 
 @router.get("/", response_class=HTMLResponse)

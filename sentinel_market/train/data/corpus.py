@@ -19,7 +19,6 @@ from functools import cached_property
 from itertools import groupby
 from typing import Final
 
-import blake3
 import safetensors
 import safetensors.torch
 import torch
@@ -30,7 +29,7 @@ from sentinel_market.train.config.metrics import MAX_SOURCE_CURVES
 from sentinel_market.train.config.spec import shard_rows
 from sentinel_market.train.data.vocabulary import NO_VOCABULARY, Vocabulary
 from sentinel_market.train.rewards.inputs import RewardRow
-from sentinel_market.utils.blobs import DIGEST_BYTES, split_digests
+from sentinel_market.utils.blobs import DIGEST_BYTES, digest_blob, split_digests
 from sentinel_market.utils.errors import ConfigError
 
 IGNORED: Final = -100
@@ -137,7 +136,7 @@ class Corpus:
     @cached_property
     def digest(self) -> str:
         """The BLAKE3 digest of the file, as 64 hex digits. The spec names the data by it."""
-        return str(blake3.blake3(self.to_bytes()).hexdigest())
+        return digest_blob(self.to_bytes())
 
     def to_bytes(self) -> bytes:
         """Return the public file: the digests of the shards, followed by the tensors as safetensors."""

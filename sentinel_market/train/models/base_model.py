@@ -31,6 +31,7 @@ from sentinel_market.train.models.architecture import (
 from sentinel_market.train.models.catalog import CATALOG_JSON, MAX_HEADER_BYTES, Catalog, TensorHeader
 from sentinel_market.train.models.families import text_config
 from sentinel_market.train.models.folder import (
+    FLOAT_TYPES,
     INDEX_FILE,
     SINGLE_FILE,
     describe_folder,
@@ -40,7 +41,6 @@ from sentinel_market.train.models.folder import (
     read_local_tensors,
     read_range,
     require_loadable,
-    weight_files,
     weights_among,
 )
 from sentinel_market.train.models.layout import get_stage_parameters
@@ -56,7 +56,6 @@ from sentinel_market.utils.files import expand_path, write_atomically
 
 # Weight files with more bytes than this per parameter are refused as implausibly large.
 _MAX_BYTES_PER_PARAMETER: Final = 8
-_FLOAT_TYPES: Final = {"F64": torch.float64, "F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 
 
 def resolve_model(model: ModelSection) -> tuple[ModelSection, Path]:
@@ -79,10 +78,9 @@ def resolve_model(model: ModelSection) -> tuple[ModelSection, Path]:
         base_bits = _widest_bits(match_parameters(model, catalog.tensors).values())
         return replace(model, digest=catalog.digest, files=catalog.files, base_bits=base_bits), folder
     model = replace(model, name=str(folder.resolve()), revision="", files=())
-    names = list_files(folder)
-    if weights_among(names):
+    if weights_among(list_files(folder)):
         model = with_config(model, folder)
-        tensors = read_local_tensors(folder, weight_files(folder, names, model.name), model.name)
+        tensors = read_local_tensors(folder, model.name)
         require_loadable(model, tensors, partial(read_range, folder))
         model = with_tensor_names(model, tensors)
         model = replace(model, base_bits=_widest_bits(match_parameters(model, tensors).values()))
@@ -225,12 +223,12 @@ def read_stored_rows(model: ModelSection, name: str, rows: Sequence[int]) -> Ten
     if model.is_on_hub:
         tensor = _require_catalog(model, public_only=False).tensors[name]
     else:
-        tensor = read_local_tensors(folder, weight_files(folder, list_files(folder), model.name), model.name)[name]
+        tensor = read_local_tensors(folder, model.name)[name]
     read = partial(read_range, folder) if (folder / tensor.file).is_file() else partial(hub.fetch_range, model)
     row_bytes = tensor.nbytes // tensor.shape[0]
     starts = [tensor.start + row * row_bytes for row in rows]
     content = bytearray().join(read(tensor.file, start, start + row_bytes) for start in starts)
-    return torch.frombuffer(content, dtype=_FLOAT_TYPES[tensor.dtype]).view(len(rows), -1)
+    return torch.frombuffer(content, dtype=FLOAT_TYPES[tensor.dtype]).view(len(rows), -1)
 
 
 def _stored_headers(model: ModelSection, tensors: Iterable[TensorHeader]) -> list[TensorHeader]:

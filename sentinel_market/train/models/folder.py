@@ -9,10 +9,12 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
+
+import torch
 
 from sentinel_market.train.config.spec import MAX_WEIGHT_FILES, WEIGHT_FILE_NAME, ModelSection, WeightFile
 from sentinel_market.train.models.architecture import get_meta_model
@@ -34,7 +36,7 @@ INDEX_FILE: Final = "model.safetensors.index.json"
 MAX_SHARD_INDEX_BYTES: Final = 16 << 20
 # This many leading bytes are compared to check that a tied head equals the embedding.
 _COMPARED_BYTES: Final = 1 << 16
-_FLOAT_TYPES: Final = ("F64", "F32", "F16", "BF16")
+FLOAT_TYPES: Final = {"F64": torch.float64, "F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 _WEIGHTS_SUFFIX: Final = re.compile(
     r"\.(safetensors|bin|pt|pth|ckpt|distcp|gguf|ggml|onnx|h5|msgpack|npz)(\.|$)|^(pytorch_)?model\.(safet|zip|tar)",
     re.I,
@@ -161,7 +163,7 @@ def describe_folder(folder: Path, source: str) -> Catalog:
     Raises:
         ConfigError: A file is missing or damaged.
     """
-    headers = _read_local_headers(folder, weight_files(folder, list_files(folder), source), source)
+    headers = _read_local_headers(folder, source)
     files = []
     for name, header in headers.items():
         size = (folder / name).stat().st_size
@@ -171,14 +173,14 @@ def describe_folder(folder: Path, source: str) -> Catalog:
     return Catalog(files=tuple(files), headers=headers)
 
 
-def read_local_tensors(folder: Path, files: Sequence[str], source: str) -> dict[str, TensorHeader]:
-    """Describe the tensors of local files by name, and read no values.
+def read_local_tensors(folder: Path, source: str) -> dict[str, TensorHeader]:
+    """Describe the tensors of a folder's weight files by name, and read no values.
 
     Raises:
         ConfigError: A file is missing or damaged.
     """
-    headers = _read_local_headers(folder, files, source)
-    parsed = (parse_header(headers[file], file, (folder / file).stat().st_size) for file in files)
+    headers = _read_local_headers(folder, source)
+    parsed = (parse_header(header, file, (folder / file).stat().st_size) for file, header in headers.items())
     return tensors_by_name(tensor for tensors in parsed for tensor in tensors)
 
 
@@ -189,7 +191,8 @@ def read_range(folder: Path, file: str, start: int, stop: int) -> bytes:
         return content.read(stop - start)
 
 
-def _read_local_headers(folder: Path, files: Sequence[str], source: str) -> dict[str, str]:
+def _read_local_headers(folder: Path, source: str) -> dict[str, str]:
+    files = weight_files(folder, list_files(folder), source)
     for file in files:
         require_file(folder / file, source)
     return read_raw_headers(files, partial(read_range, folder))
@@ -219,7 +222,7 @@ def match_parameters(model: ModelSection, tensors: Mapping[str, TensorHeader]) -
             if name == stored_head and embedding == head:
                 continue
             raise ConfigError(f"the weights of {model.name} have no {name}; use their own config.json, or {SAVE_AGAIN}")
-        if header.dtype not in _FLOAT_TYPES:
+        if header.dtype not in FLOAT_TYPES:
             raise ConfigError(
                 f"the tensor {header.name!r:.100} of {model.name} has the type {header.dtype}; "
                 "quantized weights of that kind cannot be trained, so name the model in bf16, fp16 or fp32"

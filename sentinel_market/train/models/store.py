@@ -57,13 +57,11 @@ class DownloadedModel:
 
     Attributes:
         digest: The digest of its catalog, which names its folder in the store.
-        revision: Its commit on the Hugging Face hub.
         size: The bytes that it takes in the store.
         used_at: The Unix time of its last use.
     """
 
     digest: str
-    revision: str
     size: int
     used_at: float
 
@@ -258,13 +256,10 @@ def list_downloaded_models() -> list[DownloadedModel]:
     downloads = []
     for path in store_folder().glob(f"*/{_REVISION_FILE}"):
         with suppress(OSError, ValueError):  # Another process is deleting it, or it is damaged.
-            revision = path.read_text()
-            if re.fullmatch("[0-9a-f]{40}", revision):
+            if re.fullmatch("[0-9a-f]{40}", path.read_text()):
                 size = _folder_bytes(path.parent)
                 used_at = path.stat().st_mtime
-                downloads.append(
-                    DownloadedModel(digest=path.parent.name, revision=revision, size=size, used_at=used_at)
-                )
+                downloads.append(DownloadedModel(digest=path.parent.name, size=size, used_at=used_at))
     return sorted(downloads, key=lambda download: download.used_at)
 
 

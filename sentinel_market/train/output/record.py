@@ -15,6 +15,7 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 from sentinel_market.train.config.metrics import ValidationPoint
 from sentinel_market.train.config.spec import Digest, ModelSection, StartSection, TrainSpec
 from sentinel_market.train.config.tool_format import ToolFormat
+from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
 
@@ -211,7 +212,7 @@ class RunRecord(BaseModel):
     def to_bytes(self) -> bytes:
         """Return the content of `run.json`. Its checksum shows damage to the record itself."""
         content = self.model_dump(mode="json", exclude={"checksum"})
-        content["checksum"] = blake3(json.dumps(content).encode()).hexdigest()
+        content["checksum"] = digest_blob(json.dumps(content).encode())
         return json.dumps(content, indent=1).encode() + b"\n"
 
 

@@ -49,7 +49,7 @@ from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.text import short_address
 from sentinel_market.verification.draw import list_draws
 from sentinel_market.verification.proofs import make_proof
-from tests.support.jobs_on_chain import accept_job, close_round
+from tests.support.jobs_on_chain import accept_job, close_round, training_losses
 from tests.support.localnet import Party
 from tests.support.market import Market, make_spec
 from tests.support.models import chats
@@ -173,7 +173,7 @@ def test_only_the_first_message_of_the_right_signer_counts(
     )
 
     history.refresh()
-    assert history.losses == {0: 5.0}
+    assert training_losses(history) == {0: 5.0}
     assert history.steps_seen == 1
     assert history.findings == []
     assert [(point.steps, point.loss) for point in history.validation] == [(0, 4.0)]
@@ -209,7 +209,7 @@ def test_a_cheats_drop_and_its_steps_without_proofs_are_described(script: Script
 
     history.refresh()
     assert [(steps.steps, steps.record) for steps in history.unaudited] == [(((0, 1),), 2)]
-    assert list(history.losses) == [0, 1, 2]
+    assert list(training_losses(history)) == [0, 1, 2]
     assert history.steps_seen == 3
     assert not history.diverged
     name = short_address(history.leases[script.lease].worker)
@@ -257,7 +257,7 @@ def test_a_history_goes_on_when_the_coordinator_is_away_or_loses_its_storage(
     script.update(2, 3)
     script.vote(script.verifiers[0], script.record(1, last=True), reason=Reason(cause=Cause.DIVERGED))
     history.refresh()
-    assert history.losses == {0: 5.0, 1: 4.0, 2: 3.0}
+    assert training_losses(history) == {0: 5.0, 1: 4.0, 2: 3.0}
     assert history.diverged
     assert pull_result(history, tmp_path / "result", source=source).best_steps is None
 

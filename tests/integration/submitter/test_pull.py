@@ -25,7 +25,7 @@ from sentinel_market.train.output.blobs import read_checkpoint_blobs
 from sentinel_market.train.output.record import RunSources, read_record
 from sentinel_market.train.output.verify import find_changes
 from sentinel_market.utils.errors import ConfigError
-from tests.support.jobs_on_chain import accept_job
+from tests.support.jobs_on_chain import accept_job, training_losses
 from tests.support.market import Market, make_spec
 from tests.unit.train.output.test_folder import forge_record
 from verifier.rounds.solo import SoloTracker
@@ -71,7 +71,7 @@ def test_a_job_is_pulled_verified_and_continued(market: Market, base: ModelSecti
     spec, verifier, folder = make_spec(base), market.start_verifier(), tmp_path / "result"
     market.start_worker()
     history = follow(market, market.post(spec, [verifier.party]))
-    assert list(history.losses) == list(range(10))
+    assert list(training_losses(history)) == list(range(10))
     assert history.steps_seen == 10
     assert describe_incidents(history) == []
     assert sorted(record for record, _ in history.votes) == list(range(1, history.job.rounds + 1))
@@ -80,10 +80,10 @@ def test_a_job_is_pulled_verified_and_continued(market: Market, base: ModelSecti
     receipt = read_receipt(folder)
     assert run.steps == 10
     assert list(receipt.records) == market.records(history.job.id)
-    assert run.last_loss == history.losses[9]
+    assert run.last_loss == training_losses(history)[9]
     assert run.validation_loss == history.validation[-1].loss
     rows = list(csv.DictReader((folder / "loss.csv").read_text().splitlines()))
-    assert [float(row["train/loss"]) for row in rows[-10:]] == list(history.losses.values())
+    assert [float(row["train/loss"]) for row in rows[-10:]] == list(training_losses(history).values())
     assert all(float(row["train/grad_norm"]) > 0 for row in rows[-10:])
     assert float(rows[-1]["eval/loss"]) == run.validation_loss
     assert rows[-1]["step"] == "10"
@@ -164,7 +164,7 @@ def test_the_unaudited_steps_of_a_refuted_worker_are_named(market: Market, base:
     assert unaudited.account == cheat.party.account
     assert unaudited.record == 2
     assert unaudited.steps == ((0, 1), (0, 2), (0, 3))
-    assert list(history.losses) == list(range(10))
+    assert list(training_losses(history)) == list(range(10))
     assert history.steps_seen == 10
     notes = "\n".join(describe_incidents(history))
     for words in (
@@ -202,7 +202,7 @@ def test_the_case_of_a_swarms_cheat_is_replayed_and_its_result_needs_no_history(
     market.start_worker(trainer=LocalStepsCheat)
     spec = make_spec(base, steps=12, replicas=2, local_steps=2, audit="all", rounds=rounds)
     history = follow(market, market.post(spec, [verifier.party]))
-    assert list(history.losses) == [3, 5, 7, 9, 11]
+    assert list(training_losses(history)) == [3, 5, 7, 9, 11]
     assert describe_incidents(history)[1].startswith(("Update 5: A verifier refused", "Update 6: A verifier refused"))
 
     (case,) = market.wait_until(lambda: market.cases(history.job.id))

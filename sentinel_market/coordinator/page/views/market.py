@@ -225,7 +225,7 @@ def build_listing_view(listing: Listing) -> ListingView:
         role=listing.role,
         account=listing.account,
         device=machine.device,
-        has_gpu=machine.gpu_bytes > 0,
+        has_gpu=machine.has_gpu,
         memory_bytes=machine.gpu_bytes or machine.host_bytes,
         flops=max(machine.fp32_flops, machine.half_flops),
         uplink=machine.uplink,
