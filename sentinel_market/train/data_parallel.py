@@ -79,7 +79,8 @@ class Peers:
         self._setup = setup
         self._peers: list[_Peer] = []
         self._group: _Group | None = None
-        buffers = list(map(PickleBuffer, blobs))  # Pickle does not copy these.
+        # Pickle does not copy a buffer. A buffer of bytes would arrive read-only, and torch warns of that.
+        buffers = [blob if isinstance(blob, bytes) else PickleBuffer(blob) for blob in blobs]
         with ExitStack() as cleanup:
             self._rendezvous = str(Path(cleanup.enter_context(tempfile.TemporaryDirectory()), "store"))
             for rank in range(1, len(setup.devices)):

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TypeVar
 
-from sentinel_market.train.compute.classes import class_settings
+from sentinel_market.train.compute.classes import class_settings, restart_threads
 from sentinel_market.train.compute.device import is_cpu
 from sentinel_market.train.config.manifest import CheckpointManifest, with_manifest
 from sentinel_market.train.config.metrics import StepMetrics
@@ -106,6 +106,8 @@ class DeviceTrainer:
         self.config = training_config(spec)
         self.corpus = corpus
         with class_settings(spec.compute_class.threads):
+            if spec.compute_class.threads > 1:
+                restart_threads()
             if spec.compute_class.is_portable:
                 enter_implementation(device, require_implementation(device))
             plans = with_device_optimizer(spec, list_local_plans(spec, on_gpu=not is_cpu(device)), device)

@@ -12,11 +12,12 @@ For GPUs this rests on the documentation of cuBLAS and of PyTorch's deterministi
 
 from __future__ import annotations
 
+import ctypes
 import json
 import os
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
 from importlib import metadata
 from pathlib import Path
@@ -34,6 +35,7 @@ from sentinel_market.utils.version import NUMERICS_VERSION
 VECTORS_FILE: Final = Path(__file__).with_name("vectors.json")
 """The known digests of `engine.vectors`."""
 _LIBRARIES: Final = ("transformers", "peft", "tokenizers")
+_OMP_PAUSE_SOFT: Final = 1
 _SELF_TUNING_PACKAGES: Final = ("fla", "causal_conv1d")
 """For recurrent layers, transformers would use these packages' autotuned kernels, so their import is blocked."""
 
@@ -58,6 +60,12 @@ def apply_settings(threads: int = 0) -> None:
     torch.backends.cudnn.enabled = False  # It chooses a convolution's algorithm by the memory that is free.
     # A None in `sys.modules` makes the import fail.
     sys.modules.update(dict.fromkeys(_SELF_TUNING_PACKAGES))  # type: ignore[arg-type]
+
+
+def restart_threads() -> None:
+    """End OpenMP's threads. In them, MKL keeps an earlier thread count, which changes the bits of attention."""
+    with suppress(AttributeError):  # Not every build of torch has OpenMP 5.
+        ctypes.CDLL(None).omp_pause_resource_all(_OMP_PAUSE_SOFT)
 
 
 @contextmanager

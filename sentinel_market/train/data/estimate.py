@@ -16,6 +16,8 @@ from sentinel_market.train.data.loading.files import Row, read_rows
 from sentinel_market.train.data.loading.sources import DataFile, DataSource
 from sentinel_market.train.data.prepare import BLOCK_TOKENS, PreparedData, normalize_weights, prepare
 from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.memory import free_memory
+from sentinel_market.utils.text import format_gigabytes
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -37,7 +39,7 @@ def estimate_data(
         of copies and placeholders, so it cannot be trained on.
 
     Raises:
-        ConfigError: The sample cannot be used, or the data has no known end.
+        ConfigError: The sample cannot be used, or the data has no known end, or does not fit in memory.
     """
     weights, tokens = settings["weights"], settings["tokens"]
     is_small_budget = (tokens or math.inf) <= SAMPLE_TOKENS
@@ -74,6 +76,11 @@ def estimate_data(
     if report.tokens > BLOCK_TOKENS and not (report.pairs or report.prompts):
         num_shards = math.ceil((report.sequences - len(train)) / shard_rows(corpus.seq_len))
         return replace(prepared, corpus=replace(corpus, shards=("0" * 64,) * num_shards))
+    size = report.sequences * (train.tokens[0].nbytes + train.targets[0].nbytes)
+    if size > free_memory():
+        raise ConfigError(
+            f"the data needs over {format_gigabytes(size)} of memory, which is not free; use fewer rows or tokens"
+        )
     rows = torch.arange(report.sequences) % len(train)
     train = replace(train, tokens=train.tokens[rows], targets=train.targets[rows])
     return replace(prepared, corpus=replace(corpus, train=train))

@@ -33,7 +33,8 @@ from sentinel_market.train.output.record import RunSources
 from sentinel_market.train.output.weights import flatten_tensors
 from sentinel_market.train.planning.plan import DataShape
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.errors import ConfigError, DiskError
+from sentinel_market.utils.files import cache_folder
 from sentinel_market.utils.text import escape_controls
 
 if TYPE_CHECKING:
@@ -73,6 +74,7 @@ def prepare_data(
 
     Raises:
         ConfigError: The data or the tokenizer cannot be used.
+        DiskError: The cache's disk is full or broken.
     """
     task = None
     if sampling is not None:
@@ -95,7 +97,10 @@ def prepare_data(
         from_scratch=not model.is_pretrained,
         task=task,
     )
-    prepared = _load_or_prepare(data, tokenizer, prepare_sources, dry_run=dry_run)
+    try:
+        prepared = _load_or_prepare(data, tokenizer, prepare_sources, dry_run=dry_run)
+    except DiskError as error:
+        raise DiskError(f"{error} (the tokens go to {cache_folder()}, which XDG_CACHE_HOME moves)") from None
     tokenizer_size = max(tokenizer.get_vocab().values()) + 1
     if tokenizer_size > model.vocab_size:
         # Some tokenizers have more tokens than their model and never use them. So it is an error only if the data has

@@ -142,6 +142,27 @@ def test_devices_have_the_bits_of_replicas_in_turn(case: str, num_devices: int) 
     assert together.end.tokens == pytest.approx(in_turn.end.tokens, rel=0.05)  # Both are estimates.
 
 
+def test_earlier_work_with_more_threads_changes_no_bit() -> None:
+    with mock.patch.dict(ALL_CONFIGS["llama-3.2"], num_hidden_layers=1, hidden_size=384):
+        write_model(Path("base"))
+    rows = [{"text": f"{number:069}"} for number in range(32)]
+    values = {"method": "full", "batch_size": 16, "steps": 1, "validation": "0", "bits": 32}
+    torch.set_num_threads(4)
+    heads = torch.ones(8, 4, 69, 96, requires_grad=True)
+    torch.nn.functional.scaled_dot_product_attention(heads, heads, heads).sum().backward()
+    together = train(plan(rows, **values), "together")
+    torch.set_num_threads(2)
+    assert together.checkpoint == train(plan(rows, **as_replicas(values, 2)), "in-turn").checkpoint
+
+
+def test_a_peer_gets_no_read_only_buffer() -> None:
+    with mock.patch.object(data_parallel, "ChildProcess") as child:
+        data_parallel.Peers(mock.Mock(devices=["cpu", "cpu"]), b"", [b"checkpoint"]).close()
+    _, (_, _, blobs, *_) = child().send.call_args.args[0]
+    assert blobs == [b"checkpoint"]
+    assert isinstance(blobs[0], bytes)  # `from_buffer` copies only bytes, and torch would warn.
+
+
 def test_episodes_of_unequal_lengths_are_answered_in_the_first_process() -> None:
     calls = []
 
