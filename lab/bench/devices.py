@@ -50,7 +50,7 @@ _RUNS: Final[dict[str, dict[str, Any]]] = {
     "SFT": {"method": "full"},
     "DPO": {"objective": "dpo"},
     "GRPO": {"objective": "grpo", "group_size": 4, "max_tokens": 48},
-    "local steps": {"method": "full", "local_steps": 5},
+    "local steps": {"method": "full", "local_steps": 20},
 }
 _BATCH_SIZE: Final = 16
 
@@ -80,7 +80,7 @@ def time_run(model: Path, name: str, **values: Any) -> tuple[str, float, float]:
             return run.write_result(Path(folder, "model")).checkpoint, end - loaded, end - start
 
 
-def measure(steps: int) -> Iterator[list[object]]:
+def measure(names: list[str], steps: int) -> Iterator[list[object]]:
     """Yield a row for each objective."""
     torch.set_num_threads(1)
     reuse_freed_memory()
@@ -90,11 +90,11 @@ def measure(steps: int) -> Iterator[list[object]]:
         torch.manual_seed(0)
         AutoModelForCausalLM.from_config(AutoConfig.for_model(**settings)).save_pretrained(folder)  # type: ignore[no-untyped-call]
         tokenizer.save_pretrained(folder)
-        for name, values in _RUNS.items():
+        for name in names:
             run = partial(time_run, Path(folder), name)
             share = _BATCH_SIZE // 2
             bits, *seconds = run(
-                device="cpu,cpu", steps=steps, batch_size=share if "local_steps" in values else 2 * share
+                device="cpu,cpu", steps=steps, batch_size=share if "local_steps" in _RUNS[name] else 2 * share
             )
             bits_in_turn, *in_turn = run(device="cpu", replicas=2, steps=2 * steps, batch_size=share)
             ratios = (f"{own / other:.2f}" for own, other in zip(seconds, in_turn, strict=True))
@@ -133,11 +133,12 @@ def main() -> None:
     """Print a table in Markdown."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("what", choices=["measure", "calculate"])
+    parser.add_argument("--runs", nargs="+", choices=_RUNS, default=list(_RUNS), help="the runs to measure")
     parser.add_argument("--steps", type=int, default=40, help="the steps of each measured run")
     arguments = parser.parse_args()
     if arguments.what == "measure":
         titles = ("run", "same bits", "seconds in turn", "share of that time", "with the start")
-        print_table(titles, measure(arguments.steps))
+        print_table(titles, measure(arguments.runs, arguments.steps))
     else:
         print_table(("run", "cards", "batch", "tokens/s", "speedup", "with the host's optimizer"), calculate())
 

@@ -222,7 +222,8 @@ def test_replicas_merge_on_the_gpu_with_the_bits_of_the_host(base: Path, tmp_pat
         list(steps)
         assert run.write_result(tmp_path / "gpu").checkpoint == expected.checkpoint
     copies = [launch.outputs[0] for launch in launches if launch.name in ("to_device", "to_host")]
-    assert not any(copy.dtype == torch.uint8 for copy in copies)  # No update has left the GPU.
+    # Neither a gradient nor its codes have left the GPU. A batch's losses and the norm's bins have.
+    assert sum(copy.nbytes for copy in copies if copy.dtype in (torch.float32, torch.uint8)) < 2000
 
 
 @pytest.mark.timeout(900)
