@@ -236,7 +236,7 @@ def test_a_dry_run_on_a_network_only_quotes() -> None:
         quote = tune("base", CHATS, network=True, dry_run=True)
     client = client_class.return_value.__enter__.return_value
     assert quote is client.quote.return_value
-    assert client.method_calls == [mock.call.quote("base", CHATS, mock.ANY)]
+    assert client.method_calls == [mock.call.quote("base", CHATS, mock.ANY, dry_run=True)]
 
 
 def test_resume_on_the_command_line_names_both_meanings(sentinel: CommandLine) -> None:
