@@ -44,7 +44,7 @@ def watch(event, arguments):
         print("started", arguments[:2], file=sys.stderr)
 
 def kill(frame, event, _):
-    if frame.f_code.co_name == "train_pipeline_step" and frame.f_locals["position"] == 9:
+    if frame.f_code.co_name == "_train_step" and frame.f_locals["self"].steps == 9:
         print("imported", *sys.modules, file=sys.stderr, flush=True)
         os.kill(os.getpid(), signal.SIGKILL)
 
