@@ -175,7 +175,7 @@ def test_a_refused_job_shows_the_reason_and_returns_the_whole_budget_at_once(
 ) -> None:
     quote = sam.quote()
     sam.market.start_verifier(sam.verifier, policy=JobPolicy(machine=listing(1).machine))  # It has another class.
-    monkeypatch.setattr(Client, "quote", lambda *_: quote)
+    monkeypatch.setattr(Client, "quote", lambda *_, **__: quote)
     output = " ".join(sentinel(*TUNE, code=2).split())
     job = sam.client.history(1).job
     (seen,) = sam.client.coordinator.get_statuses(job.id)
