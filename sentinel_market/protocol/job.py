@@ -248,6 +248,11 @@ class JobSpec(TrainSpec):
         return SwarmKind(self) if self.is_swarm else SoloKind(self)
 
     @property
+    def min_replicas(self) -> int:
+        """The fewest replicas with which the job trains: with local steps an eighth of all, rounded up, otherwise 1."""
+        return math.ceil(self.parallelism.replicas / 8) if self.training.local_steps > 1 else 1
+
+    @property
     def update_seconds(self) -> int:
         """The time for which a worker may keep its verifiers waiting for an update, with all its local steps."""
         rounds = self.rounds
