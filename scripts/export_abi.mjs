@@ -1,5 +1,5 @@
 // Writes the ABI of each contract to sentinel_market/network/chain/abi/, byte for byte the same on every machine.
-// Only the court and the test token come with bytecode, because deploying the court deploys the other contracts.
+// Only the test token, the court and the pools come with bytecode, because they deploy the other contracts.
 import fs from "node:fs";
 import path from "node:path";
 import { fileURLToPath } from "node:url";
@@ -12,8 +12,9 @@ const sources = {
   StakeVault: "StakeVault",
   Market: "Market",
   Court: "Court",
+  Pools: "Pools",
 };
-const deployed = ["Token", "Court"];
+const deployed = ["Token", "Court", "Pools"];
 const out = path.join(root, "sentinel_market", "network", "chain", "abi");
 const key = (item) => `${item.type}:${item.name ?? ""}:${JSON.stringify(item.inputs ?? [])}`;
 

@@ -44,22 +44,22 @@ library JobTerms {
 
     /// @notice Reverts for the first term that is outside its bounds.
     function validate(Terms memory terms, Bounds memory bounds, uint256 minStake, uint256 minDeposit) internal view {
-        _requireWithin("stages", terms.stages, 1, bounds.maxStages);
-        _requireWithin("replicas", terms.replicas, 1, bounds.maxSlots / terms.stages);
-        _requireWithin("steps", terms.steps, 1, bounds.maxSteps);
-        _requireWithin("deadline", terms.deadline, block.timestamp + 1, block.timestamp + bounds.maxDuration);
-        _requireWithin("auctionPeriod", terms.auctionPeriod, 0, bounds.maxDuration);
-        _requireWithin("verifierPrice", terms.verifierPrice, 0, bounds.maxPrice);
-        _requireWithin("highestPrice", terms.highestPrice, 1, bounds.maxPrice);
-        _requireWithin("openingPrice", terms.openingPrice, 0, terms.highestPrice);
+        requireWithin("stages", terms.stages, 1, bounds.maxStages);
+        requireWithin("replicas", terms.replicas, 1, bounds.maxSlots / terms.stages);
+        requireWithin("steps", terms.steps, 1, bounds.maxSteps);
+        requireWithin("deadline", terms.deadline, block.timestamp + 1, block.timestamp + bounds.maxDuration);
+        requireWithin("auctionPeriod", terms.auctionPeriod, 0, bounds.maxDuration);
+        requireWithin("verifierPrice", terms.verifierPrice, 0, bounds.maxPrice);
+        requireWithin("highestPrice", terms.highestPrice, 1, bounds.maxPrice);
+        requireWithin("openingPrice", terms.openingPrice, 0, terms.highestPrice);
         // A job cannot tie up more stake than it offers to pay.
         uint256 slotPay = terms.highestPrice * Math.ceilDiv(terms.steps, terms.replicas);
-        _requireWithin("stake", terms.stake, minStake, Math.min(Math.max(minStake, slotPay), bounds.maxStake));
+        requireWithin("stake", terms.stake, minStake, Math.min(Math.max(minStake, slotPay), bounds.maxStake));
         // A drop needs no countersignature, so it must cost less than a slash.
-        _requireWithin("deposit", terms.deposit, minDeposit, Math.max(minDeposit, terms.stake / MIN_DEPOSITS_IN_STAKE));
-        _requireWithin("allowedWorkers", terms.allowedWorkers.length, 0, bounds.maxAllowedWorkers);
-        _requireWithin("verifiers", terms.verifiers.length, 1, MAX_VERIFIERS);
-        _requireWithin("threshold", terms.threshold, terms.verifiers.length / 2 + 1, terms.verifiers.length);
+        requireWithin("deposit", terms.deposit, minDeposit, Math.max(minDeposit, terms.stake / MIN_DEPOSITS_IN_STAKE));
+        requireWithin("allowedWorkers", terms.allowedWorkers.length, 0, bounds.maxAllowedWorkers);
+        requireWithin("verifiers", terms.verifiers.length, 1, MAX_VERIFIERS);
+        requireWithin("threshold", terms.threshold, terms.verifiers.length / 2 + 1, terms.verifiers.length);
     }
 
     /// @notice Returns the price of a slot that has been vacant for `vacantSeconds` in all. It rises linearly.
@@ -88,14 +88,15 @@ library JobTerms {
         return (workersPerStep + verifiersPerStep) * terms.steps + terms.startFee * terms.verifiers.length;
     }
 
+    /// @notice Reverts unless a value is from `lowest` to `highest`.
+    function requireWithin(string memory term, uint256 value, uint256 lowest, uint256 highest) internal pure {
+        if (value < lowest || value > highest) revert TermOutOfBounds(term, value, lowest, highest);
+    }
+
     function _contains(address[] storage accounts, address account) private view returns (bool) {
         for (uint256 i = 0; i < accounts.length; ++i) {
             if (accounts[i] == account) return true;
         }
         return false;
-    }
-
-    function _requireWithin(string memory term, uint256 value, uint256 lowest, uint256 highest) private pure {
-        if (value < lowest || value > highest) revert TermOutOfBounds(term, value, lowest, highest);
     }
 }

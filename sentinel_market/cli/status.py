@@ -153,7 +153,6 @@ def _describe_gas(status: AccountStatus, network: Network) -> _Fields:
 
 
 def _describe_work(status: AccountStatus) -> _Fields:
-    from sentinel_market.network.chain.submitter import is_over
 
     if status.is_verifier:
         yield "Verifier", "admitted"
@@ -167,7 +166,7 @@ def _describe_work(status: AccountStatus) -> _Fields:
         yield "Verifying", _describe_job(job)
     for job in status.submitted:
         text = f"{_describe_job(job)}, {brief_amount(job.paid)} of {brief_amount(job.budget)} paid"
-        if is_over(job):
+        if job.is_over:
             text += f"; `sentinel job close {job.number}` returns the rest"
         yield "Submitted", text
     if status.drops is None:

@@ -26,7 +26,7 @@ from sentinel_market.utils.files import write_atomically
 from sentinel_market.utils.settings import Settings, host_of
 from sentinel_market.utils.text import escape_controls
 
-CONTRACTS: Final = ("Token", "VerifierRegistry", "StakeVault", "Market", "Court")
+CONTRACTS: Final = ("Token", "VerifierRegistry", "StakeVault", "Market", "Court", "Pools")
 
 MAX_FILE_BYTES: Final = 64 * 1024
 SYMBOL_PATTERN: Final = r"^[A-Za-z0-9.$_-]{1,16}$"

@@ -22,6 +22,7 @@ from sentinel_market.protocol.limits import MAX_LAG, MAX_LOCAL_ROUND_SECONDS, ma
 from sentinel_market.train.config.spec import (
     STRICT,
     ComputeClass,
+    Digest,
     NumLocalSteps,
     Steps,
     TrainSpec,
@@ -31,6 +32,7 @@ from sentinel_market.utils.errors import MalformedError, SpecError
 from sentinel_market.utils.version import PROTOCOL_VERSION
 
 MAX_JOB_FILE_BYTES: Final = 128 * 1024
+MAX_TOKENIZER_BYTES: Final = 64 << 20
 MAX_SLOWDOWN: Final = 10
 """A swarm's worker that adds this many times fewer steps than the median worker is a laggard."""
 
@@ -110,12 +112,22 @@ class PortableSection:
 
 @with_config(STRICT)
 @dataclass(frozen=True, kw_only=True, slots=True)
+class TokenizerSection:
+    """The digest and the size in bytes of a `submitter.tokenizer.SharedTokenizer`. Training does not read it."""
+
+    digest: Digest
+    size: Annotated[int, Field(ge=1, le=MAX_TOKENIZER_BYTES)]
+
+
+@with_config(STRICT)
+@dataclass(frozen=True, kw_only=True, slots=True)
 class JobSpec(TrainSpec):
     """The content of a job file. Its `digest` is stored on the chain with the job's terms.
 
     Attributes:
         portable: The second class of a mixed job. The loss check and the evaluations use `compute_class`.
         answering_key: In GRPO, the address of the key that signs the submitter's answers. The key controls no money.
+        tokenizer: In a pool's job, the blob with which a backer turns a checkpoint into a model.
     """
 
     version: int = PROTOCOL_VERSION
@@ -123,6 +135,7 @@ class JobSpec(TrainSpec):
     verification: VerificationSection = field(default_factory=VerificationSection)
     portable: Annotated[PortableSection | None, Field(exclude_if=operator.not_)] = None
     answering_key: Annotated[str, Field(pattern=r"^(0x[0-9a-fA-F]{40})?$", exclude_if=operator.not_)] = ""
+    tokenizer: Annotated[TokenizerSection | None, Field(exclude_if=operator.not_)] = None
 
     @classmethod
     def from_train_spec(cls, spec: TrainSpec, *, rounds: RoundsSection, verification: VerificationSection) -> JobSpec:
@@ -277,6 +290,11 @@ class JobSpec(TrainSpec):
     def usual_update_steps(self) -> int:
         """The planned steps in an update of the median worker. It is 1 without local steps."""
         return min(self.rounds.steps, self.training.local_steps)
+
+    @property
+    def tokenizer_bytes(self) -> int:
+        """The size of the job's tokenizer, or 0 if the job shares none."""
+        return self.tokenizer.size if self.tokenizer else 0
 
     @property
     def audits_every_step(self) -> bool:

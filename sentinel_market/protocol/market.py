@@ -274,6 +274,11 @@ class Job:
         """Whether the time for records is over."""
         return self.time >= self.ends_at
 
+    @property
+    def is_over(self) -> bool:
+        """Whether the job takes no more records. A job that no worker has claimed has no grace period."""
+        return self.has_ended or (self.is_closed and not self.claimed)
+
     @cached_property
     def holders(self) -> Mapping[LeaseId, Lease]:
         """The leases that hold a slot now."""

@@ -450,7 +450,7 @@ class Client:
                 progress = replace(progress, wait=wait.text, is_stalled=wait.is_stalled, seconds_left=None)
                 is_loss_pending = False
             yield progress
-            if submitter.is_over(job) and not is_loss_pending:
+            if job.is_over and not is_loss_pending:
                 break
             pause(max(0.0, next_report - time.monotonic()), job, spec)
         self._finish(job, statuses)
@@ -651,7 +651,7 @@ class Client:
     def _collect_due_refunds(self) -> None:
         for job_id in list(self._awaiting_refund):
             job = self.chain.market.get_job(job_id)
-            if submitter.is_over(job):
+            if job.is_over:
                 submitter.collect_refund(self._sender, job)
                 self._awaiting_refund.remove(job_id)
 

@@ -1,7 +1,7 @@
 """`ChainClient`, the entry point to the contracts for all programs.
 
-It has one object per contract: `token`, `registry`, `vault`, `market` and `court`. They share a `ChainReader` for reads
-and a `Transactor` for writes.
+It has one object per contract: `token`, `registry`, `vault`, `market`, `court` and `pools`. They share a `ChainReader`
+for reads and a `Transactor` for writes.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from sentinel_market.network.chain.deployment import Deployment, read_deployment
 from sentinel_market.network.chain.journal import Journal
 from sentinel_market.network.chain.market import Market
 from sentinel_market.network.chain.plan import TransactionPlan
+from sentinel_market.network.chain.pools import Pools
 from sentinel_market.network.chain.reader import ChainReader, read_chain_id
 from sentinel_market.network.chain.registry import VerifierRegistry
 from sentinel_market.network.chain.rpc import FallbackProvider
@@ -57,6 +58,7 @@ class ChainClient:
         self.vault = StakeVault(reader, transactor)
         self.market = Market(reader, transactor, self.domain)
         self.court = Court(reader, transactor, self.domain)
+        self.pools = Pools(reader, transactor, self.market)
 
     @classmethod
     def connect(

@@ -1,4 +1,4 @@
-"""The base class of `Token`, `VerifierRegistry`, `StakeVault`, `Market` and `Court`, which each call one contract."""
+"""The base class of `Token`, `Market` and the other clients, which each call one contract."""
 
 from __future__ import annotations
 

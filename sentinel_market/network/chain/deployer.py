@@ -1,6 +1,6 @@
 """Deploy the contracts on an EVM chain.
 
-This takes one transaction, because the Court creates the other contracts, plus one for a test token.
+The Court creates the registry, the vault and the market in one transaction. The pools and a test token take one each.
 """
 
 from __future__ import annotations
@@ -138,6 +138,9 @@ def deploy_contracts(
     assert receipt.contract_address is not None
 
     court = load_contract("Court", receipt.contract_address).functions
+    market = reader.call(court.market())
+    pools = transactor.deploy("Pools", market, intent="deploy the pools").contract_address
+    assert pools is not None
     return Network(
         rpc=tuple(rpc),
         chain_id=chain_id,
@@ -145,8 +148,9 @@ def deploy_contracts(
             "Token": token,
             "VerifierRegistry": reader.call(court.registry()),
             "StakeVault": reader.call(court.vault()),
-            "Market": reader.call(court.market()),
+            "Market": market,
             "Court": receipt.contract_address,
+            "Pools": pools,
         },
         abi_version=abi_version(),
         deployed_block=receipt.block,

@@ -31,10 +31,10 @@ SENTENCES: Final[Mapping[str, str]] = {
     "raise the limit with `sentinel stake deposit NAME 0 --limit AMOUNT`",
     "NothingToUnbond": "the amount is zero; `sentinel status` shows the free stake",
     "NothingToWithdraw": "the account has no balance, and no stake that has finished unbonding; see `sentinel status`",
-    "InexactTransfer": "the vault got {received:amount} of {expected:amount}; a fee-on-transfer token cannot be used",
+    "InexactTransfer": "only {received:amount} of {expected:amount} arrived; a fee-on-transfer token cannot be used",
     "ERC20InsufficientBalance": "this needs {needed:amount}, and {sender} has {balance:amount}; send it more (on a "
     "test network: `sentinel network faucet`)",
-    "ERC20InsufficientAllowance": "this needs {needed:amount}, and the vault's allowance is only {allowance:amount}; "
+    "ERC20InsufficientAllowance": "this needs {needed:amount}, and the allowance is only {allowance:amount}; "
     "try again, which approves the amount",
     "SafeERC20FailedOperation": "the currency's contract {token} refused the transfer",
     "FaucetLimit": "the faucet gives at most {limit:amount} at once",
@@ -71,6 +71,18 @@ SENTENCES: Final[Mapping[str, str]] = {
     "WrongSignatureCount": "{given} signatures are given, but each of the {expected} verifiers needs an entry",
     "TooFewSignatures": "only {valid} of the {threshold} required signatures are valid; each must be of another "
     "admitted verifier, by its account or its registered hot key",
+    # Pools.
+    "UnknownPool": "there is no pool {number} on this chain; see `sentinel job list`",
+    "PoolIsClosed": "the pool was closed at {closedAt:time}",
+    "PoolIsFull": "the pool is full, and needs no more",
+    "PledgeTooSmall": "the smallest pledge is {least:amount}",
+    "NotOrganizer": "only the organizer {organizer} can post the job",
+    "PoolIsNotFull": "the pool still lacks {missing:amount}",
+    "PoolIsSpent": "the pool has paid for a job already; fund the next stage with `sentinel job continue --crowdfund`",
+    "PostingIsOver": "the time for that ended at {since:time}, and the backers get their pledges back",
+    "NoteIsRecent": "the job's steps were noted less than three days ago; try again after {until:time}",
+    "NothingToRefund": "the account has no pledge there, or has had its refund; name another with --key",
+    "PledgesAwaitPosting": "the pool is full, and its job may be posted until {until:time}; try again after that",
     # Slashes and the deployment.
     "WrongCountersignerCount": "the report has {given} countersignatures, and this network takes exactly {expected}",
     "ReporterCannotCountersign": "{reporter} has made the report, so another verifier must countersign it",

@@ -6,7 +6,6 @@ from typing import Final
 
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.reverts import ignore_revert
-from sentinel_market.network.chain.submitter import is_over
 from sentinel_market.network.chain.vault import Account
 from sentinel_market.utils.errors import ConfigError
 
@@ -55,7 +54,7 @@ def deposit_stake(chain: ChainClient, amount: int, *, hot_key: str, limit: int |
 def withdraw_all_due(chain: ChainClient, account: str) -> int:
     """Refund the account's ended jobs, and withdraw its balance and its unbonded stake. Return the amount."""
     jobs = chain.market.iter_jobs(block=chain.block_number())
-    ended = [job for job in jobs if job.submitter == account and is_over(job)]
+    ended = [job for job in jobs if job.submitter == account and job.is_over]
     for job in ended:
         with ignore_revert("AlreadyRefunded"):
             chain.market.refund_job(job.id)

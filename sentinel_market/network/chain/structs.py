@@ -13,10 +13,11 @@ from typing import Any, TypeVar
 from pydantic.alias_generators import to_camel
 
 from sentinel_market.protocol.market import Job, Lease, LeaseId, Report, RoundRecord, Slash, Slot, Terms, Work
+from sentinel_market.protocol.pool import Pool
 from sentinel_market.utils.errors import ChainUnavailableError
 
 Struct = dict[str, Any]
-T = TypeVar("T", bound=Job | Lease | Report | RoundRecord | Slash | Terms | Work)
+T = TypeVar("T", bound=Job | Lease | Pool | Report | RoundRecord | Slash | Terms | Work)
 
 _member_name = cache(to_camel)
 
@@ -45,6 +46,12 @@ def decode_job(result: Struct, *, job_id: str, block: int, time: int) -> Job:
         raise ChainUnavailableError("the RPC node describes a job whose slots do not fit its terms")
     slots = tuple(_decode_slot(slot) for slot in result["slots"])
     return _decode(Job, result["job"], id=job_id, terms=terms, slots=slots, block=block, time=time)
+
+
+def decode_pool(result: Struct, *, number: int, job: Job | None, time: int) -> Pool:
+    """Decode the result of `Pools.getPool`. `time` is the timestamp of the block that was read."""
+    terms = _decode(Terms, result["terms"])
+    return _decode(Pool, result["pool"], number=number, terms=terms, num_backers=result["backers"], job=job, time=time)
 
 
 def decode_slash(event: Mapping[str, Any]) -> Slash:

@@ -51,13 +51,8 @@ def get_job_state(job: Job) -> JobState:
     if job.recorded_steps == job.terms.steps:
         return "done"
     if job.is_closed:
-        return "ended" if is_over(job) else "closing"
+        return "ended" if job.is_over else "closing"
     return "running" if job.holders else "waiting"
-
-
-def is_over(job: Job) -> bool:
-    """Return whether a job takes no more records. A job that no worker has claimed has no grace period."""
-    return job.has_ended or (job.is_closed and not job.claimed)
 
 
 def require_submitter(job: Job, identity: Identity) -> None:
@@ -74,7 +69,7 @@ def close_and_refund(sender: ChainClient, job: Job) -> Job:
     if not job.is_closed:
         sender.market.close_job(job.id)
         job = sender.market.get_job(job.id)
-    if is_over(job):
+    if job.is_over:
         collect_refund(sender, job)
     return sender.market.get_job(job.id)
 

@@ -26,14 +26,15 @@ class Token(ContractClient):
         intent = f"send {exact_amount(amount)} to {recipient}"
         return self._transactor.send(self.functions.transfer(recipient, amount), intent=intent, once=once)
 
-    def approve_payment(self, amount: int, *, call: ContractFunction, intent: str) -> bool:
-        """Approve the amount that the StakeVault contract takes in a later call, such as a deposit.
+    def approve_payment(self, amount: int, *, call: ContractFunction, intent: str, spender: str = "StakeVault") -> bool:
+        """Approve the amount that a contract takes in a later call, such as a deposit.
 
         Nothing is sent if the allowance is enough, or if an interrupted command has sent the later call already.
 
         Args:
             call: The later call, with its arguments.
             intent: Its description, for errors.
+            spender: The name of the contract.
 
         Returns:
             Whether the later call was sent before.
@@ -44,12 +45,12 @@ class Token(ContractClient):
         if self._transactor.was_sent(call):
             return True
         sender = self._transactor.address
-        vault = self._reader.addresses["StakeVault"]
+        address = self._reader.addresses[spender]
         balance = self.balance_of(sender)
         if balance < amount:
             values = {"sender": sender, "balance": balance, "needed": amount}
             raise build_rejection("ERC20InsufficientBalance", values, intent)
-        if self._reader.call(self.functions.allowance(sender, vault)) < amount:
-            approval = self.functions.approve(vault, amount)
-            self._transactor.send(approval, intent=f"let the vault take {exact_amount(amount)}")
+        if self._reader.call(self.functions.allowance(sender, address)) < amount:
+            approval = self.functions.approve(address, amount)
+            self._transactor.send(approval, intent=f"let the contract {spender} take {exact_amount(amount)}")
         return False

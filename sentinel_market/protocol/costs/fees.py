@@ -110,7 +110,13 @@ def storage_fee(spec: JobSpec, num_verifiers: int, seconds: int, storage_price: 
         planned_storage_bytes(spec, num_verifiers) * (seconds + KEEP_STEPS_SECONDS)
         + (spec.data.size + sharded_bytes(spec)) * KEEP_DATA_SECONDS
         + (_KEPT_CHECKPOINTS + spec.num_saves) * checkpoint_bytes(spec) * KEEP_RESULT_SECONDS
+        + spec.tokenizer_bytes * KEEP_RESULT_SECONDS
     )
+    return storage_cost(byte_seconds, storage_price)
+
+
+def storage_cost(byte_seconds: int, storage_price: int) -> int:
+    """Return the price of storing one byte for this many seconds, or as many bytes for one second."""
     return divide_up(byte_seconds * storage_price, _GIGABYTE_DAY)
 
 

@@ -136,7 +136,7 @@ def plan_storage(spec: JobSpec) -> StoragePlan:
     )
     exchanges = _plan_exchange(spec) * num_batches
     return StoragePlan(
-        submitter=restored + Usage(sharded_bytes(spec)) + exchanges,
+        submitter=restored + Usage(sharded_bytes(spec) + spec.tokenizer_bytes) + exchanges,
         worker=_plan_slot(spec, num_updates),
         workers=_plan_slot(spec, math.ceil(num_updates / num_replicas)) * num_slots,
         verifier=verifier + exchanges,

@@ -1,0 +1,120 @@
+"""The client of the Pools contract, through which many backers pay for one job. Use it as `ChainClient.pools`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from sentinel_market.network.chain.abis import require_in_range
+from sentinel_market.network.chain.contract import ContractClient
+from sentinel_market.network.chain.market import Market
+from sentinel_market.network.chain.reader import ChainReader
+from sentinel_market.network.chain.structs import decode_pool, encode_terms
+from sentinel_market.network.chain.token import Token
+from sentinel_market.network.chain.transactor import Transactor
+from sentinel_market.network.transport.client import parse_job_file
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.market import Job, Terms
+from sentinel_market.protocol.pool import Pledge, Pool, Proposal, find_unfundable
+from sentinel_market.utils.errors import ConfigError, MalformedError, SpecError
+
+
+class Pools(ContractClient):
+    """The client of contracts/Pools.sol."""
+
+    NAME = "Pools"
+
+    def __init__(self, reader: ChainReader, transactor: Transactor, market: Market) -> None:
+        super().__init__(reader, transactor)
+        self._market = market
+
+    def pool_count(self) -> int:
+        """Return the number of opened pools, which is also the number of the newest."""
+        return int(self._reader.call(self.functions.poolCount()))
+
+    def get_pool(self, number: int) -> Pool:
+        """Return a pool with its job. Raises ConfigError if there is none."""
+        if not 0 < number <= self.pool_count():
+            raise ConfigError(f"there is no pool {number} on this chain; see `sentinel job list`")
+        block = self._reader.block_number()
+        result = self._reader.call(self.functions.getPool(number), block=block)
+        job_id = result["pool"]["job"]
+        job = self._market.get_job(job_id.hex(), block=block) if any(job_id) else None
+        return decode_pool(result, number=number, job=job, time=self._reader.block_time(block))
+
+    def iter_pools(self, limit: int) -> Iterator[Pool]:
+        """Yield up to `limit` pools, newest first."""
+        return map(self.get_pool, range(self.pool_count(), 0, -1)[:limit])
+
+    def find_number(self, job: Job) -> int | None:
+        """Return the number of the pool that has paid for a job, or None if one account has paid."""
+        return int(self._reader.call(self.functions.poolOfAccount(job.submitter))) or None
+
+    def find_pool(self, job: Job) -> Pool | None:
+        """Return the pool that has paid for a job, or None if one account has paid."""
+        number = self.find_number(job)
+        return self.get_pool(number) if number else None
+
+    def get_pledge(self, number: int, account: str) -> Pledge:
+        """Return an account's pledge. Its amount is 0 if the account is no backer."""
+        return Pledge(**self._reader.call(self.functions.getPledge(number, account)))
+
+    def list_pledges(self, number: int) -> list[Pledge]:
+        """Return the pledges of all backers, in no fixed order."""
+        return [Pledge(**struct) for struct in self._reader.call_paged(self.functions.listPledges, number)]
+
+    def read_proposal(self, pool: Pool) -> tuple[JobSpec, Proposal]:
+        """Return the job file and the proposal with which a pool was opened.
+
+        Raises:
+            ConfigError: One of them is invalid, or no pool may pay for such a job. Nobody should pledge to the pool.
+        """
+        job_file, proposal = self._reader.provider.retry(self._fetch_opening, pool)
+        try:
+            spec = parse_job_file(job_file, pool.terms)
+            problem = find_unfundable(spec)
+            if spec.digest() != pool.terms.job_file:
+                problem = "its terms name another job file than the one that it shows"
+            if not problem:
+                return spec, Proposal.from_bytes(proposal)
+        except (SpecError, MalformedError) as error:
+            problem = str(error)
+        raise ConfigError(f"pool {pool.number} should not be funded, because {problem}")
+
+    def open(self, terms: Terms, spec: JobSpec, proposal: Proposal, *, closes_at: int, min_pledge: int) -> int:
+        """Open a pool with the sender as its organizer, and return its number.
+
+        Args:
+            terms: The job's terms, whose deadline counts from the posting.
+        """
+        arguments = (encode_terms(terms), closes_at, min_pledge, spec.to_bytes(), proposal.to_bytes())
+        require_in_range(self.functions.open.abi, *arguments)
+        receipt = self._transactor.send(self.functions.open(*arguments), intent="open a pool")
+        return int(receipt.get_event("PoolOpened").args["number"])
+
+    def pledge(self, number: int, amount: int) -> int:
+        """Approve and pledge an amount, or what is missing if that is less. Return the amount that was pledged."""
+        require_in_range(self.functions.pledge.abi, number, amount)
+        call, intent = self.functions.pledge(number, amount), f"pledge to pool {number}"
+        Token(self._reader, self._transactor).approve_payment(amount, call=call, intent=intent, spender=self.NAME)
+        return int(self._transactor.send(call, intent=intent, once=True).get_event("Pledged").args["amount"])
+
+    def post_job(self, number: int) -> str:
+        """Post the job of a full pool as its organizer, and return the job's id."""
+        receipt = self._transactor.send(self.functions.postJob(number), intent=f"post the job of pool {number}")
+        return str(receipt.get_event("PoolPosted").args["job"].hex())
+
+    def check_stall(self, number: int) -> None:
+        """Close a pool's job if it has stalled since the last note of its steps, and otherwise note them."""
+        self._transactor.send(self.functions.checkStall(number), intent=f"check pool {number} for a stall")
+
+    def refund(self, number: int) -> int:
+        """Take back the sender's pledge, or its share of the unspent budget. Return the amount."""
+        receipt = self._transactor.send(self.functions.refund(number), intent=f"get a refund from pool {number}")
+        return int(receipt.get_event("PledgeRefunded").args["amount"])
+
+    def _fetch_opening(self, pool: Pool) -> tuple[bytes, bytes]:
+        opened, block = self._reader.get_contract(self.NAME).events.PoolOpened, pool.opened_block
+        topic = f"{pool.number:064x}"
+        for event in self._reader.logs.fetch([opened], first_block=block, last_block=block, indexed=[topic]):
+            return event.args["jobFile"], event.args["proposal"]
+        raise self._reader.provider.reject_answer(f"it lacks the opening of pool {pool.number} in block {block}")

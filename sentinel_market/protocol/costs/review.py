@@ -1,0 +1,120 @@
+"""Compares the prices of a pool's job with the network's, and sets the smallest pledge. Amounts are in base units.
+
+An organizer who is also a worker gains from high prices. So the comparison uses nothing that an organizer controls:
+neither the times that the job file plans, nor the listings of workers, which anybody can send. It takes the median
+price and speed of the admitted verifiers, and counts only the computation. All functions are pure, and need no torch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from statistics import median_low
+from typing import Final
+
+from sentinel_market.protocol.costs import fees
+from sentinel_market.protocol.costs.rates import step_price
+from sentinel_market.protocol.costs.storage import checkpoint_bytes, sharded_bytes
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.listing import Listing, Machine
+from sentinel_market.protocol.market import Terms, coordinator_fee
+from sentinel_market.protocol.pool import MAX_BACKERS, Pool
+from sentinel_market.train.estimates.workload import Workload
+
+HIGH_RATIO: Final = 3
+"""An honest job also pays for waiting and for slower cards. A price is high from this many times the usual one."""
+_NEGLIGIBLE_PARTS: Final = 50
+"""An excess of less than one in this many parts of the target is not called high."""
+_MIN_STEP_SECONDS: Final = 0.25
+_START_STEPS: Final = 10
+"""A verifier's first evaluation and its qualifying steps count as this many steps."""
+_DOWNLOAD_SECONDS: Final = 10 * 86_400
+"""Downloading a byte is priced like storing it for this long."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class PriceComparison:
+    """One part of a job's budget, over all steps.
+
+    Attributes:
+        offered: What the job pays at most.
+        usual: What the network's prices come to.
+        is_refundable: Whether the unspent part returns. Otherwise all is paid when the verifiers accept the job.
+    """
+
+    name: str
+    offered: int
+    usual: int
+    is_high: bool
+    is_refundable: bool
+
+
+def compare_prices(
+    pool: Pool, spec: JobSpec, listings: Sequence[Listing], *, gas_price: int, storage_price: int
+) -> list[PriceComparison]:
+    """Compare each price and fee of a pool's job with the network's. The list is empty if no verifier is online.
+
+    The coordinator's percentage is left out, because the contract sets it for all jobs alike.
+    """
+    usual_prices = [
+        _list_usual_prices(spec, pool.terms, listing, gas_price) for listing in listings if listing.role == "verifier"
+    ]
+    if not usual_prices:
+        return []
+    worker_price, verifier_price, start_fee = map(median_low, zip(*usual_prices, strict=True))
+    terms, num_verifiers = pool.terms, len(pool.terms.verifiers)
+    storage_fee = fees.storage_fee(spec, num_verifiers, terms.deadline, storage_price)
+
+    def compare(name: str, offered: int, usual: int, count: int, *, is_refundable: bool) -> PriceComparison:
+        is_high = offered > HIGH_RATIO * usual and (offered - usual) * count * _NEGLIGIBLE_PARTS > pool.target
+        return PriceComparison(
+            name=name, offered=offered * count, usual=usual * count, is_high=is_high, is_refundable=is_refundable
+        )
+
+    return [
+        compare("workers", terms.highest_price, worker_price, terms.steps * terms.stages, is_refundable=True),
+        compare("verifiers", terms.verifier_price, verifier_price, terms.steps * num_verifiers, is_refundable=True),
+        compare("start fees", terms.start_fee, start_fee, num_verifiers, is_refundable=False),
+        compare("storage fee", terms.storage_fee, storage_fee, 1, is_refundable=False),
+    ]
+
+
+def _list_usual_prices(spec: JobSpec, terms: Terms, listing: Listing, gas_price: int) -> tuple[int, int, int]:
+    """Return a worker's price of a step, a verifier's, and the start fee, at the speed and price of a listing."""
+    seconds, hourly_price = _compute_seconds(spec, listing.machine), listing.hourly_price
+    num_verifiers = len(terms.verifiers)
+    # Unless it replays every step, a verifier is paid as if it were busy while the fewest replicas train.
+    busy_seconds = seconds * terms.stages if spec.audits_every_step else seconds / spec.min_replicas
+    start_seconds = _START_STEPS * seconds * terms.stages
+    return (
+        step_price(hourly_price, seconds),
+        fees.min_verifier_price(spec, num_verifiers, gas_price, hourly_price=hourly_price, busy_seconds=busy_seconds),
+        fees.min_start_fee(spec, num_verifiers, gas_price, hourly_price=hourly_price, start_seconds=start_seconds),
+    )
+
+
+def _compute_seconds(spec: JobSpec, machine: Machine) -> float:
+    """Return how long a machine computes a step of one stage in the job's slowest class."""
+    spec = spec.by_class[-1]
+    training, seq_len = spec.training, spec.model.seq_len
+    workload = Workload(
+        model=spec.model,
+        parallelism=spec.parallelism,
+        mean_length=min(spec.data.mean_length or seq_len, seq_len),
+        hardware=machine,
+        precision=training.precision,
+        objective=training.objective,
+        uses_reference_model=training.uses_reference_model,
+        microbatch_size=training.batch_size,
+        portable=spec.compute_class.is_portable and machine.portable_flops > 0,
+    )
+    return max(_MIN_STEP_SECONDS, workload.compute_seconds(training.batch_size))
+
+
+def choose_min_pledge(spec: JobSpec, terms: Terms, *, target: int, fee_bps: int, storage_price: int) -> int:
+    """Return the smallest pledge of which the coordinator's share pays for one download of the data and the model."""
+    num_bytes = spec.data.size + sharded_bytes(spec) + checkpoint_bytes(spec)
+    download_cost = fees.storage_cost(num_bytes * _DOWNLOAD_SECONDS, storage_price)
+    income = terms.storage_fee + coordinator_fee(terms.highest_price * terms.steps * terms.stages, fee_bps)
+    paying_pledge = fees.divide_up(download_cost * target, max(1, income))
+    return min(target, max(paying_pledge, fees.divide_up(target, MAX_BACKERS)))
