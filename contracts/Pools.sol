@@ -60,6 +60,8 @@ contract Pools is ReentrancyGuardTransient {
     uint64 public poolCount;
     /// @notice The number of the pool that has an account, or 0. Numbers count from 1.
     mapping(address account => uint64 number) public poolOfAccount;
+    /// @notice The number of the newest pool that an organizer has opened for a job file, or 0.
+    mapping(address organizer => mapping(bytes32 jobFile => uint64 number)) public poolOfJobFile;
 
     mapping(uint64 number => Pool) private _pools;
     mapping(uint64 number => Terms) private _terms;
@@ -115,6 +117,7 @@ contract Pools is ReentrancyGuardTransient {
 
         pool.account = new PoolAccount(market, msg.sender);
         poolOfAccount[address(pool.account)] = number;
+        poolOfJobFile[msg.sender][terms.jobFile] = number;
         emit PoolOpened(number, msg.sender, jobFile, proposal);
     }
 
