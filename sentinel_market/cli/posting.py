@@ -70,7 +70,7 @@ def _confirm_and_post(context: CommandContext, client: Client, quote: Quote, run
         report_to=run.report_to,
         resume_flags=run.format_for_resume(quote.request.options, folder),
     )
-    result = evaluate(quote, folder, terminal)
+    result = evaluate(quote, folder, terminal, start_blobs=client.download_start(number))
     if context.as_json:
         context.print_result(
             result_json(result) | {"job": number, "cost": None if cost is None else cost.to_json()}, ""

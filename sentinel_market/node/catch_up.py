@@ -194,6 +194,10 @@ class CheckpointSource:
         digests = [route.base, *(digest for digest, _ in route.updates)]
         return all(self._has(digest) for digest in digests if digest is not None)
 
+    def is_stored(self, checkpoint: str) -> bool:
+        """Return whether a checkpoint is stored with all its stages."""
+        return self._has(checkpoint) and all(map(self._has, self.read_manifest(checkpoint).stages))
+
     def read_manifest(self, checkpoint: str) -> CheckpointManifest:
         """Return the manifest with this digest."""
         return CheckpointManifest.for_stages(self._read(checkpoint, MAX_INDEX_BYTES), self.spec.parallelism.stages)

@@ -48,7 +48,7 @@ from sentinel_market.submitter.progress import (
     is_refused,
     read_progress,
 )
-from sentinel_market.submitter.pull import pull_result
+from sentinel_market.submitter.pull import download_checkpoint, pull_result
 from sentinel_market.submitter.quoting.pricing import terms_to_post
 from sentinel_market.submitter.quoting.quote import EarlierJob, Quote, make_quote, quote_continuation
 from sentinel_market.submitter.quoting.request import MarketState
@@ -246,8 +246,9 @@ class Client:
         return EarlierJob(**vars(replace(earlier, spec=receipt.spec)), allowed_workers=receipt.allowed_workers)
 
     def fetch_checkpoint(self, number: int) -> EarlierJob:
-        """Download the newest checkpoint of a job on the network.
+        """Find the newest checkpoint of a job on the network, which may be of an earlier protocol.
 
+        A checkpoint that the coordinator stores is neither downloaded nor uploaded: `post` has it copied there.
         The job that continues from it avoids verifiers that are gone. `post` closes the earlier job, if it is yours.
 
         Args:
@@ -360,10 +361,13 @@ class Client:
                 spec, quote.source, quote.data, fingerprint=quote.fingerprint, reward_data=quote.reward_data
             )
             job = self._post(quote, spec)
-        self._start_blobs[job.id] = quote.start_blobs
+        # The earlier job may have a newer checkpoint than the one that was paid for.
+        start_blobs = quote.start_blobs if spec.start == quote.spec.start else ()
+        start_from = quote.earlier_job.id if quote.earlier_job and not start_blobs else ""
+        self._start_blobs[job.id] = start_blobs
         self._posted_code[job.number] = quote.request.options.code
         if not job.is_accepted:
-            self._upload(job, [quote.data, *quote.start_blobs], spec)
+            self._upload(job, [quote.data, *start_blobs], spec, start_from=start_from)
         if wait:
             self._await_acceptance(job.number)
         return job.number
@@ -493,6 +497,16 @@ class Client:
             self._histories[number] = JobHistory(self.chain, self.coordinator, job.id, self._read_spec(job))
         self._histories[number].refresh()
         return self._histories[number]
+
+    def download_start(self, number: int) -> Iterator[Blob]:
+        """Yield the checkpoint from which a job starts: the blob of each stage, and then the manifest.
+
+        Args:
+            number: The number of a job. If it starts from the base model, nothing is yielded.
+        """
+        history = self.history(number)
+        if history.spec.start.checkpoint:
+            yield from download_checkpoint(history, 0)
 
     def read_curves(self, number: int) -> dict[CurvePoint, float]:
         """Return a job's logged metrics so far, by the name of the curve and the step.
@@ -628,7 +642,8 @@ class Client:
             return None
         with connect_coordinator(self.chain) as coordinator:  # Job files are public, so this needs no key.
             is_needed = spec.training.sampling or coordinator.get_job_file(job) is None
-        if job.is_closed or not is_needed or specs[job.terms.job_file].start != spec.start:
+        has_start = earlier_id or specs[job.terms.job_file].start == spec.start
+        if job.is_closed or not is_needed or not has_start:
             raise ConfigError(
                 f"you have already paid for an identical job: see `sentinel job watch {job.number}`, then `sentinel "
                 f"job pull {job.number} FOLDER`. To run it again, use another --name"
@@ -677,15 +692,17 @@ class Client:
         terms = terms_to_post(quote.terms, job_file=spec.digest(), now=self.chain.head_time())
         return self.chain.market.get_job(self._sender.market.post_job(terms, secrets.token_bytes(32)))
 
-    def _upload(self, job: Job, blobs: list[Blob], spec: JobSpec) -> None:
+    def _upload(self, job: Job, blobs: list[Blob], spec: JobSpec, *, start_from: str) -> None:
         """Upload a paid job's files. If the coordinator refuses them permanently, close the job for a refund."""
         try:
-            transfers.upload_with_retries(self.coordinator, job.id, blobs, job_file=spec.to_bytes())
+            transfers.upload_with_retries(
+                self.coordinator, job.id, blobs, job_file=spec.to_bytes(), start_from=start_from
+            )
         except CoordinatorUnavailableError as error:
             if transfers.is_final_refusal(error):
                 closed = self.close_job(job.number)
                 outcome = "refunded" if closed.refunded else "will be refunded by `sentinel job close`"
-                raise ConfigError(f"{error}. Job {job.number} is closed and {outcome}; train on less data") from None
+                raise ConfigError(f"{error}. Job {job.number} is closed and {outcome}") from None
             raise CoordinatorUnavailableError(
                 f"job {job.number} is posted, but its upload failed: {error}. Run the same command again to finish "
                 f"the upload, or get a refund with `sentinel job close {job.number}`"

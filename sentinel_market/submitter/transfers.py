@@ -14,6 +14,8 @@ from tenacity import Retrying, retry_if_exception, stop_after_attempt, wait_fixe
 from sentinel_market.network.chain.market import Market
 from sentinel_market.network.transport.client import CoordinatorClient, RequestRefusedError
 from sentinel_market.network.transport.progress import show_transfer
+from sentinel_market.node.catch_up import CheckpointSource
+from sentinel_market.protocol.costs.storage import checkpoint_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.submitter.history import JobHistory
@@ -26,6 +28,7 @@ from sentinel_market.train.output.blobs import decode_checkpoints
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError
 from sentinel_market.utils.mapped import Blob
+from sentinel_market.utils.version import PROTOCOL_VERSION
 
 log = logging.getLogger(__name__)
 
@@ -35,16 +38,24 @@ _RETRY_SECONDS: Final = 1.5
 _FINAL_REFUSALS: Final = (402, 410, 413, 422)
 
 
-def upload_files(coordinator: CoordinatorClient, job_id: str, blobs: Sequence[Blob], *, job_file: bytes) -> None:
-    """Upload the missing blobs. The job file comes last, because verifiers begin when they see it."""
+def upload_files(
+    coordinator: CoordinatorClient, job_id: str, blobs: Sequence[Blob], *, job_file: bytes, start_from: str = ""
+) -> None:
+    """Upload the missing blobs. The job file comes last, because verifiers begin when they see it.
+
+    Args:
+        start_from: The id of a job from which the coordinator copies the starting checkpoint.
+    """
     missing = [blob for blob in blobs if not coordinator.has_blob(job_id, digest_blob(blob))]
     with show_transfer(coordinator, "Uploading the job", sum(map(len, missing))):
         for blob in missing:
             coordinator.put_blob(job_id, blob)
-    coordinator.put_job_file(job_id, job_file)
+    coordinator.put_job_file(job_id, job_file, start_from)
 
 
-def upload_with_retries(coordinator: CoordinatorClient, job_id: str, blobs: Sequence[Blob], *, job_file: bytes) -> None:
+def upload_with_retries(
+    coordinator: CoordinatorClient, job_id: str, blobs: Sequence[Blob], *, job_file: bytes, start_from: str
+) -> None:
     """Try `upload_files` for half a minute. The coordinator learns of a job a moment after it was posted."""
     retrying = Retrying(
         retry=retry_if_exception(
@@ -54,7 +65,7 @@ def upload_with_retries(coordinator: CoordinatorClient, job_id: str, blobs: Sequ
         wait=wait_fixed(_RETRY_SECONDS),
         reraise=True,
     )
-    retrying(upload_files, coordinator, job_id, blobs, job_file=job_file)
+    retrying(upload_files, coordinator, job_id, blobs, job_file=job_file, start_from=start_from)
 
 
 class ShardUpload:
@@ -106,19 +117,37 @@ class ShardUpload:
 
 
 def fetch_start(history: JobHistory) -> tuple[StartSection, tuple[Blob, ...]]:
-    """Download a job's newest checkpoint, so that another job can continue from it.
+    """Choose the checkpoint from which another job continues this one.
+
+    Verifiers store only some checkpoints at the coordinator. A newer one is rebuilt here from the updates, unless it
+    would be too large to upload, or the job is of an earlier protocol and has a stored one.
 
     Returns:
-        The `start` section of the new job file, and the checkpoint's blobs with the manifest last. After a job without
-        a recorded step, the new job starts where that job did.
+        The `start` section of the new job file, and the blobs of a rebuilt checkpoint with the manifest last. A stored
+        checkpoint is not downloaded. After a job without a recorded step, the new job starts where that job did.
     """
-    start, record = history.spec.start, 0
-    if history.job.recorded_steps and history.checkpoint_records:
-        record = history.checkpoint_records[-1]
-        newest = history.records[record - 1]
-        start = history.spec.checkpoint_after(newest.cursors, newest.checkpoint)
-    blobs = tuple(download_checkpoint(history, record)) if start.checkpoint else ()
-    return start, blobs
+    spec, job = history.spec, history.job
+    source = CheckpointSource(history.coordinator, job.id, spec)
+    trained = [record for record in reversed(history.records) if record.total_steps]
+    stored = next((record for record in trained if source.is_stored(record.checkpoint)), None)
+    if trained and stored is not trained[0]:
+        fits = spec.data.size + checkpoint_bytes(spec) <= history.coordinator.get_caps().max_unaccepted_job_bytes
+        if fits and (spec.version == PROTOCOL_VERSION or stored is None):
+            blobs = tuple(download_checkpoint(history, history.checkpoint_records[-1]))
+            return spec.checkpoint_after(trained[0].cursors, trained[0].checkpoint), blobs
+        log.warning(
+            "Job %d has %d steps, and its newest stored checkpoint has %d. The new job starts from that checkpoint. "
+            "Verifiers store the last one when a job has ended.",
+            job.number,
+            job.recorded_steps,
+            stored.total_steps if stored else 0,
+        )
+    if stored:
+        return spec.checkpoint_after(stored.cursors, stored.checkpoint), ()
+    # Closing a job that is not accepted deletes its blobs, so they cannot be copied afterwards.
+    if not spec.start.checkpoint or (job.is_accepted and source.is_stored(spec.start.checkpoint)):
+        return spec.start, ()
+    return spec.start, tuple(download_checkpoint(history, 0))
 
 
 def fetch_adapter(history: JobHistory) -> Adapter:

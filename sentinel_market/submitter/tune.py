@@ -56,8 +56,8 @@ def tune_on_network(
         if not key:
             _ensure_submitter(settings)
         client.request_funds(quote)
-        train_on_network(client, quote, folder, terminal=terminal, merge=merge, report_to=report_to)
-    return evaluate(quote, folder, terminal)
+        number, _ = train_on_network(client, quote, folder, terminal=terminal, merge=merge, report_to=report_to)
+        return evaluate(quote, folder, terminal, start_blobs=client.download_start(number))
 
 
 def train_on_network(

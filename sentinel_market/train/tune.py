@@ -9,7 +9,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import closing
 from dataclasses import dataclass, field
 from itertools import islice
@@ -42,10 +42,12 @@ from sentinel_market.utils.errors import (
     DivergedError,
     InsufficientMemoryError,
     ProcessFailedError,
+    RecoverableError,
     RewardError,
     SentinelError,
 )
 from sentinel_market.utils.files import expand_path
+from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.settings import Settings, load_settings
 from sentinel_market.utils.text import escape_controls
 
@@ -219,8 +221,12 @@ def train(
             raise
 
 
-def evaluate(plan: TrainPlan, folder: Path, terminal: Terminal) -> TuneResult:
-    """Show a result with some of its answers and its metrics. Metrics that do not fit the device are skipped."""
+def evaluate(plan: TrainPlan, folder: Path, terminal: Terminal, *, start_blobs: Iterable[Blob] = ()) -> TuneResult:
+    """Show a result with some of its answers and its metrics. Metrics that do not fit the device are skipped.
+
+    Args:
+        start_blobs: Downloads the starting checkpoint, if the plan has left it on a network.
+    """
     terminal.show_result(folder, read_record(folder))
     options = plan.request.options
     try:
@@ -228,12 +234,12 @@ def evaluate(plan: TrainPlan, folder: Path, terminal: Terminal) -> TuneResult:
             folder,
             plan.samples,
             options,
-            start_blobs=plan.start_blobs,
+            start_blobs=plan.start_blobs or start_blobs,
             graders=plan.graders,
             environment=plan.environment,
             announce=terminal.print,
         )
-    except InsufficientMemoryError as error:
+    except (InsufficientMemoryError, RecoverableError) as error:
         terminal.print_paragraph(f"The metrics are skipped, because {error}.")
         answers = []
     record = read_record(folder)

@@ -25,6 +25,7 @@ from sentinel_market.coordinator.api.dependencies import (
 )
 from sentinel_market.coordinator.api.openapi import BINARY, BINARY_BODY, BODY_ERRORS, Responses, errors, json_body
 from sentinel_market.coordinator.services.authorization import ALL_ROLES, MEMBERS, MEMBERS_AND_JUDGES
+from sentinel_market.coordinator.services.continuation import copy_start
 from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.coordinator.services.delivery import require_readable
 from sentinel_market.coordinator.services.jobs import JobAccess
@@ -166,10 +167,23 @@ async def get_job_file(*, job: JobId, coordinator: CoordinatorDep) -> Response:
 
 
 @router.put("/jobs/{job}/file", status_code=204, responses=_UPLOAD_ERRORS | errors(402), openapi_extra=BINARY_BODY)
-async def put_job_file(*, access: _Member, coordinator: CoordinatorDep, body: BodyDep) -> None:
+async def put_job_file(
+    *,
+    access: _Member,
+    coordinator: CoordinatorDep,
+    body: BodyDep,
+    start_from: Annotated[
+        Digest | None,
+        Query(description="First copy the starting checkpoint from this job, where the sender may download it."),
+    ] = None,
+) -> None:
     """Upload the job file. Any party of the job may send it."""
     with coordinator.jobs.count_request(access):
-        await coordinator.jobs.put_file(access, await body.read(MAX_JOB_FILE_BYTES))
+        data = await body.read(MAX_JOB_FILE_BYTES)
+        spec = coordinator.jobs.check_file(access.job, data)
+        if start_from and spec and spec.start.checkpoint:
+            await copy_start(coordinator, access, spec, start_from)
+        await coordinator.jobs.put_file(access, data, spec)
 
 
 @router.put("/jobs/{job}/status", responses=_UPLOAD_ERRORS, openapi_extra=json_body(Status))

@@ -61,6 +61,13 @@ async def require_readable(coordinator: Coordinator, access: JobAccess, digest: 
     )
 
 
+async def require_paid(coordinator: Coordinator, access: JobAccess, digest: str) -> None:
+    """Raise HTTPException (403) unless the party may download this blob, and it is paid or an input of the job."""
+    await require_readable(coordinator, access, digest)
+    if digest not in access.state.paid.digests and not await _is_newly_paid(coordinator, access, digest):
+        raise HTTPException(403, f"no record of job {access.job.number} has paid for the blob {digest[:16]}")
+
+
 async def _is_stage_input(coordinator: Coordinator, access: JobAccess, digest: str) -> bool:
     """Return whether a neighbour has sent this blob to one of the worker's pipeline stages."""
     job = access.job
@@ -90,7 +97,12 @@ async def _is_released(coordinator: Coordinator, access: JobAccess, digest: str)
     if await _is_shard(coordinator, access, digest):
         paid.digests.add(digest)  # The content cannot change, so later downloads need not read it again.
         return True
+    return await _is_newly_paid(coordinator, access, digest) or await _is_shard(coordinator, access, digest)
 
+
+async def _is_newly_paid(coordinator: Coordinator, access: JobAccess, digest: str) -> bool:
+    """Refresh the cache of the job's inputs and paid blobs, and return whether it has this blob."""
+    job, paid = access.job, access.state.paid
     # The workers of a running swarm need only the newest record, and must not wait while a long history is read.
     # The cached job usually has that record already, and fresh reads are rate-limited.
     for max_age in (None, FRESH):
@@ -107,7 +119,7 @@ async def _is_released(coordinator: Coordinator, access: JobAccess, digest: str)
             job = coordinator.chain.peek_job(job.id) or job
             await coordinator.blobs.run_in_thread(_refresh, coordinator, job, access.state)
             paid.listed_at = began_at
-    return digest in paid.digests or await _is_shard(coordinator, access, digest)
+    return digest in paid.digests
 
 
 async def _is_shard(coordinator: Coordinator, access: JobAccess, digest: str) -> bool:

@@ -173,41 +173,55 @@ class JobService:
         finally:
             active_requests[access.party] -= 1
 
-    def get_limits(self, access: JobAccess, party: Party) -> StorageLimits:
-        """Return a party's quotas in the job of `access`. Raises HTTPException (410) if the job was refused."""
+    def get_limits(
+        self, access: JobAccess, party: Party, *, spec: JobSpec | None = None, copied_bytes: int = 0
+    ) -> StorageLimits:
+        """Return a party's quotas in the job of `access`. Raises HTTPException (410) if the job was refused.
+
+        Args:
+            spec: The job's file, if it is not stored yet.
+            copied_bytes: See `compute_storage_limits`.
+        """
         if access.job.has_ended and not access.job.is_accepted:
             raise HTTPException(410, f"job {access.job.number} has ended without being accepted, and stores nothing")
         num_slots = count_slots(access.job, party.address) if party.role is Role.WORKER else 1
         return compute_storage_limits(
             party.role,
             access.job.terms,
-            access.state.spec,
+            spec or access.state.spec,
             settings=self._settings,
             is_accepted=access.job.is_accepted,
             num_slots=max(1, num_slots),
             num_takeovers=sum(slot.newest.id.lease - 1 for slot in access.job.slots if slot.newest is not None),
+            copied_bytes=copied_bytes,
         )
 
-    async def put_file(self, access: JobAccess, data: bytes) -> None:
-        """Store the file that a job's terms name. An invalid file is stored too, so that all parties can reject it.
+    def check_file(self, job: Job, data: bytes) -> JobSpec | None:
+        """Return the content of the file that a job's terms name, or None if it is not valid.
 
         Raises:
             HTTPException: The terms name another file (422), or their storage fee does not pay for its plan (402).
-            StorageLimitError: That plan exceeds the operator's caps, or the submitter has uploaded more than it allows.
+            StorageLimitError: That plan exceeds the operator's caps.
         """
-        if digest_blob(data) != access.job.terms.job_file:
-            raise HTTPException(422, f"this is not the file that the terms of job {access.job.number} name")
-        job = access.job
+        if digest_blob(data) != job.terms.job_file:
+            raise HTTPException(422, f"this is not the file that the terms of job {job.number} name")
         spec = parse_stored_job_file(data, job.terms)
-        max_bytes = None
         if spec is not None:
             self._require_storage_fee(job, spec)
             if not job.is_accepted:
-                excess = find_storage_excess(spec, len(job.terms.verifiers), self._settings.caps)
+                excess = find_storage_excess(spec, len(job.terms.verifiers), self._settings.caps, uploads_start=False)
                 if excess:
                     raise StorageLimitError("; ".join(excess))
-                # Some blobs arrive before the file. Refuse the file if they exceed the storage that the job pays for.
-                max_bytes = plan_storage(spec).submitter.size
+        return spec
+
+    async def put_file(self, access: JobAccess, data: bytes, spec: JobSpec | None) -> None:
+        """Store a job's file after `check_file`. An invalid file is stored too, so that all parties can reject it.
+
+        Raises:
+            StorageLimitError: The blobs that have arrived before the file exceed the storage that the job pays for.
+        """
+        job = access.job
+        max_bytes = None if spec is None or job.is_accepted else plan_storage(spec).submitter.size
         await asyncio.to_thread(self._database.jobs.put_file, job.id, data, max_submitter_bytes=max_bytes)
         access.state.set_file(data, job.terms)
 

@@ -45,6 +45,10 @@ class BlobStore(ABC):
         """Open a blob for reading, or return None if it is absent."""
 
     @abstractmethod
+    def copy(self, source_job_id: str, job_id: str, digest: str) -> None:
+        """Give a job a blob of another job, without passing its bytes through this process."""
+
+    @abstractmethod
     def delete(self, job_id: str, *digests: str) -> None:
         """Delete blobs, ignoring missing ones."""
 

@@ -5,6 +5,7 @@ An upload is written to the folder `partial` first, and then renamed. So a reade
 
 from __future__ import annotations
 
+import contextlib
 import os
 import secrets
 import shutil
@@ -46,6 +47,14 @@ class FileBlobStore(BlobStore):
             return (self._directory / job_id / digest).open("rb")
         except FileNotFoundError:
             return None
+
+    def copy(self, source_job_id: str, job_id: str, digest: str) -> None:
+        """Give a job a blob of another job. The copy is a hard link, which is safe because no blob is ever edited."""
+        folder = self._directory / job_id
+        folder.mkdir(exist_ok=True)
+        with contextlib.suppress(FileExistsError):
+            (folder / digest).hardlink_to(self._directory / source_job_id / digest)
+        sync_directory(folder)
 
     def delete(self, job_id: str, *digests: str) -> None:
         """Delete blobs, ignoring missing ones."""

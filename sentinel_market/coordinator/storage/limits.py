@@ -99,6 +99,7 @@ def compute_storage_limits(
     is_accepted: bool,
     num_slots: int = 1,
     num_takeovers: int = 0,
+    copied_bytes: int = 0,
 ) -> StorageLimits:
     """Return the limits of a party. Half of the operator's cap for a job is for the workers, and half for the others.
 
@@ -106,6 +107,7 @@ def compute_storage_limits(
         spec: The job file. Without it, each party may store as much as a job before its acceptance.
         num_slots: The number of slots that a worker holds with one key. Each has its own share.
         num_takeovers: The job's claims so far, without the first one of each slot.
+        copied_bytes: The size of a paid checkpoint that is being copied. It may exceed the limits of unaccepted jobs.
     """
     plan = _plan_without_job_file(settings) if spec is None else plan_storage(spec)
     half = Usage(settings.max_job_bytes // 2, settings.max_job_messages // 2)
@@ -122,10 +124,10 @@ def compute_storage_limits(
     elif role is Role.SUBMITTER:
         limit = _cap(plan.submitter + plan.lost_answers * num_takeovers, half, 1 + len(terms.verifiers))
         if not is_accepted:
-            limit = Usage(min(limit.size, settings.max_unaccepted_job_bytes), limit.messages)
+            limit = Usage(min(limit.size, settings.max_unaccepted_job_bytes + copied_bytes), limit.messages)
             unaccepted = UnacceptedLimits(
-                submitter_bytes=settings.max_unaccepted_account_bytes,
-                total_bytes=settings.max_unaccepted_bytes,
+                submitter_bytes=settings.max_unaccepted_account_bytes + copied_bytes,
+                total_bytes=settings.max_unaccepted_bytes + copied_bytes,
                 has_plan=spec is not None,
             )
     else:

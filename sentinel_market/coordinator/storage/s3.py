@@ -30,6 +30,7 @@ _MAX_CACHED_BYTES: Final = 4 << 20
 _MAX_PUT_BYTES: Final = 5 * 10**9
 """S3 takes no more than this in one request."""
 _CHUNK_BYTES: Final = 1 << 20
+_COPY_CONFIG: Final = TransferConfig(multipart_chunksize=256 << 20)
 _DELETE_BATCH_SIZE: Final = 1000
 _RECENT_BYTES: Final = 64 << 20
 _PRESIGNED_SECONDS: Final = 120
@@ -126,6 +127,12 @@ class S3BlobStore(BlobStore):
         location = self._locate_blob(job_id, digest)
         with _as_os_error():
             return str(self._signer.generate_presigned_url("get_object", location, _PRESIGNED_SECONDS))
+
+    def copy(self, source_job_id: str, job_id: str, digest: str) -> None:
+        """Give a job a blob of another job. S3 copies the bytes itself."""
+        with _as_os_error():
+            source = self._locate_blob(source_job_id, digest)
+            self._client.copy(source, **self._locate_blob(job_id, digest), Config=_COPY_CONFIG)
 
     def delete(self, job_id: str, *digests: str) -> None:
         """Delete blobs, ignoring missing ones."""

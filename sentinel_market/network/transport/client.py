@@ -60,6 +60,8 @@ _FAUCET_SECONDS: Final = 120
 """The extra timeout of a faucet request, which waits for earlier requests and for its transactions to be mined."""
 _COMMIT_BYTES_PER_SECOND: Final = 20e6
 """Before it answers an upload, the coordinator flushes the blob to its disk or sends it to S3, at least this fast."""
+_COPY_SECONDS: Final = 600
+"""The extra timeout of a request for which the store copies a checkpoint."""
 _MAX_STEP_ENVELOPE_BYTES: Final = 8192
 _MAX_ACCOUNT_VIEW_BYTES: Final = 1 << 19
 _MAX_JOB_VIEW_BYTES: Final = 1 << 22
@@ -265,9 +267,14 @@ class CoordinatorClient:
             )
         return response.blob
 
-    def put_job_file(self, job_id: str, data: bytes) -> None:
-        """Upload the job file that the job's terms name."""
-        self._request("PUT", f"/jobs/{job_id}/file", body=data)
+    def put_job_file(self, job_id: str, data: bytes, start_from: str = "") -> None:
+        """Upload the job file that the job's terms name.
+
+        Args:
+            start_from: The id of a job from which the coordinator first copies the starting checkpoint.
+        """
+        query, wait = (f"?start_from={start_from}", _COPY_SECONDS) if start_from else ("", 0)
+        self._request("PUT", f"/jobs/{job_id}/file{query}", body=data, wait=wait)
 
     def get_job_file(self, job: Job) -> JobSpec | None:
         """Download a job's file, which is public. Return None if it is absent.

@@ -283,14 +283,19 @@ def count_worker_shares(num_slots: int) -> int:
     return 2 * num_slots + 1
 
 
-def find_storage_excess(spec: JobSpec, num_verifiers: int, caps: StorageCaps) -> Obstacle | None:
+def find_storage_excess(
+    spec: JobSpec, num_verifiers: int, caps: StorageCaps, *, uploads_start: bool = True
+) -> Obstacle | None:
     """Return an obstacle if the coordinator could refuse an upload of an honest party, so that no record would come.
 
     Half of a job's cap is for its workers, and half for the submitter and the verifiers.
+
+    Args:
+        uploads_start: Whether a starting checkpoint has to be uploaded. The coordinator can copy one of any size.
     """
     plan = plan_storage(spec)
     num_slots = spec.parallelism.stages * spec.parallelism.replicas
-    inputs = spec.data.size + (checkpoint_bytes(spec) if spec.start.checkpoint else 0)
+    inputs = spec.data.size + (checkpoint_bytes(spec) if spec.start.checkpoint and uploads_start else 0)
     stage_checkpoint = checkpoint_bytes(spec, spec.parallelism.stages)
     # A step's evidence holds its gradient, losses, completions and activations, so it bounds every blob of a worker.
     largest_blob = max(spec.data.size, stage_checkpoint, _step_evidence_bytes(spec))

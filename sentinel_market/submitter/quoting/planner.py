@@ -184,7 +184,7 @@ def _staff(
 def _require_acceptable(request: JobRequest, plan: JobPlan) -> None:
     """Raise ConfigError if the coordinator would refuse the job's size, or the verifiers its stake."""
     spec, market = plan.spec, request.market
-    obstacle = find_storage_excess(spec, len(plan.verifiers), market.caps)
+    obstacle = find_storage_excess(spec, len(plan.verifiers), market.caps, uploads_start=request.uploads_start)
     if obstacle:
         raise ConfigError("; ".join(obstacle))
     require_deterrence(spec, market.describe_court(spec), pricing.plan_terms(plan, request.options, market))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Final
 
@@ -94,6 +94,7 @@ class EarlierJob(EarlierRun):
     Attributes:
         spec: The earlier job file, or the `TrainSpec` of a local run.
         job: The job on the network, or None if the checkpoint is from a result folder.
+        blobs: The checkpoint. It is empty if the coordinator stores the checkpoint, and will copy it.
         allowed_workers: The only accounts that could read its data. It is empty if any worker could.
         absent: Its verifiers that are out of contact, or have refused it.
     """
@@ -103,11 +104,15 @@ class EarlierJob(EarlierRun):
     absent: tuple[str, ...] = ()
 
 
-def make_quote(run: PreparedRun, market: MarketState, earlier: EarlierJob | None = None) -> Quote:
+def make_quote(
+    run: PreparedRun, market: MarketState, earlier: EarlierJob | None = None, *, derived: Collection[str] = ()
+) -> Quote:
     """Choose the machines for a run that was prepared with the submitter's `Options`, and price it.
 
     Args:
         earlier: The checkpoint that the run continues, if any.
+        derived: The options that follow from that checkpoint. The fingerprint ignores them, because a repeated command
+            may find a newer checkpoint.
 
     Raises:
         UserError: No machines that are online can take the job, an option is outside the network's bounds, or the
@@ -117,7 +122,9 @@ def make_quote(run: PreparedRun, market: MarketState, earlier: EarlierJob | None
     restriction = hub_restriction(model)
     is_private = bool(restriction) or (model.is_pretrained and not model.is_on_hub)
     market = replace(market, is_model_private=is_private)
-    request = JobRequest(**vars(run.request), market=market, absent_verifiers=earlier.absent if earlier else ())
+    request = JobRequest(**vars(run.request), market=market)
+    if earlier:
+        request = replace(request, absent_verifiers=earlier.absent, uploads_start=bool(earlier.blobs))
     options = request.options
     if run.environment and run.environment.spec.schemas and not (options.allowed_workers or options.open_tools):
         raise ConfigError(f"{TOOL_RISK}; trust some with --allow-workers, or add --open-tools if any call is safe")
@@ -133,7 +140,9 @@ def make_quote(run: PreparedRun, market: MarketState, earlier: EarlierJob | None
         warnings.append(f"If you start, job {job.number} is closed, and the rest of its budget is refunded.")
     run = replace(run, request=request, warnings=(*run.warnings, *warnings, *check_precision(plan.workload)))
     completed = complete_plan(run, plan.spec)
-    return Quote(**vars(completed), terms=terms, plan=plan, fingerprint=_fingerprint(run, job), earlier_job=job)
+    return Quote(
+        **vars(completed), terms=terms, plan=plan, fingerprint=_fingerprint(run, job, derived), earlier_job=job
+    )
 
 
 def quote_continuation(
@@ -148,10 +157,13 @@ def quote_continuation(
         changes = {"round_steps": None} | changes
     if not changes.get("allowed_workers"):  # Only the user may open the data to more workers.
         changes["allowed_workers"] = earlier.allowed_workers
-    return make_quote(prepare_continuation(earlier, changes, Options, dry_run=dry_run), market, earlier)
+    derived = [name for name in ("steps", "learning_rate") if changes.get(name) is None]
+    return make_quote(
+        prepare_continuation(earlier, changes, Options, dry_run=dry_run), market, earlier, derived=derived
+    )
 
 
-def _fingerprint(run: PreparedRun, earlier_job: Job | None) -> str:
+def _fingerprint(run: PreparedRun, earlier_job: Job | None, derived: Collection[str]) -> str:
     """Return the digest of the model, the data, the options, and the checkpoint to start from."""
     request, model = run.request, run.request.model
     origin = earlier_job.id if earlier_job else request.start.checkpoint
@@ -159,6 +171,7 @@ def _fingerprint(run: PreparedRun, earlier_job: Job | None) -> str:
         origin = digest_tensors(run.adapter.tensors)
     options = request.options
     settings = options.result_values() | {name: getattr(options, name) for name in _IN_FINGERPRINT}
+    settings |= dict.fromkeys(derived)
     if run.environment:  # Only the names of the code count, so that corrected code answers the same job.
         settings["environment"] = str(run.environment.spec)
     content = [model.name, model.revision, model.architecture, asdict(request.data), origin, settings]

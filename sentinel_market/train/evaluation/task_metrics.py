@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import logging
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
@@ -74,7 +74,7 @@ def evaluate_result(
     samples: Sequence[Sample],
     options: TrainOptions,
     *,
-    start_blobs: Sequence[Blob] = (),
+    start_blobs: Iterable[Blob] = (),
     graders: Sequence[Grader] = (),
     environment: LoadedEnvironment | None = None,
     announce: Callable[[str], None] = log.info,
@@ -86,7 +86,7 @@ def evaluate_result(
     Args:
         folder: The run's result.
         samples: The validation examples of its plan.
-        start_blobs: The checkpoint from which it started, if that is not the base model.
+        start_blobs: The checkpoint from which it started, if that is not the base model. It is read only if needed.
         graders: Its rewards, which score the answers too.
         environment: Its environment, in which each answer is then a whole episode.
         announce: It gets a line for the user before the answers are generated, which can take minutes.
@@ -173,12 +173,12 @@ def choose_shown(comparisons: Sequence[AnswerComparison]) -> list[AnswerComparis
     return [comparisons[index] for index in choose_varied([item.expected for item in comparisons], SAMPLES_SHOWN)]
 
 
-def _starting_model(trained: TextGenerator, record: RunRecord, start_blobs: Sequence[Blob]) -> TextGenerator:
+def _starting_model(trained: TextGenerator, record: RunRecord, start_blobs: Iterable[Blob]) -> TextGenerator:
     """Return the base model, or the checkpoint from which the run started."""
     model = record.spec.model
     tokenizer = load_tokenizer(resolve_model(record.model)[1], record.source.chat_template)
     require_base_model(model)
-    blobs = start_blobs[:-1]  # The last blob is the manifest.
+    blobs = list(start_blobs)[:-1]  # The last blob is the manifest.
     if blobs:
         stages = [checkpoint.weights for checkpoint in decode_checkpoints(model, blobs)]
         weights = flatten_tensors(model, trained_tensors(model, stages))

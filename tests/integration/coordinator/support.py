@@ -34,6 +34,7 @@ from sentinel_market.protocol.messages import (
 from sentinel_market.protocol.rounds import make_run_id
 from sentinel_market.protocol.signing import derive_key
 from sentinel_market.train.config.manifest import CheckpointManifest
+from sentinel_market.train.config.spec import StartSection
 from sentinel_market.verification.cases import derive_replay_key, prove_replay
 from tests.support.coordinator import RunningCoordinator
 from tests.support.jobs_on_chain import accept_job, make_report, send_record
@@ -62,10 +63,11 @@ class Parties:
         *,
         accept: bool = True,
         terms: Mapping[str, int] | None = None,
+        start: str = "",
         **shape: Any,
     ) -> PostedJob:
         """Post a job that all its verifiers must sign, and accept it. Nothing is uploaded yet."""
-        spec = make_spec(**shape)
+        spec = replace(make_spec(**shape), start=StartSection(checkpoint=start))
         reader = self.net.reader
         default_terms = make_terms(
             spec,

@@ -56,7 +56,7 @@ def test_a_verifier_could_die_at_any_moment_while_the_history_is_deleted(
             if market.job(job_id).newest_record == history.job.newest_record:
                 lost_steps.add(history.job.recorded_steps)
             return
-        if blobs and digest_blob(blobs[-1]) == start.checkpoint:
+        if start.checkpoint and (not blobs or digest_blob(blobs[-1]) == start.checkpoint):
             rebuilt_steps.add(start.steps)
 
     class Mortal(CoordinatorClient):

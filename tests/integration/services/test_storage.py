@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.integration.coordinator.test_continuation import *  # noqa: F403
 from tests.integration.coordinator.test_feed import *  # noqa: F403
 from tests.integration.coordinator.test_filling import *  # noqa: F403
 from tests.integration.coordinator.test_retention import *  # noqa: F403

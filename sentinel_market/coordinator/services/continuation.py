@@ -1,0 +1,46 @@
+"""Copy a job's starting checkpoint from the job that it continues, so that nobody has to upload it again.
+
+Digests are public, so naming a checkpoint is never enough: the sender must be allowed to download it in the earlier
+job, and a record must have paid for it. See decision 0201 in docs/decisions.
+"""
+
+from __future__ import annotations
+
+from fastapi import HTTPException
+
+from sentinel_market.coordinator.services.authorization import ALL_ROLES
+from sentinel_market.coordinator.services.blob_kinds import list_initial_inputs
+from sentinel_market.coordinator.services.coordinator import Coordinator
+from sentinel_market.coordinator.services.delivery import require_paid
+from sentinel_market.coordinator.services.jobs import JobAccess
+from sentinel_market.protocol.costs.storage import MIN_BLOB_BYTES
+from sentinel_market.protocol.job import JobSpec
+
+
+async def copy_start(coordinator: Coordinator, access: JobAccess, spec: JobSpec, earlier_id: str) -> None:
+    """Copy the checkpoint that `spec` starts from, and charge it to the sender. A second call finishes the first.
+
+    Raises:
+        HTTPException: The checkpoint is unpaid or the sender may not download it (403), or it is not stored (410).
+        StorageLimitError: The checkpoint does not fit the sender's quota.
+    """
+    blobs, job, manifest = coordinator.blobs, access.job, spec.start.checkpoint
+    earlier = await coordinator.jobs.authorize(earlier_id, access.token, ALL_ROLES)
+    inputs = await blobs.run_in_thread(list_initial_inputs, coordinator, earlier.job, spec)
+    sizes = {}
+    for digest in (*inputs - {spec.data.digest, manifest}, manifest):  # With its manifest, a checkpoint is complete.
+        size = await blobs.get_size(earlier_id, digest)
+        if size is None:
+            raise HTTPException(410, f"job {earlier.job.number} lacks this checkpoint; continue from its newest")
+        await require_paid(coordinator, earlier, digest)
+        sizes[digest] = max(size, MIN_BLOB_BYTES)
+    limits = coordinator.jobs.get_limits(access, access.party, spec=spec, copied_bytes=sum(sizes.values()))
+
+    def copy() -> None:
+        for digest, size in sizes.items():
+            # The database row is added first, so that a crash leaves no blob without a row.
+            coordinator.database.blobs.add(job.id, digest, access.party, size=size, stored_at=job.time, limits=limits)
+            if blobs.store.get_size(job.id, digest) is None:
+                blobs.store.copy(earlier_id, job.id, digest)
+
+    await blobs.run_in_thread(copy)

@@ -1,0 +1,109 @@
+"""Which checkpoint a continued job starts from, and how that checkpoint reaches the new job. Records are scripted."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from sentinel_market.network.transport.client import CoordinatorClient
+from sentinel_market.protocol.limits import StorageCaps
+from sentinel_market.submitter import Options, Quote, transfers
+from sentinel_market.train.config.manifest import with_manifest
+from sentinel_market.train.engine.checkpoint import Checkpoint
+from sentinel_market.train.engine.stage import StageLayout
+from sentinel_market.train.models.layout import get_parameter_specs
+from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError
+from sentinel_market.utils.mapped import Blob
+from sentinel_market.utils.version import PROTOCOL_VERSION
+from tests.integration.submitter.test_client import Submitter
+from tests.integration.submitter.test_client import sam as sam  # noqa: PLC0414
+from tests.support.jobs_on_chain import accept_job, make_record, send_record
+
+pytestmark = pytest.mark.chain
+
+
+class FirstJob:
+    """An accepted job of ten steps with a worker."""
+
+    def __init__(self, sam: Submitter, version: int = PROTOCOL_VERSION) -> None:
+        quote = sam.quote(Options(steps=10))
+        self.sam, self.spec = sam, replace(quote.spec, version=version)
+        self.id = sam.client.history(sam.post(replace(quote, spec=self.spec))).job.id
+        accept_job(self.id, [sam.verifier])
+        self.lease = sam.worker.chain.market.claim_slot(self.id, 0, sam.worker.account)
+        self._send(make_record(sam.market.job(self.id), self.lease, 0, work=()))
+
+    def record(self, steps: int, *, is_stored: bool = True) -> list[Blob]:
+        """Pay for more steps, and return the blobs of their checkpoint."""
+        job, model = self.sam.market.job(self.id), self.spec.model
+        layout = StageLayout(model, 0, 1, get_parameter_specs(model, 0, 1))
+        blobs = with_manifest([Checkpoint.initial(layout, seed=job.rounds, local_steps=1).to_bytes()])
+        with self.sam.market.connect(self.sam.verifier) as verifier:
+            for blob in blobs if is_stored else blobs[-1:]:
+                verifier.put_blob(self.id, blob)
+        self._send(make_record(job, self.lease, steps, checkpoint=digest_blob(blobs[-1])))
+        return blobs
+
+    def quote_next(self) -> Quote:
+        return self.sam.client.quote_continuation(self.sam.client.fetch_checkpoint(1))
+
+    def _send(self, record: Any) -> None:
+        send_record(self.sam.market.job(self.id), record, [self.sam.verifier])
+
+
+def test_a_repeated_command_finishes_the_copy_of_the_checkpoint_that_was_paid_for(
+    sam: Submitter, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = FirstJob(sam)
+    blobs = first.record(4)
+    transferred: list[int] = []
+    with monkeypatch.context() as patch:
+        patch.setattr(CoordinatorClient, "_count_chunk", lambda _, __, size: transferred.append(size))
+        with monkeypatch.context() as outage:
+            outage.setattr(transfers, "_UPLOAD_ATTEMPTS", 1)
+            outage.setattr(CoordinatorClient, "put_job_file", Mock(side_effect=CoordinatorUnavailableError("away")))
+            with pytest.raises(CoordinatorUnavailableError, match="Run the same command again"):
+                sam.post(first.quote_next())
+        with monkeypatch.context() as verifier:
+            verifier.setattr(CoordinatorClient, "_count_chunk", Mock())
+            first.record(2)
+        quote = first.quote_next()
+        assert sam.post(quote) == 2
+
+    assert (quote.spec.start.steps, sam.client.history(2).spec.start.steps) == (6, 4)
+    assert len(quote.data) <= sum(transferred) < len(quote.data) + len(blobs[0]) // 10
+    assert list(sam.client.download_start(2)) == blobs
+
+
+def test_a_job_whose_checkpoint_has_gone_since_the_quote_is_refunded(sam: Submitter) -> None:
+    first = FirstJob(sam)
+    state, _ = first.record(4)
+    quote, wallet = first.quote_next(), sam.wallet()
+    sam.coordinator.app.state.coordinator.blobs.store.delete(first.id, digest_blob(state))
+
+    with pytest.raises(ConfigError, match="Job 2 is closed and refunded"):
+        sam.post(quote)
+    assert sam.wallet() >= wallet
+
+
+@pytest.mark.parametrize("cause", ["earlier protocol", "too large to upload"])
+def test_a_checkpoint_that_cannot_be_rebuilt_gives_way_to_the_newest_stored_one(
+    sam: Submitter, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, cause: str
+) -> None:
+    first = FirstJob(sam, PROTOCOL_VERSION - 1 if cause == "earlier protocol" else PROTOCOL_VERSION)
+    first.record(1)
+    blobs = first.record(3)
+    first.record(2, is_stored=False)
+    if cause == "too large to upload":
+        caps = StorageCaps(max_unaccepted_job_bytes=first.spec.data.size)
+        monkeypatch.setattr(CoordinatorClient, "get_caps", lambda _: caps)
+
+    spec = sam.client.history(sam.post(first.quote_next())).spec
+
+    assert (spec.version, spec.start.steps, spec.training.steps) == (PROTOCOL_VERSION, 4, 6)
+    assert list(sam.client.download_start(2)) == blobs
+    assert "has 6 steps, and its newest stored checkpoint has 4" in caplog.text
