@@ -92,7 +92,8 @@ class LeaseHistory:
             self._losses[job.id] += 1
             if self._losses[job.id] >= MAX_LOSSES:
                 raise JobLossError(
-                    f"it has burnt this worker's deposit, stalled or left steps unpaid {self._losses[job.id]} times"
+                    "it has burnt this worker's deposit, stalled, paid too little or left steps unpaid "
+                    f"{self._losses[job.id]} times"
                 )
         if cause in (Cause.LAGGARD, Cause.STAYED) and finding is None:
             raise JobUnavailableError(ASKED_TO_LEAVE)

@@ -157,10 +157,11 @@ class LeaseManager:
                 self.excuse()
         if self.lease.id in snapshot.laggards:
             self.leave(JobUnavailableError(ASKED_TO_LEAVE))
-        if standstill is not None:
+        has_just_woken = self._availability.has_just_woken  # Then the job is not to blame for the lost time.
+        if standstill is not None or has_just_woken:
             pay.excuse_wait()
         try:
-            pay.update(snapshot, is_training=can_train and has_verifiers)
+            pay.update(snapshot, is_training=can_train and has_verifiers and not has_just_woken)
         except JobNotWorthwhileError as error:
             self.leave(error)
         self._leave_if_verifiers_stay_away(are_missing=statuses is not None and not has_verifiers)
@@ -173,7 +174,8 @@ class LeaseManager:
 
         if not self._is_held:
             return self._finishes_round(replica, pay, drop_seconds)
-        self._log_wait(spec, statuses)
+        if not has_just_woken:
+            self._log_wait(spec, statuses)
         if self.reason is None:
             return True
 

@@ -27,13 +27,16 @@ from worker.lease import LeaseManager
 from worker.pay_tracker import PayTracker
 from worker.run import LeaseContext, RunEndedError
 from worker.solo import train_run
+from worker.speed import DeliveredSpeed
 from worker.swarm import SwarmMember
 from worker.trainer import StageTrainer
 
 log = logging.getLogger(__name__)
 
 
-def train_lease(session: JobSession, lease_manager: LeaseManager, trainer: StageTrainer, *, policy: JobPolicy) -> None:
+def train_lease(
+    session: JobSession, lease_manager: LeaseManager, trainer: StageTrainer, *, policy: JobPolicy, speed: DeliveredSpeed
+) -> None:
     """Train whenever the roster includes this lease, and wait otherwise, until the lease is over.
 
     Raises:
@@ -44,7 +47,12 @@ def train_lease(session: JobSession, lease_manager: LeaseManager, trainer: Stage
     spec, lease = session.spec, lease_manager.lease
     promised = None if policy.machine is None else worker_seconds(spec, policy.machine)
     pay = PayTracker(
-        spec, lease, session.participant.clock, promised_seconds=promised, min_hourly_pay=policy.hourly_price
+        spec,
+        lease,
+        session.participant.clock,
+        promised_seconds=promised,
+        min_hourly_pay=policy.hourly_price,
+        speed=speed,
     )
     train: Callable[[JobSnapshot], None] | None = None
     paid_at_failure = None

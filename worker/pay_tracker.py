@@ -8,6 +8,8 @@ Its log shows the real hourly pay, and all work that went unpaid.
 from __future__ import annotations
 
 import logging
+from collections import deque
+from statistics import median_low
 from typing import Final, NamedTuple
 
 from sentinel_market.node.clock import Clock
@@ -19,10 +21,15 @@ from sentinel_market.protocol.rounds import max_stall_seconds, max_unrecorded_se
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import JobUnavailableError
 from sentinel_market.utils.text import format_count
+from worker.speed import DeliveredSpeed
 
 log = logging.getLogger(__name__)
 
 _LOG_SECONDS: Final = 60
+_NUM_TIMED_UPDATES: Final = 5
+"""The speed is the median of this many updates, so that one sleep or one slow start does not count."""
+_WARM_UP_SECONDS: Final = 60
+"""A lease must have computed for this long before its speed counts."""
 _MAX_SLOWDOWN: Final = 4
 """A job counts as slow once its steps have taken this many times their promised time, plus `_GRACE_SECONDS`."""
 _GRACE_SECONDS: Final = 600
@@ -70,22 +77,29 @@ class PayTracker:
     Args:
         promised_seconds: The time of a step that follows from the job file, or None for an unmeasured machine.
         min_hourly_pay: The owner's minimum, in base units.
+        speed: It learns the time of the newest steps.
     """
 
     def __init__(
-        self, spec: JobSpec, lease: Lease, clock: Clock, *, promised_seconds: float | None, min_hourly_pay: int
+        self,
+        spec: JobSpec,
+        lease: Lease,
+        clock: Clock,
+        *,
+        promised_seconds: float | None,
+        min_hourly_pay: int,
+        speed: DeliveredSpeed,
     ) -> None:
+        self._speed = speed
         self._clock = clock
         self._spec = spec
         self._promised_seconds = promised_seconds
         self._min_hourly_pay = min_hourly_pay
         self._worker = lease.id
         self._price = lease.price
-        self._promised_pay = (
-            "unknown" if promised_seconds is None else show_amount(hourly_price(lease.price, promised_seconds))
-        )
+        self._expected_seconds = promised_seconds  # Unlike the promise, it follows the delivered speed.
         self._pipeline: tuple[LeaseId, ...] = ()  # The workers of its replica at the last `update`.
-        self._newest_step_seconds: float | None = None
+        self._step_seconds: deque[float] = deque(maxlen=_NUM_TIMED_UPDATES)
         self._next_log_time = self._clock.now() + _LOG_SECONDS
         self._unrecorded: dict[StepId, _Update] = {}
         self._settled_steps = 0
@@ -111,9 +125,9 @@ class PayTracker:
     def add_step(self, step: StepId, seconds: float, num_steps: int = 1) -> None:
         """Count an update that has been published, with the time that it took and its local steps."""
         self._unrecorded[step] = _Update(num_steps, seconds)
-        if self._newest_step_seconds is None:
+        if not self._step_seconds:
             self._next_log_time = 0.0
-        self._newest_step_seconds = seconds / num_steps
+        self._step_seconds.append(seconds / num_steps)
         self._progress_time = self._step_time = self._clock.now()
 
     def excuse_wait(self) -> None:
@@ -152,7 +166,7 @@ class PayTracker:
             min_hourly_pay=self._min_hourly_pay,
         ):
             actual = show_amount(hourly_price(self._price * self.num_steps, self._training_seconds))
-            raise JobNotWorthwhileError(f"it pays {actual} an hour, and has promised {self._promised_pay}")
+            raise JobNotWorthwhileError(f"it pays this machine only {actual} an hour")
 
     def settle_steps(self, snapshot: JobSnapshot) -> None:
         """Settle the steps that a record has passed or discarded, or that none can pay now. Log the unpaid ones."""
@@ -202,7 +216,9 @@ class PayTracker:
             "Job %d: %s earned and %s pending, which is %s an hour (expected: %s).",
             snapshot.job.number,
             *map(show_amount, (earned, pending, hourly)),
-            self._promised_pay,
+            "unknown"
+            if self._expected_seconds is None
+            else show_amount(hourly_price(self._price, self._expected_seconds)),
         )
 
     def _require_enough_paid(self) -> None:
@@ -223,11 +239,13 @@ class PayTracker:
             raise JobNotWorthwhileError(f"its records have left {unpaid} steps of this worker unpaid")
 
     def _log_progress(self, snapshot: JobSnapshot) -> None:
-        """Log the step and the pay after the first step, and then once a minute."""
-        seconds = self._newest_step_seconds
-        if seconds is None or self._clock.now() < self._next_log_time:
+        """Learn the speed, and log the step and the pay. That happens after the first step, and then once a minute."""
+        if not self._step_seconds or self._clock.now() < self._next_log_time:
             return
         self._next_log_time = self._clock.now() + _LOG_SECONDS
+        seconds = median_low(self._step_seconds)
+        if self._promised_seconds is not None and self._settled_seconds >= _WARM_UP_SECONDS:
+            self._expected_seconds = self._speed.learn(self._spec, seconds)
         steps = snapshot.job.terms.steps
         step = min(steps, snapshot.plan.recorded_steps + self._num_unrecorded)
         log.info("Job %d: step %d/%d, %.1f s/step.", snapshot.job.number, step, steps, seconds)

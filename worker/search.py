@@ -7,6 +7,7 @@ leaves a job, it publishes the reason in a status, which the job's submitter see
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -87,6 +88,7 @@ class JobSearch:
         self._max_pause = _MAX_IDLE_POLLS_TO_WAIT * participant.idle_seconds
         self._skipped = SkippedJobs(log, participant.clock.now)
         self._sent_reasons: dict[str, str] = {}
+        self._sentences: dict[str, str] = {}
         self._left_for_others: set[str] = set()  # The ids of the jobs that the worker has left for another job.
         self._next_job_id: str | None = None  # The job for which the worker has just left its slot.
 
@@ -101,6 +103,11 @@ class JobSearch:
         """Note that the worker holds a slot in this job, which replaces any reason that it gave for skipping it."""
         self._next_job_id = None
         self._sent_reasons.pop(job.id, None)
+        self._sentences.pop(job.id, None)
+
+    def describe_skips(self, job_ids: Collection[str]) -> str:
+        """Return a sentence for each of these jobs that the worker skips."""
+        return " ".join(filter(None, map(self._sentences.get, job_ids)))
 
     def find_candidates(
         self, job_ids: Collection[str], *, freed_stake: int = 0, full_verifiers: Collection[str] = ()
@@ -160,7 +167,7 @@ class JobSearch:
             self._on_failure(job, error)
             self._skipped.add(job, error)
             is_expected = isinstance(error, SentinelError)
-            self._send_reason(job, str(error) if is_expected else f"it has raised {type(error).__name__}")
+            self.send_reason(job, str(error) if is_expected else f"it has raised {type(error).__name__}")
 
     def _evaluate_job(self, job: Job, freed_stake: int, full_verifiers: Collection[str]) -> Candidate | None:
         """Return the slot to claim now. If there is none, skip the job for a while and return None.
@@ -170,9 +177,11 @@ class JobSearch:
             JobIdleError: The job waits for its submitter.
         """
         participant = self._participant
-        is_over = job.is_accepted and job.is_closed
-        if is_over or self._only_job not in (None, job.number):
+        if job.is_accepted and job.is_closed:
             self._skipped.add_silently(job.id)
+            return None
+        if self._only_job not in (None, job.number):
+            self._skip(job, f"it works only for job {self._only_job}", math.inf)
             return None
         slot = choose_slot(job, self._only_slot) if job.is_accepted else None
         spec = None if slot is None else participant.coordinator.get_job_file(job)
@@ -221,11 +230,12 @@ class JobSearch:
         return Candidate(job=job, spec=spec, slot=slot, opening=opening)
 
     def _skip(self, job: Job, reason: str, seconds: float) -> None:
-        self._send_reason(job, reason)
+        self.send_reason(job, reason)
         self._skipped.add_silently(job.id, seconds=seconds)
 
-    def _send_reason(self, job: Job, reason: str) -> None:
-        """Publish this worker's reason for skipping a job, unless the job is meant for other workers."""
+    def send_reason(self, job: Job, reason: str) -> None:
+        """Publish this worker's reason for skipping a job. A job that is meant for other workers is not told."""
+        self._sentences[job.id] = f"It skips job {job.number}: {reason}."
         participant = self._participant
         is_invited = not job.terms.allowed_workers or participant.account in job.terms.allowed_workers
         if not is_invited or self._sent_reasons.get(job.id) == reason:

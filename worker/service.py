@@ -24,6 +24,7 @@ from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.node.presence import Presence
 from sentinel_market.node.session import FLUSH_SECONDS, JobSession, require_job_file
+from sentinel_market.protocol.costs.rates import hourly_price
 from sentinel_market.protocol.costs.storage import worker_disk_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job, Lease
@@ -33,6 +34,7 @@ from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import (
     DeviceError,
     FatalError,
+    JobUnavailableError,
     ProcessFailedError,
     RecoverableError,
     SentinelError,
@@ -47,6 +49,7 @@ from worker.lease import LeaseManager
 from worker.loop import train_lease
 from worker.pay_tracker import JobNotWorthwhileError
 from worker.search import NOT_ABOUT_THE_JOB, Candidate, JobSearch
+from worker.speed import DeliveredSpeed
 from worker.trainer import StageTrainer, require_timely_step, require_trial_pass
 
 log = logging.getLogger(__name__)
@@ -185,6 +188,7 @@ class Worker:
             only_slot=options.slot,
             on_failure=self._handle_failure,
         )
+        self._speed = DeliveredSpeed(options.policy, heartbeat)
         self._history = LeaseHistory(participant)
         self._served_job_ids: set[str] = set()
         self._checked_error: Exception | None = None
@@ -199,6 +203,7 @@ class Worker:
         self._explain_lost_lease(())  # Do this before a new claim overwrites `_unexplained_lease`.
         job_ids = self._search.open_jobs.job_ids()
         candidates = self._search.rank_candidates(job_ids) if job_ids and self._may_claim() else []
+        self._heartbeat.skip_reason = self._search.describe_skips(job_ids)
         if self._trainer is not None and all(candidate.job.id != self._trainer_job_id for candidate in candidates):
             self.close()  # Another worker was quicker, or this one is paused.
         self.rest_if_unavailable()
@@ -214,7 +219,9 @@ class Worker:
                 trainer = self._prepare_trainer(
                     job, candidate.spec, candidate.slot, stopping=self._availability.interrupting
                 )
-                if job.id in self._served_job_ids:  # The worker may have lost its last slot here by being slow.
+                if self._speed.slowdown > 1:
+                    self._require_min_pay(candidate, trainer)
+                elif job.id in self._served_job_ids:  # The worker may have lost its last slot here by being slow.
                     require_timely_step(trainer, candidate.spec, self._participant.clock)
                 self._require_disk(candidate.spec)  # The download of a base model may have taken the room.
                 # Loading a model can take minutes, in which the owner may have paused the worker.
@@ -268,6 +275,13 @@ class Worker:
     def _require_disk(self, spec: JobSpec) -> None:
         self._policy.require_disk(spec, worker_disk_bytes(spec), self._participant.directory)
 
+    def _require_min_pay(self, candidate: Candidate, trainer: StageTrainer) -> None:
+        """Measure a slow machine again. Raise JobUnavailableError if the slot now pays less than the owner's price."""
+        seconds = require_timely_step(trainer, candidate.spec, self._participant.clock)
+        pay = hourly_price(candidate.job.slots[candidate.slot].price, self._speed.learn(candidate.spec, seconds))
+        if pay < self._policy.hourly_price and not self._policy.has_default_price:
+            raise JobUnavailableError(f"it pays {show_amount(pay)} an hour at the present speed, below --min-pay")
+
     def _prepare_trainer(self, job: Job, spec: JobSpec, slot: int, *, stopping: threading.Event) -> StageTrainer:
         """Start the job's process and try a pass, so that little can fail after the claim.
 
@@ -306,7 +320,8 @@ class Worker:
         try:
             lease_id = market.claim_slot(job.id, candidate.slot, self._participant.account)
         except TransactionRejectedError as error:
-            if error.name != "SlotTaken":
+            if error.name != "SlotTaken":  # For example, gas is too dear, or the key has none.
+                self._search.send_reason(job, str(error))
                 raise
             log.info("Job %d: another worker claimed the slot first.", job.number)
             return None
@@ -401,7 +416,7 @@ class Worker:
         trainer.process.stopping = self._abandoning  # A worker that is stopped finishes its round.
         with JobSession(self._participant, lease_manager.job.id, spec, topic=EMPTY_TOPIC) as session:
             try:
-                train_lease(session, lease_manager, trainer, policy=self._policy)
+                train_lease(session, lease_manager, trainer, policy=self._policy, speed=self._speed)
             finally:
                 is_leaving = lease_manager.reason is not None
                 if is_leaving or lease_manager.lease.id in session.snapshot.job.holders:

@@ -50,8 +50,8 @@ def require_trial_pass(model: Stage, config: TrainingConfig) -> None:
         raise ConfigError(f"its model fails a trial pass: {error}") from None
 
 
-def require_timely_step(model: Stage, spec: JobSpec, clock: Clock) -> None:
-    """Time the passes of a usual step on random tokens. Sampling and the upload are not timed.
+def require_timely_step(model: Stage, spec: JobSpec, clock: Clock) -> float:
+    """Return the seconds of a usual step's passes on random tokens. Sampling and the upload are not timed.
 
     Raises:
         JobUnavailableError: This machine is too slow for the job at present.
@@ -70,6 +70,7 @@ def require_timely_step(model: Stage, spec: JobSpec, clock: Clock) -> None:
     limit = max_step_seconds(spec)
     if seconds > limit:
         raise JobUnavailableError(f"a step takes this machine {seconds:,.1f} s now, and the job allows {limit:,.1f} s")
+    return seconds
 
 
 def _make_random_batch(model: Stage, config: TrainingConfig, *, length: int, rows: int = 1, count: int = 1) -> Batch:

@@ -128,10 +128,12 @@ class Network(Manifest):
     Attributes:
         rpc: The URLs of the chain's nodes. They may contain API keys.
         coordinator: The coordinator's URL.
+        max_gas_price: This machine's highest gas price in wei. It comes from the settings, and is never saved.
     """
 
     rpc: Annotated[tuple[_Url, ...], Field(min_length=1)] = field(repr=False)
     coordinator: _Url | None = None
+    max_gas_price: Annotated[int, Field(exclude=True)] = 2**256
 
     @property
     def uses_rpc_relay(self) -> bool:
@@ -224,4 +226,5 @@ def network_in_use(settings: Settings) -> Network:
         rpc=settings.rpc or network.rpc,
         coordinator=settings.coordinator or network.coordinator,
         confirmations=network.confirmations if settings.confirmations is None else settings.confirmations,
+        max_gas_price=round(settings.max_gas_price * 10**9),
     )

@@ -17,6 +17,8 @@ from sentinel_market.utils.text import escape_controls, format_duration
 _FIRST_PAUSES: Final = {JobLossError: 3600, JobUnavailableError: 60, ProcessFailedError: 300}
 """The seconds for which a job is skipped after each kind of error that may pass. The first match counts."""
 _MAX_DOUBLINGS: Final = 4
+_FORGET_SECONDS: Final = 6 * 3600
+"""After this time without a pause, a job's next pause is a first one again."""
 _REPEAT_SECONDS: Final = 600
 _NUMBER: Final = re.compile(r"[0-9a-f]*[0-9][0-9a-f]*")
 """Matches the numbers and hex digests that are ignored when two warnings are compared."""
@@ -61,6 +63,8 @@ class SkippedJobs:
     def add(self, job: Job, error: Exception) -> None:
         """Skip a job because of an error, and log the reason. The pause doubles with each error of the same kind."""
         first_pause = next((seconds for kind, seconds in _FIRST_PAUSES.items() if isinstance(error, kind)), math.inf)
+        if self._now() > self._until.get(job.id, 0.0) + _FORGET_SECONDS:
+            self._failures[job.id, first_pause] = 0
         pause = first_pause * 2 ** min(self._failures[job.id, first_pause], _MAX_DOUBLINGS)
         self._failures[job.id, first_pause] += 1
         self._until[job.id] = self._now() + pause

@@ -1,18 +1,21 @@
-"""Track the pause state and the working hours of a worker or a verifier."""
+"""Track the pause state, the working hours and the sleeps of a worker or a verifier."""
 
 from __future__ import annotations
 
 import logging
+import math
 import threading
 from typing import Final, Self
 
 from sentinel_market.node.discovery import ListingHeartbeat
 from sentinel_market.node.hours import WorkingHours, local_time
 from sentinel_market.node.participant import Participant
+from sentinel_market.utils.text import format_duration
 
 log = logging.getLogger(__name__)
 
 _POLL_SECONDS: Final = 0.25
+_MIN_SLEEP_SECONDS: Final = 15
 
 
 class Availability:
@@ -30,6 +33,8 @@ class Availability:
         self._heartbeat = heartbeat
         self._hours = hours
         self._closed = threading.Event()
+        self._sleep_after = math.inf  # A wall time, because monotonic time stands still in a suspension.
+        self._stale_until = -math.inf
         self._update()
 
     def __enter__(self) -> Self:
@@ -44,6 +49,22 @@ class Availability:
         is_interrupted = self.interrupting.is_set() or self._participant.stopping.is_set()
         return not is_interrupted and self._hours.seconds_left(local_time()) >= seconds
 
+    @property
+    def has_just_woken(self) -> bool:
+        """Whether a sleep of this machine has just ended, so that its view of the network may be stale."""
+        clock = self._participant.clock
+        return clock.wall_time() > self._sleep_after or clock.now() < self._stale_until
+
+    def watch_for_sleep(self) -> None:
+        """Log a sleep of this machine, which shows as a long gap between two calls."""
+        clock = self._participant.clock
+        now = clock.wall_time()
+        if now > self._sleep_after:
+            self._stale_until = clock.now() + self._participant.chain.network.contact_seconds
+            seconds = int(now - self._sleep_after + _MIN_SLEEP_SECONDS)
+            log.warning("This machine was asleep or frozen for %s, by its clock.", format_duration(seconds))
+        self._sleep_after = now + _MIN_SLEEP_SECONDS
+
     def report(self, *, is_idle: bool) -> None:
         """Report to `sentinel pause` whether the program has drained its work."""
         if self._participant.pause_switch is not None:
@@ -51,6 +72,7 @@ class Availability:
 
     def _update_until_closed(self) -> None:
         while not self._closed.wait(_POLL_SECONDS):
+            self.watch_for_sleep()
             self._update()
 
     def _update(self) -> None:

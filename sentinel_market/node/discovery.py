@@ -13,6 +13,7 @@ from sentinel_market.network.transport.api import MAX_WAIT_SECONDS
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.listing import LISTING_SECONDS, MAX_AMOUNT, ListedRole, Listing, Machine
+from sentinel_market.protocol.messages import to_printable
 from sentinel_market.utils.errors import ProtocolMismatchError, RecoverableError, TransactionRejectedError
 
 log = logging.getLogger(__name__)
@@ -27,12 +28,17 @@ class ListingHeartbeat:
     """A thread that renews a participant's listing at the coordinator, so that quotes can count on it.
 
     Use it as a context manager. Without a measured machine it does nothing.
+
+    Attributes:
+        policy: The machine and the price for the next renewal.
+        skip_reason: See `Listing`.
     """
 
     def __init__(self, participant: Participant, role: ListedRole, policy: JobPolicy) -> None:
         self._participant = participant
         self._role = role
-        self._policy = policy
+        self.policy = policy
+        self.skip_reason = ""
         self._is_busy = False
         self._is_listed = True
         self._is_closed = False
@@ -66,8 +72,7 @@ class ListingHeartbeat:
 
     def _renew_until_closed(self) -> None:
         """Publish this machine's listing at regular intervals, and delete it at the end."""
-        machine = self._policy.machine
-        if machine is None:
+        if self.policy.machine is None:
             return
         participant = self._participant
         warnings = WarningLog(log)
@@ -75,7 +80,7 @@ class ListingHeartbeat:
             pause = _RENEWAL_SECONDS
             try:
                 if self._is_listed:
-                    participant.coordinator.put_listing(self._build_listing(machine))
+                    participant.coordinator.put_listing(self._build_listing(self.policy.machine))
                 else:
                     participant.coordinator.delete_listing(self._role)
             except ProtocolMismatchError:  # The main thread gets the same error, and reports it.
@@ -93,12 +98,13 @@ class ListingHeartbeat:
         return Listing(
             role=self._role,
             account=self._participant.account,
-            name=self._policy.name,
+            name=self.policy.name,
             machine=machine,
-            hourly_price=self._policy.hourly_price,
+            hourly_price=self.policy.hourly_price,
             max_stake=self._max_stake(),
-            private_submitters=self._policy.private_submitters,
+            private_submitters=self.policy.private_submitters,
             is_busy=self._is_busy,
+            skip_reason="" if self._is_busy else to_printable(self.skip_reason),
         )
 
     def _max_stake(self) -> int:
@@ -109,7 +115,7 @@ class ListingHeartbeat:
         if stake is None:
             stake = self._stake = self._participant.reservable_stake()
         stake = min(stake, MAX_AMOUNT - 1)
-        return stake if self._policy.max_stake is None else min(stake, self._policy.max_stake)
+        return stake if self.policy.max_stake is None else min(stake, self.policy.max_stake)
 
 
 class OpenJobsPoller:

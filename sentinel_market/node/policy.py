@@ -47,6 +47,7 @@ class JobPolicy:
         machine: This machine's measured speed and memory. Without it, the program takes any pay, and does not
             advertise itself at the coordinator.
         hourly_price: The minimum pay for an hour of work.
+        has_default_price: Whether the owner has set no price. A worker that slows down then asks for less.
         max_stake: The maximum stake that a worker reserves for a slot. None means no limit.
         private_submitters: The accounts whose jobs may use added folders, and gated or private models.
         max_disk_bytes: The disk quota of downloaded base models, and of a swarm's files.
@@ -57,6 +58,7 @@ class JobPolicy:
 
     machine: Machine | None = None
     hourly_price: int = 0
+    has_default_price: bool = False
     max_stake: int | None = None
     private_submitters: tuple[str, ...] = ()
     max_disk_bytes: int = DEFAULT_MAX_DISK_BYTES

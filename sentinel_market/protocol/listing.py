@@ -13,6 +13,7 @@ from pydantic import AfterValidator, Field, ValidationInfo, field_validator
 
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Address
+from sentinel_market.protocol.messages import PrintableText
 from sentinel_market.train.config.hardware import MIN_RATE, Bytes, Hardware, Rate
 from sentinel_market.train.config.spec import ComputeClass, Digest
 from sentinel_market.utils.blobs import JsonModel
@@ -95,6 +96,7 @@ class Listing(JsonModel):
         max_stake: The most that a worker can and will reserve for one slot.
         private_submitters: The accounts whose jobs may use a model that is not public.
         is_busy: Whether it has no room for another job now.
+        skip_reason: Why an idle worker takes none of the jobs that have a vacant slot, as sentences, or "".
     """
 
     role: ListedRole
@@ -105,6 +107,7 @@ class Listing(JsonModel):
     max_stake: _Amount = 0
     private_submitters: Annotated[tuple[_Submitter, ...], Field(max_length=MAX_PRIVATE_SUBMITTERS)] = ()
     is_busy: bool = False
+    skip_reason: PrintableText = ""
 
     def serves_private_model(self, submitter: str) -> bool:
         """Return whether this account's jobs may use a folder, or a gated or private model, on this machine."""

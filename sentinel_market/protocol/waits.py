@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from sentinel_market.protocol.costs.rates import planned_step_seconds
@@ -34,10 +34,14 @@ _SLOW_STEP_FACTOR: Final = 3
 
 
 class Wait(NamedTuple):
-    """A job's status line, and whether the job is stalled. The line is None during training and after the end."""
+    """A job's status line, and whether the job is stalled. The line is None during training and after the end.
+
+    A swarm can train beside vacant slots. `skips` then has a sentence for each reason that workers give for that.
+    """
 
     text: str | None = None
     is_stalled: bool = False
+    skips: tuple[str, ...] = ()
 
 
 def find_progress_time(record_times: Sequence[int]) -> int:
@@ -92,6 +96,7 @@ def explain_wait(
     """
     stalled = is_stalled(job, spec, recorded_at=recorded_at, halt=halt, contact_seconds=contact_seconds)
     reasons: list[str | None] = []
+    skips: tuple[str, ...] = ()
     if isinstance(statuses, str):
         reasons = [statuses]
     elif job.has_ended:
@@ -103,6 +108,8 @@ def explain_wait(
     else:
         step_seconds = _SLOW_STEP_FACTOR * planned_step_seconds(spec) * spec.training.local_steps
         reasons = [describe_wait(job, statuses, contact_seconds=contact_seconds, step_seconds=step_seconds)]
+        if reasons == [None] and any(slot.vacant for slot in job.slots):
+            skips = tuple(_describe_skips(job, statuses))
         verifiers = verifier_statuses(job, statuses).values()
         unable = [seen for seen in verifiers if seen.status.reason and seen.status.state in ("accepted", "working")]
         # Any verifier can send a record, so a verifier's trouble shows only if all report trouble, or in a stall.
@@ -111,7 +118,7 @@ def explain_wait(
     text = " ".join(filter(None, reasons))
     if stalled:
         text = f"The job is stalled: its next record is overdue. {text or 'No party gives a reason.'}"
-    return Wait(text or None, stalled)
+    return Wait(text or None, stalled, skips)
 
 
 def describe_wait(
@@ -252,13 +259,16 @@ def _describe_absence(
             continue
         seen = verifiers.get(account)
         if seen is not None and seen.status.state == "refused":
-            sentences.append(f"Verifier {short_address(account)} has given up the job: {_reason(seen)}.")
+            sentences.append(
+                f"Verifier {short_address(account)} has given up the job: {_reason(seen)}. "
+                "Its submitter can continue it with another verifier."
+            )
         else:
             seconds = job.time - job.accepted_at if seen is None else seen.age
             sentences.append(f"Verifier {short_address(account)} has been out of contact {_for(seconds)}.")
     limit = _within(CONTACT_PERIODS_TO_LEAVE * contact_seconds)
     leaving = f"workers leave {limit}" if job.holders else "no worker takes the job"
-    outlook = f"No step is recorded meanwhile, and {leaving}. Its submitter can continue it with another verifier."
+    outlook = f"No step is recorded meanwhile, and {leaving}. Training resumes once enough verifiers are back."
     return " ".join([*sentences, outlook])
 
 
@@ -273,13 +283,15 @@ def _describe_vacancy(job: Job, statuses: Sequence[SeenStatus]) -> str:
     sentences = [f"Waiting for {wanted}, so far {_for(job.time - since)}.", f"{outlook}."]
     if not job.holders:
         sentences.append(f"If none comes, the job closes {_within(job.closes_at - job.time)}, with a refund.")
+    return " ".join([*sentences, *_describe_skips(job, statuses)])
 
+
+def _describe_skips(job: Job, statuses: Sequence[SeenStatus]) -> Iterator[str]:
     holder_keys = {holder.key for holder in job.holders.values()}
     skipping = [seen for seen in statuses if seen.status.state == "skipping" and seen.key not in holder_keys]
     reasons = Counter(sorted(_reason(seen) for seen in skipping if seen.status.role == "worker"))
     for reason, count in reasons.most_common(_MAX_REASONS):
-        sentences.append(f"{'A worker skips' if count == 1 else f'{count} workers skip'} the job: {reason}.")
-    return " ".join(sentences)
+        yield f"{'A worker skips' if count == 1 else f'{count} workers skip'} the job: {reason}."
 
 
 def _describe_unready(unready: Sequence[SeenStatus]) -> str:

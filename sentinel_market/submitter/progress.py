@@ -10,12 +10,13 @@ from pathlib import Path
 from time import monotonic
 from typing import Final
 
+from sentinel_market.protocol.costs.rates import planned_step_seconds
 from sentinel_market.protocol.history import Pace
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.messages import UpdateMessage
 from sentinel_market.protocol.status import SeenStatus
-from sentinel_market.protocol.waits import Wait, verifier_silence, verifier_statuses
+from sentinel_market.protocol.waits import CONTACT_PERIODS_TO_LEAVE, Wait, verifier_silence, verifier_statuses
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.incidents import describe_incidents
 from sentinel_market.submitter.pull import download_completions
@@ -26,13 +27,15 @@ from sentinel_market.utils.errors import MalformedError, RecoverableError
 from sentinel_market.utils.text import short_address
 
 _PACE_POLL_SECONDS: Final = 10
+_PATIENCE: Final = 0.01
+"""The advice to give up on a job's verifiers comes only once they are away for this share of its planned time."""
 _LAST_LOSS_SECONDS: Final = 120
 """The shortest timeout for the last validation loss, which is measured after the job has ended."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class JobProgress(TrainProgress):
-    """The progress of a job. Its `notes` name flagged, dropped and slashed workers, and its `wait` the awaited party.
+    """The progress of a job. Its `notes` are about flags, drops, slashes and skips. Its `wait` names the awaited party.
 
     Attributes:
         step: The steps that workers have published.
@@ -57,7 +60,7 @@ def read_progress(history: JobHistory, statuses: Sequence[SeenStatus], wait: Wai
         recorded=steps_before + job.recorded_steps,
         paid=job.paid,
         failure=history.failure,
-        notes=tuple(describe_incidents(history)),
+        notes=(*describe_incidents(history), *wait.skips),
         wait=_add_advice(wait.text, history, statuses),
         is_stalled=wait.is_stalled,
     )
@@ -114,11 +117,13 @@ def find_absent_verifiers(job: Job, statuses: Sequence[SeenStatus], *, contact_s
 
 
 def _add_advice(wait: str | None, history: JobHistory, statuses: Sequence[SeenStatus]) -> str | None:
-    """Return a status line. If the verifiers are gone, it ends with the command that continues the job."""
+    """Return a status line. If the verifiers stay away, it ends with the command that continues the job."""
     job, contact_seconds = history.job, history.chain.network.contact_seconds
     is_running = job.is_accepted and not job.is_closed
-    if wait and is_running and verifier_silence(job, statuses) > contact_seconds:
-        return f"{wait} Run `sentinel job continue {job.number}`."
+    planned_seconds = job.terms.steps * planned_step_seconds(history.spec) / history.spec.parallelism.replicas
+    patience = max(CONTACT_PERIODS_TO_LEAVE * contact_seconds, _PATIENCE * planned_seconds)
+    if wait and is_running and verifier_silence(job, statuses) > patience:
+        return f"{wait} To change the verifier, run `sentinel job continue {job.number}`."
     return wait
 
 

@@ -47,6 +47,11 @@ SETTINGS: Final[tuple[Setting, ...]] = (
         default="from the network file",
         meaning="blocks a transaction must be deep before it counts (0: its own block is enough)",
     ),
+    Setting(
+        name="SENTINEL_MAX_GAS_PRICE",
+        default="100",
+        meaning="highest gas price in gwei, above which no transaction is sent and no fee is raised",
+    ),
     Setting(name="SENTINEL_LOG_FORMAT", default="text", meaning="json makes the programs log one object a line"),
     Setting(name="SENTINEL_DATABASE", default="none", meaning="a coordinator's --database, which may hold a password"),
     Setting(name="SENTINEL_BLOBS", default="none", meaning="a coordinator's --blobs"),
@@ -54,6 +59,7 @@ SETTINGS: Final[tuple[Setting, ...]] = (
 )
 _PASSWORD_FILE_NAME: Final = "password"
 _MAX_CONFIRMATIONS: Final = 10_000
+_DEFAULT_MAX_GAS_PRICE: Final = 100.0
 _hidden: dict[str, str] = {}
 """The variables that `hide_password` has taken out of the environment."""
 
@@ -103,6 +109,7 @@ class Settings:
         rpc: The URLs of the chain's RPC endpoints. If there are none, the network file gives them.
         coordinator: The URL of the server that stores the jobs' data, or None to use the network file.
         confirmations: How many blocks must follow a transaction before it counts, or None for the network's value.
+        max_gas_price: The most that a transaction may pay for a unit of gas, in gwei.
         debug: Whether to show the traceback of a user error.
     """
 
@@ -111,6 +118,7 @@ class Settings:
     rpc: tuple[str, ...] = ()
     coordinator: str | None = None
     confirmations: int | None = None
+    max_gas_price: float = _DEFAULT_MAX_GAS_PRICE
     password: PasswordSource = PasswordSource()
     debug: bool = False
 
@@ -180,6 +188,7 @@ def load_settings(environ: Mapping[str, str] | None = None) -> Settings:
         rpc=_read_rpc_urls(environ),
         coordinator=environ.get("SENTINEL_COORDINATOR") or None,
         confirmations=int(confirmations) if confirmations else None,
+        max_gas_price=float(environ.get("SENTINEL_MAX_GAS_PRICE") or _DEFAULT_MAX_GAS_PRICE),
         password=PasswordSource(
             value=environ.get("SENTINEL_PASSWORD"),
             file=_read_path(environ, "SENTINEL_PASSWORD_FILE"),
@@ -207,6 +216,9 @@ def _find_problems(environ: Mapping[str, str]) -> Iterator[str]:
     confirmations = environ.get("SENTINEL_CONFIRMATIONS") or "0"
     if not re.fullmatch("[0-9]+", confirmations) or int(confirmations) > _MAX_CONFIRMATIONS:
         yield f"SENTINEL_CONFIRMATIONS={confirmations!r} must be a whole number from 0 to {_MAX_CONFIRMATIONS}"
+    gas_price = environ.get("SENTINEL_MAX_GAS_PRICE")
+    if gas_price and not re.fullmatch(r"[0-9]{1,9}(\.[0-9]+)?", gas_price):
+        yield f"SENTINEL_MAX_GAS_PRICE={gas_price!r} must be a number of gwei, such as 100 or 0.5"
     if environ.get("SENTINEL_PASSWORD_FILE") and "SENTINEL_PASSWORD" in environ:
         yield "SENTINEL_PASSWORD and SENTINEL_PASSWORD_FILE are both set; unset one"
     debug = environ.get("SENTINEL_DEBUG") or "0"

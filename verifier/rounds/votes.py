@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
+from typing import Final
 
 from sentinel_market.node.feed import Feed
 from sentinel_market.node.participant import Participant
@@ -18,6 +19,8 @@ from sentinel_market.protocol.rounds import build_record
 from sentinel_market.protocol.signing import collect_signatures
 from sentinel_market.utils.errors import ChainUnavailableError, TransactionRejectedError
 from verifier import turns
+
+_GAS_CAUSES: Final = {"InsufficientGas": "it lacks gas", "GasPriceTooHigh": "gas costs more than it may pay"}
 
 
 def sign_record(participant: Participant, record: RoundRecord) -> str:
@@ -67,7 +70,7 @@ class RecordSender:
         except TransactionRejectedError as error:
             # These two errors mean that another record came first, or that the time for records is over.
             if error.name not in ("WrongParent", "JobHasEnded"):
-                cause = "it lacks gas" if error.name == "InsufficientGas" else f"the contract answers {error.name}"
+                cause = _GAS_CAUSES.get(error.name, f"the contract answers {error.name}")
                 self._failure = self._parent, f"it cannot send the record, because {cause}"
                 raise
         finally:

@@ -129,6 +129,7 @@ def measure_job_policy(participant: Participant, options: RoleOptions) -> JobPol
     return JobPolicy(
         machine=machine,
         hourly_price=usual_hourly_price(flops=machine.half_flops) if options.min_pay is None else options.min_pay,
+        has_default_price=options.min_pay is None,
         max_stake=options.max_stake,
         private_submitters=options.private_submitters,
         max_disk_bytes=max_disk_bytes,

@@ -20,7 +20,7 @@ from sentinel_market.utils.files import write_atomically
 from sentinel_market.utils.settings import Settings
 
 _INHERITED: Final = re.compile(
-    r"SENTINEL_(RPC|COORDINATOR|CONFIRMATIONS|LOG_FORMAT)|(?i:(https?|all|no)_proxy)|SSL_CERT_(FILE|DIR)"
+    r"SENTINEL_(RPC|COORDINATOR|CONFIRMATIONS|MAX_GAS_PRICE|LOG_FORMAT)|(?i:(https?|all|no)_proxy)|SSL_CERT_(FILE|DIR)"
     r"|HF_(HOME|HUB_CACHE|ENDPOINT)|XDG_CACHE_HOME|(CUDA|HIP|ROCR)_VISIBLE_DEVICES|OMP_NUM_THREADS"
     r"|HSA_OVERRIDE_GFX_VERSION|TZ|CC|CXX|TORCH_COMPILE_DISABLE"
 )

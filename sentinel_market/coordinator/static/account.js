@@ -103,6 +103,7 @@ function machineCard({ listing, offline_since: offlineSince }) {
       ["Uplink", formatQuantity(listing.uplink, "bit/s")],
       ["Minimum per hour", listing.hourly_price],
       ["Compute classes", listing.classes.map((name) => element("div", { class: "entry" }, name))],
+      isOnline && listing.skip_reason !== "" && ["Why it is idle", listing.skip_reason],
       !isOnline && ["Offline since", formatTime(offlineSince)],
     ]),
   );

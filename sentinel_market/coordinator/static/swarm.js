@@ -37,7 +37,7 @@ function outcomeStrip(rounds, slot, mostSteps) {
   return element("div", { class: "outcomes", role: "img", "aria-label": label }, rounds.map(mark));
 }
 
-export function swarmCard({ grid, slot_times: times, swarm_rounds: rounds }) {
+export function swarmCard({ grid, slot_times: times, swarm_rounds: rounds, skip_reasons: skipReasons }) {
   const numStages = grid[0].length;
   const mostSteps = Math.max(1, ...rounds.flatMap((round) => Object.values(round.paid_steps)));
   const cell = ({ slot, state, worker, price }) =>
@@ -63,6 +63,7 @@ export function swarmCard({ grid, slot_times: times, swarm_rounds: rounds }) {
     numStages > 1 && "Each row is a replica of the current round, with its stages in order.",
     rounds.length > 0 && `The bars show a slot's steps in the last ${plural(rounds.length, "round")}, by any worker.`,
     mostSteps > 1 && "The number is for the newest round.",
+    skipReasons,
   ];
   const keys = Object.entries(OUTCOMES)
     .filter(([name]) => rounds.some(({ outcomes }) => Object.values(outcomes).includes(name)))

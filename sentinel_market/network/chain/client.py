@@ -95,6 +95,7 @@ class ChainClient:
             reader,
             chain_id=network.chain_id,
             confirmations=network.confirmations,
+            max_gas_price=network.max_gas_price,
             key=key,
             account=account,
             journal=journal,

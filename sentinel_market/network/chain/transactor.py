@@ -2,7 +2,7 @@
 
 Because the journal keeps each signed transaction, a call that is repeated after a crash or a timeout waits for the
 first transaction instead of sending a second. A transaction that is not mined is rebroadcast, with a higher fee if
-needed.
+needed. No transaction offers more than the highest gas price.
 """
 
 from __future__ import annotations
@@ -93,6 +93,7 @@ class Transactor:
 
     Attributes:
         receipt_timeout: How many seconds a transaction may take to be mined.
+        max_gas_price: The most that a transaction may pay for a unit of gas, in wei.
     """
 
     def __init__(
@@ -101,6 +102,7 @@ class Transactor:
         *,
         chain_id: int,
         confirmations: int,
+        max_gas_price: int = 2**256,
         key: SigningKey | None = None,
         account: str | None = None,
         journal: Journal | None = None,
@@ -111,6 +113,7 @@ class Transactor:
         self._sender = Web3.to_checksum_address(self.address)
         self.journal = journal or Journal()
         self.receipt_timeout = RECEIPT_TIMEOUT_SECONDS
+        self.max_gas_price = max_gas_price
         self._warnings = WarningLog(log)
         self._reader = reader
         self._provider = reader.provider
@@ -135,6 +138,7 @@ class Transactor:
 
         Raises:
             TransactionRejectedError: The contract refuses the call. A refusal in the simulation costs no gas.
+                With the name `GasPriceTooHigh`, gas costs more than `max_gas_price`, and nothing was sent.
             ChainUnavailableError: The node fails, or the transaction is not mined in time. The call may be repeated.
                 It then waits for the transaction that is pending.
         """
@@ -159,8 +163,7 @@ class Transactor:
 
     def gas_price(self) -> int:
         """Return the maximum fee per gas that a new transaction would offer, in wei."""
-        base_fee, tip = self._read_fees()
-        return 2 * base_fee + tip  # This leaves room for the base fee to double before the transaction is mined.
+        return self._offer(*self._read_fees())
 
     def reconcile(self) -> None:
         """Sync the journal with the chain, and rebroadcast the pending transactions."""
@@ -201,13 +204,23 @@ class Transactor:
 
     def _sign_new_transaction(self, call: _Call) -> JournalEntry:
         gas = self._estimate_gas_limit(call)
+        base_fee, tip = self._read_fees()
+        if base_fee + tip > self.max_gas_price:  # A transaction that waits for lower fees would block all later ones.
+            raise TransactionRejectedError(
+                "GasPriceTooHigh",
+                f"cannot {call.intent}: gas costs over {self.max_gas_price / 1e9:g} gwei; wait, or raise "
+                "SENTINEL_MAX_GAS_PRICE",
+            )
         self._add_to_plan(call, gas)
         pending_nonce = self._provider.retry(self._eth.get_transaction_count, self._sender, "pending")
         nonce = self.journal.next_nonce(max(self._read_mined_nonce(), pending_nonce))
-        base_fee, tip = self._read_fees()
         unsigned = JournalEntry(hash="", nonce=nonce, intent=call.intent, target=call.target, data=call.data, raw=b"")
-        raw, tx_hash = self._sign(unsigned, value=call.value, gas=gas, price=2 * base_fee + tip, tip=tip)
+        raw, tx_hash = self._sign(unsigned, value=call.value, gas=gas, price=self._offer(base_fee, tip), tip=tip)
         return replace(unsigned, hash=tx_hash, raw=raw)
+
+    def _offer(self, base_fee: int, tip: int) -> int:
+        """Return a maximum fee per gas that leaves room for the base fee to double before the transaction is mined."""
+        return min(2 * base_fee + tip, self.max_gas_price)
 
     def _add_to_plan(self, call: _Call, gas: int) -> None:
         if self._plan is None:
@@ -314,7 +327,10 @@ class Transactor:
             return entry
         # Nodes take a replacement only if both the tip and the price rise by a tenth. An eighth is safely above that.
         tip = max(tip, fields["maxPriorityFeePerGas"] * 9 // 8 + 1)
-        price = max(2 * base_fee + tip, fields["maxFeePerGas"] * 9 // 8 + 1)
+        price = max(self._offer(base_fee, tip), base_fee + tip, fields["maxFeePerGas"] * 9 // 8 + 1)
+        if price > self.max_gas_price:
+            self._warnings.warn(f"{entry.intent}: fees have risen above SENTINEL_MAX_GAS_PRICE")
+            return entry
         if price * fields["gas"] > self._reader.gas_balance(self.address):
             self._warnings.warn(f"{entry.intent}: fees have risen; send {self.address} more of the chain's coin")
             return entry

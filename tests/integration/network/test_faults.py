@@ -388,6 +388,37 @@ def test_fees_that_rise_tenfold(scenario: FaultScenario, process: str, mined: st
     assert scenario.count_transactions() == 1
 
 
+def test_nothing_is_sent_and_no_fee_is_raised_above_the_highest_gas_price(scenario: FaultScenario) -> None:
+    limit = 100 * 10**9
+    network = replace(scenario.net.network, max_gas_price=limit)
+    client = ChainClient.connect(network, key=scenario.key, journal_dir=scenario.folder)
+    journal = client.transactor.journal
+
+    def mine(base_fee: int) -> None:
+        scenario.rpc("hardhat_setNextBlockBaseFeePerGas", hex(base_fee))
+        scenario.mine(1)
+
+    mine(limit + 1)
+    with pytest.raises(TransactionRejectedError, match="SENTINEL_MAX_GAS_PRICE"):
+        scenario.pay(client)
+    assert not journal.list_unfinished()
+
+    mine(limit // 10)
+    scenario.rpc("evm_setAutomine", False)
+    scenario.pay_and_time_out(client)
+    (entry,) = journal.list_unfinished()
+    mine(2 * limit)
+    client.transactor.reconcile()
+    assert len(journal.list_versions(entry.hash)) == 1
+
+    mine(limit * 3 // 4)  # The usual offer of twice the base fee would be above the limit.
+    client.transactor.reconcile()
+    _, replacement = journal.list_versions(entry.hash)
+    assert int(scenario.rpc("eth_getTransactionByHash", replacement)["maxFeePerGas"], 16) == limit
+    mine(1)
+    assert scenario.count_payments() == 1
+
+
 @pytest.mark.parametrize("then", ["the same call", "another call", "a new process"])
 def test_a_transaction_that_was_undone_is_mined_again_once(scenario: FaultScenario, then: str) -> None:
     client = scenario.connect()

@@ -33,6 +33,7 @@ def test_everything_set(tmp_path: Path) -> None:
             "SENTINEL_COORDINATOR": "http://c",
             "SENTINEL_PASSWORD_FILE": str(tmp_path / "pw"),
             "SENTINEL_CONFIRMATIONS": "3",
+            "SENTINEL_MAX_GAS_PRICE": "0.5",
             "SENTINEL_DEBUG": "1",
             "PATH": "/bin",
         }
@@ -40,8 +41,15 @@ def test_everything_set(tmp_path: Path) -> None:
     assert settings.rpc == ("http://a:1", "https://b:2")
     assert settings.network_file == tmp_path / "n.json"
     assert settings.confirmations == 3
+    assert settings.max_gas_price == 0.5
     assert settings.debug
     assert settings.password.read() == "secret words"
+
+
+@pytest.mark.parametrize("price", ["-1", "nan", "inf", "5 gwei"])
+def test_a_bad_gas_price_is_named(price: str) -> None:
+    with pytest.raises(ConfigError, match=f"SENTINEL_MAX_GAS_PRICE={price!r}"):
+        load_settings({"SENTINEL_MAX_GAS_PRICE": price})
 
 
 def test_all_problems_are_reported_at_once(tmp_path: Path) -> None:

@@ -180,3 +180,11 @@ def test_local_steps_are_no_stall() -> None:
     spec = replace(spec, training=replace(spec.training, local_steps=10))
     job = accepted_job([0, 1], replicas=2, rounds=2)
     assert explain(job, verifier_status("working"), seconds=spec.update_seconds, spec=spec) == Wait()
+
+
+def test_a_swarm_that_trains_beside_a_vacant_slot_tells_why_workers_skip_it() -> None:
+    statuses = verifier_status("working"), worker_status("skipping", 5, reason="it pays too little")
+
+    wait = explain(accepted_job([0], replicas=2, rounds=2), *statuses, seconds=1)
+    assert wait == Wait(skips=("A worker skips the job: it pays too little.",))
+    assert explain(accepted_job([0, 1], replicas=2, rounds=2), *statuses, seconds=1) == Wait()

@@ -180,9 +180,10 @@ def test_a_step_that_arrives_just_before_the_vote_is_paid(start_job: StartJob) -
     assert [vote.record.cursors for vote in job.messages(VoteMessage)[2:]] == [(2,)]
 
 
-def test_a_verifier_without_gas_says_so_in_its_status_until_the_record_is_sent(start_job: StartJob) -> None:
+@pytest.mark.parametrize("error", ["InsufficientGas", "GasPriceTooHigh"])
+def test_a_verifier_without_gas_says_so_in_its_status_until_the_record_is_sent(start_job: StartJob, error: str) -> None:
     job = start_job()
-    job.chain.close_round = Mock(side_effect=TransactionRejectedError("InsufficientGas", "at https://node/secret"))
+    job.chain.close_round = Mock(side_effect=TransactionRejectedError(error, "at https://node/secret"))
 
     def read_status() -> tuple[str, str]:
         job.wait(2 * int(TURN_SECONDS))

@@ -54,7 +54,8 @@ class Holder:
         self.find_other_work = Mock(return_value=None)
         self.verifier_state: Any = "working"
         lease = job.chain.get_lease(JOB, FIRST)
-        self.pay = PayTracker(job.spec, lease, job.clock, **{"promised_seconds": None, "min_hourly_pay": 0} | pay)
+        defaults = {"promised_seconds": None, "min_hourly_pay": 0, "speed": Mock(**{"learn.return_value": 1.0})}
+        self.pay = PayTracker(job.spec, lease, job.clock, **defaults | pay)
         self.lease_manager = LeaseManager(
             participant,
             job.chain.get_job(),

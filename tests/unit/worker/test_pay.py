@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from contextlib import nullcontext
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -223,7 +224,7 @@ def test_a_job_that_ends_without_a_record_leaves_nothing_pending(
         return 0.0
 
     holder.session.on_wait = end_job
-    train_lease(holder.session, holder.lease_manager, holder.stage, policy=JobPolicy())
+    train_lease(holder.session, holder.lease_manager, holder.stage, policy=JobPolicy(), speed=Mock())
 
     assert "2 steps went unpaid, because the job" in caplog.messages[-2]
     assert f"{show_amount(0)} pending" in caplog.messages[-1]

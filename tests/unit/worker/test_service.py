@@ -288,11 +288,11 @@ class ReturningWorker:
         steps: The scored and the unscored steps of each lease.
     """
 
-    def __init__(self, job: ScriptedJob, participant: Participant) -> None:
+    def __init__(self, job: ScriptedJob, participant: Participant, **policy: Any) -> None:
         self.steps = 0, 0
         self.step_seconds = 0.0
         self.reason: Exception | None = None
-        self.worker = worker = make_worker(participant, machine=None)
+        self.worker = worker = make_worker(participant, **{"machine": None} | policy)
         self._job = job
         stage = job.build_stages()[0]
         run_before(stage, "load_weights", lambda: job.clock.advance(self.step_seconds))

@@ -98,6 +98,7 @@ class JobDetailView:
     Attributes:
         threshold: The number of verifiers that must sign a round record.
         waits_for: The reason for a wait, a stall or an early end, or "".
+        skip_reasons: Why workers leave slots vacant while the job trains, or "".
         seconds_left: The remaining time, at the pace of `tokens_per_second`. The submitter's terminal shows it too.
         settings: Pairs of a title and a value, like `terms`.
         grid: The slots, with a row for each replica and a column for each stage.
@@ -121,6 +122,7 @@ class JobDetailView:
     verifiers: tuple[str, ...]
     threshold: int
     waits_for: str
+    skip_reasons: str
     posted_at: int
     deadline: int
     ended_at: int | None
@@ -222,6 +224,7 @@ def build_job_view(job: Job, spec: JobSpec | None, progress: FeedProgress, *, fe
         verifiers=job.terms.verifiers,
         threshold=job.terms.threshold,
         waits_for=progress.wait.text or "",
+        skip_reasons=" ".join(progress.wait.skips),
         posted_at=job.posted_at,
         deadline=job.closes_at,
         ended_at=job.ends_at if job.has_ended else None,

@@ -48,6 +48,7 @@ class ListingView:
     classes: list[str]
     hourly_price: str
     is_busy: bool
+    skip_reason: str
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -232,6 +233,7 @@ def build_listing_view(listing: Listing) -> ListingView:
         classes=[str(compute_class) for compute_class in machine.classes],
         hourly_price=show_amount(listing.hourly_price),
         is_busy=listing.is_busy,
+        skip_reason=listing.skip_reason,
     )
 
 

@@ -1,0 +1,42 @@
+"""What a submitter is told about absent verifiers and idle workers."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
+
+from sentinel_market.protocol.costs.rates import planned_step_seconds
+from sentinel_market.protocol.waits import Wait
+from sentinel_market.submitter.progress import JobProgress, read_progress
+from tests.unit.protocol.support import make_spec
+from tests.unit.worker.support import CONTACT_SECONDS, accepted_job, verifier_status
+
+
+@pytest.fixture(autouse=True)
+def without_incidents(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sentinel_market.submitter.progress.describe_incidents", lambda _: [])
+
+
+def read(wait: Wait, *, planned_seconds: int = 600, silence: int = 0) -> JobProgress:
+    spec, job = make_spec(), accepted_job([0])
+    job = replace(job, terms=replace(job.terms, steps=round(planned_seconds / planned_step_seconds(spec))))
+    history = Mock(job=job, steps_seen=0, failure="", metrics={}, validation=[])
+    history.spec = spec
+    history.chain.network.contact_seconds = CONTACT_SECONDS
+    return read_progress(history, [verifier_status("working", age=silence)], wait)
+
+
+@pytest.mark.parametrize(("planned_seconds", "patience"), [(600, 180), (21 * 86_400, 18_144)])
+def test_a_longer_job_waits_longer_before_it_advises_another_verifier(planned_seconds: int, patience: int) -> None:
+    wait = Wait("A verifier is out of contact.")
+
+    assert read(wait, planned_seconds=planned_seconds, silence=patience - 5).wait == wait.text
+    assert "job continue" in (read(wait, planned_seconds=planned_seconds, silence=patience + 5).wait or "")
+
+
+def test_the_reasons_of_idle_workers_are_notes_and_no_wait() -> None:
+    progress = read(Wait(skips=("A worker skips the job: it pays too little.",)))
+
+    assert (progress.notes, progress.wait) == (("A worker skips the job: it pays too little.",), None)
