@@ -29,6 +29,7 @@ def test_a_members_own_settings_do_not_change_the_line(monkeypatch: pytest.Monke
     settings = load_settings()
     SHARED.served_at(URL).save(settings.network_file)
     assert find_join_line(settings, network_in_use(settings)) == SHARED.join_line(URL)
+    assert network_in_use(settings).max_gas_price == 100 * 10**9
 
 
 def test_another_coordinator_also_relays_the_chain_with_the_pinned_certificate(monkeypatch: pytest.MonkeyPatch) -> None:
