@@ -414,8 +414,8 @@ def test_nothing_is_sent_and_no_fee_is_raised_above_the_highest_gas_price(scenar
     mine(limit * 3 // 4)  # The usual offer of twice the base fee would be above the limit.
     client.transactor.reconcile()
     _, replacement = journal.list_versions(entry.hash)
-    assert int(scenario.rpc("eth_getTransactionByHash", replacement)["maxFeePerGas"], 16) == limit
     mine(1)
+    assert int(scenario.rpc("eth_getTransactionByHash", replacement)["maxFeePerGas"], 16) == limit
     assert scenario.count_payments() == 1
 
 
