@@ -12,6 +12,8 @@ from threading import Event
 from typing import Any
 
 import pytest
+from eth_account.typed_transactions.typed_transaction import TypedTransaction
+from hexbytes import HexBytes
 
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.rpc import POOL_LAG, ReorganizationError
@@ -413,9 +415,9 @@ def test_nothing_is_sent_and_no_fee_is_raised_above_the_highest_gas_price(scenar
 
     mine(limit * 3 // 4)  # The usual offer of twice the base fee would be above the limit.
     client.transactor.reconcile()
-    _, replacement = journal.list_versions(entry.hash)
+    (replacement,) = journal.list_unfinished()
+    assert TypedTransaction.from_bytes(HexBytes(replacement.raw)).as_dict()["maxFeePerGas"] == limit
     mine(1)
-    assert int(scenario.rpc("eth_getTransactionByHash", replacement)["maxFeePerGas"], 16) == limit
     assert scenario.count_payments() == 1
 
 
