@@ -1,4 +1,4 @@
-"""`sentinel job`: list, show, watch, pull and close jobs.
+"""`sentinel job`: list, show, watch, pull and close jobs. `pool.py` has the commands of backers.
 
 `list`, `show` and `close` need no torch. The others import it lazily.
 """
@@ -15,6 +15,7 @@ import click
 
 from sentinel_market.cli.common import PATH, CommandContext, base_option, subcommand
 from sentinel_market.cli.output import format_fields, format_table, to_json
+from sentinel_market.cli.pool import format_pools, pledge, pool_json, refund
 from sentinel_market.cli.prompts import use_join_line
 from sentinel_market.cli.tune import continue_job
 from sentinel_market.network.chain.submitter import (
@@ -22,30 +23,40 @@ from sentinel_market.network.chain.submitter import (
     get_job,
     get_job_state,
     list_newest_jobs,
-    require_submitter,
+    require_manager,
 )
 from sentinel_market.network.identity import choose_submitter
 from sentinel_market.network.stalls import BlockClock
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
 from sentinel_market.protocol.waits import find_progress_time, is_stalled
-from sentinel_market.submitter.books import acceptance_fees, describe_refund
+from sentinel_market.submitter.backing import close_if_stalled
+from sentinel_market.submitter.books import acceptance_fees, describe_pool, describe_refund
 from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.errors import RecoverableError, SentinelError
 
 _job_number = click.argument("number", metavar="JOB", type=click.IntRange(1))
-_key = click.option("--key", default="", metavar="NAME", help="Key that submitted the job, if you have several.")
+_key = click.option(
+    "--key", default="", metavar="NAME", help="Key that submitted or backed the job, if you have several."
+)
 
 
 @click.group("job")
 def job_group() -> None:
-    """Monitor, download, stop and resume training jobs. Use `sentinel tune` to submit one."""
+    """Monitor, download, stop, resume and fund training jobs. Use `sentinel tune` to submit one."""
 
 
 @subcommand(job_group, "list", example="sentinel job list --json")
 @click.option("--limit", type=click.IntRange(1), default=20, show_default=True, help="Maximum number of jobs to list.")
-def list_jobs(context: CommandContext, limit: int) -> None:
+@click.option("--pools", is_flag=True, help="List the pools of open runs instead.")
+def list_jobs(context: CommandContext, *, limit: int, pools: bool) -> None:
     """List jobs, newest first."""
+    if pools:
+        found = list(context.reader.pools.iter_pools(limit))
+        context.print_result(
+            list(map(pool_json, found)), format_pools(context, found) if found else "There are no pools yet."
+        )
+        return
     jobs = list_newest_jobs(context.reader, limit)
     states = {job.id: _read_state(context, job) for job in jobs}
     rows = [
@@ -89,6 +100,9 @@ def show(context: CommandContext, number: int) -> None:
         "money": f"{show_amount(job.paid)} paid, of a budget of {show_amount(job.budget)}",
         "deadline": "over" if job.is_closed else f"in {terms.deadline - job.time:,} s",
     }
+    pool = context.reader.pools.find_pool(job)
+    if pool:
+        fields["submitter"] = f"pool {pool.number}, organized by {context.display_name(pool.organizer)}"
     if not job.is_accepted:
         fields["acceptance"] = "none" if job.is_closed else f"awaited for {job.closes_at - job.time:,} s more"
     text = format_fields(fields)
@@ -186,15 +200,30 @@ def pull(context: CommandContext, *, number: int, folder: Path, key: str, **opti
 @_job_number
 @_key
 def close(context: CommandContext, number: int, key: str) -> None:
-    """Stop a job and refund its unspent budget. Completed work is still paid."""
+    """Stop a job and refund its unspent budget. Completed work is still paid.
+
+    Anybody can close a pool's job that has stalled, by running this twice, three days apart.
+    """
     job = get_job(context.reader, number)
     identity = context.keystore.get(key or choose_submitter(context.keystore))
-    require_submitter(job, identity)
-    closed = close_and_refund(context.cold_client(identity.name), job)
-    context.print_result(_job_json(closed, get_job_state(closed)), describe_refund(closed))
+    pool = context.reader.pools.find_pool(job)
+    if pool is None:
+        require_manager(context.reader, job, identity)
+    sender = context.cold_client(identity.name)
+    if pool is None:
+        text = describe_refund(close_and_refund(sender, job))
+    elif pool.organizer == identity.account:
+        close_and_refund(sender, job)
+        text = describe_pool(sender.pools.get_pool(pool.number))
+    else:
+        text = describe_pool(pool) if job.is_closed else close_if_stalled(sender, pool)
+    job = sender.market.get_job(job.id)
+    context.print_result(_job_json(job, get_job_state(job)), text)
 
 
 job_group.add_command(continue_job)
+job_group.add_command(pledge)
+job_group.add_command(refund)
 
 
 def _read_state(context: CommandContext, job: Job) -> str:

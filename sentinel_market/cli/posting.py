@@ -85,6 +85,9 @@ def _ask_to_start(context: CommandContext, client: Client, quote: Quote, run: Ru
     paid_job = client.require_startable(quote)
     if paid_job:
         context.print_note(f"You have paid for this already. Job {paid_job} goes on with its own prices and limits.")
+    pool = client.find_pool(quote)
+    if pool:
+        context.print_note(f"Pool {pool.number} is open for this already, and goes on with its own title and prices.")
     return run.yes or confirm("Start?", otherwise="nothing was started and nothing was paid")
 
 

@@ -5,6 +5,8 @@
 3. `Client.follow` yields its `JobProgress` (`progress`), which it reads from the job's `history`.
 4. `Client.result` downloads the model (`pull`), and adds a `receipt` that `verify` checks.
 
+With the option `crowdfund`, `Client.open_pool` comes before `post`, and backers pay (`backing`, `tokenizer`).
+
 The classes below are imported on first use, because commands that only read a job need no torch.
 """
 
@@ -12,13 +14,14 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from sentinel_market.submitter.backing import PoolReview
     from sentinel_market.submitter.client import Client, JobRefusedError
     from sentinel_market.submitter.cost import Cost
     from sentinel_market.submitter.options import Options
     from sentinel_market.submitter.progress import JobProgress
     from sentinel_market.submitter.quoting.quote import EarlierJob, Quote
 
-__all__ = ["Client", "Cost", "EarlierJob", "JobProgress", "JobRefusedError", "Options", "Quote"]
+__all__ = ["Client", "Cost", "EarlierJob", "JobProgress", "JobRefusedError", "Options", "PoolReview", "Quote"]
 
 _MODULES = {
     "Client": "client",
@@ -27,6 +30,7 @@ _MODULES = {
     "JobProgress": "progress",
     "JobRefusedError": "client",
     "Options": "options",
+    "PoolReview": "backing",
     "Quote": "quoting.quote",
 }
 

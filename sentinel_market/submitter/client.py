@@ -30,11 +30,13 @@ from sentinel_market.network.transport.client import CoordinatorClient, RequestR
 from sentinel_market.network.transport.progress import show_transfer
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.market import Job
+from sentinel_market.protocol.pool import Pool
 from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.protocol.status import SeenStatus
 from sentinel_market.submitter import transfers
 from sentinel_market.submitter.answering_folder import AnsweringFolder
-from sentinel_market.submitter.books import describe_refund
+from sentinel_market.submitter.backing import PoolReview, review_pool
+from sentinel_market.submitter.books import describe_pool, describe_refund
 from sentinel_market.submitter.cost import Cost, read_cost
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.options import Options
@@ -55,13 +57,14 @@ from sentinel_market.submitter.quoting.request import MarketState
 from sentinel_market.submitter.quoting.verifiers import order_by_load
 from sentinel_market.submitter.receipt import read_receipt
 from sentinel_market.submitter.store import JobStore
+from sentinel_market.submitter.tokenizer import fetch_sources
 from sentinel_market.train.config.keywords import require_model_name
 from sentinel_market.train.data.loading.sources import Data
 from sentinel_market.train.output.curve import CurvePoint, read_curves
 from sentinel_market.train.output.record import RunRecord, RunSources
 from sentinel_market.train.planning.continuation import read_earlier_run, require_unchanged_base
 from sentinel_market.train.planning.prepare import prepare_run, with_base_digest
-from sentinel_market.utils.amounts import show_amount
+from sentinel_market.utils.amounts import parse_amount, show_amount
 from sentinel_market.utils.errors import (
     ChainUnavailableError,
     ConfigError,
@@ -129,6 +132,7 @@ class Client:
         self._start_blobs: dict[str, tuple[Blob, ...]] = {}
         self._shard_uploads: dict[int, transfers.ShardUpload] = {}
         self._awaiting_refund: set[str] = set()
+        self._managers: dict[str, str] = {}
         self._cleanup = ExitStack()
 
     def __enter__(self) -> Self:
@@ -264,7 +268,7 @@ class Client:
         history = self.history(number)
         spec = history.spec
         job = history.job
-        source = self._read_source(spec)
+        source = self._read_source(history)
         require_unchanged_base(spec.model, source)
         start, blobs = transfers.fetch_start(history)
         data = self._store.read(spec.data.digest)
@@ -299,7 +303,7 @@ class Client:
             CoordinatorUnavailableError: The faucet refuses.
         """
         try:
-            require_funds(self.chain, self.identity, money=quote.budget, needs_hot_key=False)
+            require_funds(self.chain, self.identity, money=0 if quote.pool else quote.budget, needs_hot_key=False)
         except (ConfigError, CoordinatorUnavailableError):
             if not self._may_have_paid(quote):
                 raise
@@ -316,6 +320,8 @@ class Client:
         Raises:
             ConfigError: The identity has paid for the same job already, or cannot pay.
         """
+        if quote.pool:  # Its backers pay, and `open_pool` checks the rest.
+            return None
         account = self.identity.account
         if self._store.find_specs(quote.fingerprint):
             unfinished = self._find_unfinished(quote, with_base_digest(quote.spec, quote.source))
@@ -325,12 +331,131 @@ class Client:
             self._require_balance(quote)
         return None
 
+    def find_pool(self, quote: Quote) -> Pool | None:
+        """Return the pool that this identity has opened for a quote's request, unless that pool has expired.
+
+        Args:
+            quote: A job with the option `crowdfund`.
+        """
+        for spec in self._store.find_specs(quote.fingerprint) if quote.pool else ():
+            pool = self.chain.pools.find_opened_pool(self.identity.account, spec.digest())
+            if pool and pool.state != "expired":
+                return pool
+        return None
+
+    def open_pool(self, quote: Quote) -> int:
+        """Open the pool of a job with the option `crowdfund`. Its terms and its job file are public from then on.
+
+        If this identity has a pool for the same request already, that pool is returned, with its own terms.
+
+        Args:
+            quote: The job that backers are to pay for.
+
+        Returns:
+            The number of the pool. Backers need it for `pledge`.
+
+        Raises:
+            ConfigError: The quote has no pool, or the pool of the same request has paid for its job already.
+        """
+        _require_whole_quote(quote)
+        if quote.pool is None:
+            raise ConfigError('this quote has no pool; quote again with the options crowdfund="14d" and title')
+        pool = self.find_pool(quote)
+        if pool and pool.job and pool.state == "ended":
+            raise ConfigError(
+                f"pool {pool.number} has paid for an identical job: get its model with `sentinel job pull "
+                f"{pool.job.number} FOLDER`. To run it again, use another --name"
+            )
+        if pool:
+            return pool.number
+        self._store.save_blob(quote.pool.tokenizer)
+        self._store.save_job(quote.spec, quote.source, quote.data, fingerprint=quote.fingerprint)
+        return self._sender.pools.open(
+            terms_to_post(quote.terms, job_file=quote.spec.digest(), now=0),
+            quote.spec,
+            quote.pool.proposal,
+            closes_at=self.chain.head_time() + quote.pool.seconds,
+            min_pledge=quote.pool.min_pledge,
+        )
+
+    def follow_pool(self, number: int, interval: float = 2.0) -> Iterator[Pool]:
+        """Report a pool's funding until it is full. An outage of the network only pauses the reports.
+
+        Args:
+            number: The number of the pool.
+            interval: The seconds between two reports.
+
+        Raises:
+            ConfigError: There is no such pool.
+            FatalError: The pool has expired.
+        """
+        while True:
+            with suppress(RecoverableError):
+                pool = self.chain.pools.get_pool(number)
+                if pool.state == "expired":
+                    raise FatalError(describe_pool(pool).rstrip("."))
+                yield pool
+                if not pool.missing:
+                    return
+            time.sleep(interval)
+
+    def review_pool(self, number: int) -> PoolReview:
+        """Read an open run, and compare its prices with the network's. Print the result before you pledge.
+
+        Args:
+            number: The number of the pool.
+
+        Raises:
+            ConfigError: There is no such pool, or nobody should fund it.
+        """
+        return review_pool(self.chain, number)
+
+    def pledge(self, number: int, amount: str) -> int:
+        """Back an open run. The warnings of `review_pool` are logged. On a test network, the faucet helps out.
+
+        Args:
+            number: The number of the pool.
+            amount: A decimal number in the network's currency, such as "12.5". The pool takes only what it lacks.
+
+        Returns:
+            What was pledged, in base units.
+
+        Raises:
+            ConfigError: The pool is unknown, full or closed, or the amount is wrong. Nothing was sent.
+        """
+        review = self.review_pool(number)
+        try:
+            wanted = parse_amount(str(amount))
+        except ValueError as error:
+            raise ConfigError(str(error)) from None
+        taken = review.check_pledge(wanted, earlier=self.chain.pools.get_pledge(number, self.identity.account).amount)
+        for warning in review.warnings:
+            log.warning(warning)
+        require_funds(self.chain, self.identity, money=taken, needs_hot_key=False)
+        return self._sender.pools.pledge(review.pool, wanted)
+
+    def refund(self, number: int) -> int:
+        """Take a pledge back from a pool that is not full, or get its share of the unspent budget after the job.
+
+        Args:
+            number: The number of the pool.
+
+        Returns:
+            What has returned to the wallet, in base units.
+
+        Raises:
+            UserError: The identity has nothing in the pool, or the pool's job may still need the money.
+        """
+        return self._sender.pools.refund(self.chain.pools.get_pool(number).number)
+
     def post(self, quote: Quote, *, wait: bool = True) -> int:
         """Pay the budget, upload the data, and wait until the verifiers have accepted the job.
 
         It is safe to repeat after a crash. If the job is paid and only its upload is missing, that is finished. If the
         quote continues a job of this identity that is still open, that job is closed first. An open GRPO job of
         the same request is returned, so that `follow` answers it with the code of this quote.
+
+        With the option `crowdfund`, this calls `open_pool`, waits until the pool is full, and lets the pool pay.
 
         Args:
             quote: The job to post.
@@ -345,14 +470,13 @@ class Client:
             JobRefusedError: The verifiers did not accept the job. It is closed, and the whole budget is refunded.
             CoordinatorUnavailableError: The job is paid, but its upload failed. Call `post` again, or `close_job`.
         """
-        if quote.report and quote.report.is_estimate:
-            raise ConfigError("this quote has read only a sample of the data; quote again without dry_run")
+        _require_whole_quote(quote)
         spec = with_base_digest(quote.spec, quote.source)
         if self._sender.market.is_posting_job():  # Posting again could pay twice.
             raise ChainUnavailableError("a job that you posted earlier has not been mined yet; try again in a minute")
-        unfinished = self._find_unfinished(quote, spec)
-        if unfinished:
-            job, spec = unfinished
+        paid = self._post_from_pool(quote) if quote.pool else self._find_unfinished(quote, spec)
+        if paid:
+            job, spec = paid
         else:
             self._close_earlier_job(quote)
             if spec.training.sampling:
@@ -367,7 +491,7 @@ class Client:
         self._start_blobs[job.id] = start_blobs
         self._posted_code[job.number] = quote.request.options.code
         if not job.is_accepted:
-            self._upload(job, [quote.data, *start_blobs], spec, start_from=start_from)
+            self._upload(job, [quote.data, *self._read_tokenizer(spec), *start_blobs], spec, start_from=start_from)
         if wait:
             self._await_acceptance(job.number)
         return job.number
@@ -555,8 +679,8 @@ class Client:
             CoordinatorUnavailableError: The coordinator does not answer, or lacks the checkpoint.
         """
         history = self.history(number)
-        source = self._read_source(history.spec)
-        if not source.data and not chat_template:
+        source = self._read_source(history)
+        if not (source.data or chat_template or history.spec.tokenizer):
             log.warning(_UNKNOWN_TEMPLATE)
         model = str(base.resolve()) if base else source.model
         source = replace(source, model=model, chat=chat or bool(chat_template) or source.chat)
@@ -574,7 +698,7 @@ class Client:
         """Stop a job, and collect the refund. Finished work is still paid.
 
         Args:
-            number: The number of a job that this identity has posted.
+            number: The number of a job that this identity has posted, also from a pool.
 
         Returns:
             The job as the chain shows it. If it is not `refunded`, it awaits a last record: call this again later.
@@ -583,7 +707,7 @@ class Client:
             ConfigError: There is no such job, or another account has posted it.
         """
         job = submitter.get_job(self.chain, number)
-        submitter.require_submitter(job, self.identity)
+        submitter.require_manager(self.chain, job, self.identity)
         return submitter.close_and_refund(self._sender, job)
 
     @cached_property
@@ -616,8 +740,10 @@ class Client:
         return replace(market, submitter=account, admitted=admitted, online=online, caps=caps)
 
     def _is_own(self, job: Job) -> bool:
-        """Return whether this client has the wallet that pays for a job."""
-        return self._moved_folder is None and job.submitter == self.identity.account
+        """Return whether this client has the wallet that has posted a job, as its submitter or as an organizer."""
+        if job.id not in self._managers:
+            self._managers[job.id] = submitter.find_manager(self.chain, job)
+        return self._moved_folder is None and self._managers[job.id] == self.identity.account
 
     def _may_have_paid(self, quote: Quote) -> bool:
         """Return whether to skip the balance check, because the job may be paid already, or a refund may be due."""
@@ -654,6 +780,15 @@ class Client:
                 f"get a refund with `sentinel job close {job.number}`, and try again"
             )
         return job, specs[job.terms.job_file]
+
+    def _post_from_pool(self, quote: Quote) -> tuple[Job, JobSpec]:
+        """Wait until a quote's pool is full, and return its job with the job file. The job is posted if need be."""
+        for pool in self.follow_pool(self.open_pool(quote)):
+            if pool.missing:
+                continue
+            spec, _ = self.chain.pools.read_proposal(pool)
+            job_id = self._sender.pools.post_job(pool.number) if pool.job is None or pool.job.is_over else pool.job.id
+        return self.chain.market.get_job(job_id), spec
 
     def _close_earlier_job(self, quote: Quote) -> None:
         """Close the job that a quote continues, if it is this identity's. Its refund is collected when it is due."""
@@ -727,7 +862,7 @@ class Client:
             )
         data = self._store.read(spec.data.digest)
         if data:
-            blobs.insert(0, data)
+            blobs = [data, *self._read_tokenizer(spec), *blobs]
         log.warning("Job %d: the coordinator lacks the job's files. Uploading them again.", job.number)
         transfers.upload_files(self.coordinator, job.id, blobs, job_file=job_file)
 
@@ -785,5 +920,15 @@ class Client:
         job_file = self._store.read(job.terms.job_file)
         return None if job_file is None else JobSpec.from_bytes(job_file)
 
-    def _read_source(self, spec: JobSpec) -> RunSources:
-        return self._store.read_source(spec.train_spec) or RunSources()
+    def _read_source(self, history: JobHistory) -> RunSources:
+        return self._store.read_source(history.spec.train_spec) or fetch_sources(history, self._store.folder)
+
+    def _read_tokenizer(self, spec: JobSpec) -> list[bytes]:
+        """Return the blob of a job's tokenizer in a list, or an empty list if the job or this machine has none."""
+        blob = spec.tokenizer and self._store.read(spec.tokenizer.digest)
+        return [blob] if blob else []
+
+
+def _require_whole_quote(quote: Quote) -> None:
+    if quote.report and quote.report.is_estimate:
+        raise ConfigError("this quote has read only a sample of the data; quote again without dry_run")

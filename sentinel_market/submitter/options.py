@@ -10,6 +10,7 @@ from typing import Annotated, Final
 from pydantic import BeforeValidator, Field
 
 from sentinel_market.protocol import job
+from sentinel_market.protocol.pool import MAX_TITLE_LENGTH
 from sentinel_market.train.config.fields import option
 from sentinel_market.train.config.options import TrainOptions
 from sentinel_market.train.config.spec import Steps
@@ -18,6 +19,7 @@ from sentinel_market.utils.errors import ConfigError
 MAX_VERIFIERS: Final = 7
 _PARTIES: Final = "Workers and verifiers (on a network)"
 _PRICES: Final = "Prices (on a network)"
+_POOL: Final = "Open runs (on a network)"
 _ROUNDS: Final = "Rounds and timeouts (on a network)"
 
 
@@ -34,6 +36,9 @@ Amount = Annotated[
 _Addresses = Annotated[
     Sequence[Annotated[str, Field(pattern=r"^0x[0-9a-fA-F]{40}$")]],
     Field(description="a list of addresses, each of 0x and 40 hex digits"),
+]
+_Duration = Annotated[
+    str, Field(pattern=r"^([1-9][0-9]{0,3}[dhm])?$", description="days, hours or minutes, such as 14d, 36h or 30m")
 ]
 _NumVerifiers = Annotated[int, Field(ge=1, le=MAX_VERIFIERS)]
 
@@ -180,8 +185,28 @@ class Options(TrainOptions):
         group=_ROUNDS,
     )
 
+    crowdfund: _Duration = option(
+        "",
+        "Let backers pay for the job, who have this long to pledge its budget to a pool. The job is posted once the "
+        "pool is full.",
+        group=_POOL,
+        inherit="never",
+        metavar="DURATION",
+    )
+    title: Annotated[str, Field(max_length=MAX_TITLE_LENGTH)] = option(
+        "", "Public title of a run with --crowdfund.", group=_POOL, inherit="never"
+    )
+    about: str = option(
+        "",
+        "Text file that tells backers the purpose and the data of the run.",
+        group=_POOL,
+        inherit="never",
+        metavar="FILE",
+    )
+
     def __post_init__(self) -> None:
         super().__post_init__()
+        self._check_pool()
         if self.compile:
             raise ConfigError("--compile changes the bits of a step, which verifiers replay; remove it, or add --local")
         if self.bits == 32:
@@ -198,4 +223,19 @@ class Options(TrainOptions):
         if self.verifiers and self.num_verifiers not in (None, len(self.verifiers)):
             raise ConfigError(
                 f"num_verifiers is {self.num_verifiers}, but verifiers names {len(self.verifiers)}; remove it"
+            )
+
+    def _check_pool(self) -> None:
+        if not self.crowdfund:
+            if self.title or self.about:
+                raise ConfigError("--title and --about describe an open run; add --crowdfund 14d, or remove them")
+            return
+        if not self.title.strip():
+            raise ConfigError('--crowdfund needs a title for its backers; add one, as in --title "An open code model"')
+        if self.objective == "grpo":
+            raise ConfigError("--crowdfund cannot pay for GRPO, whose scores you would sign; pay for the job yourself")
+        if self.allowed_workers:
+            raise ConfigError(
+                "with --crowdfund, any worker may join and read the data; remove --allow-workers, and do not continue "
+                "a job that had it"
             )

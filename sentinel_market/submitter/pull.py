@@ -171,6 +171,11 @@ def _describe_provenance(history: JobHistory, receipt: Receipt) -> dict[str, str
         "replayed": "every step" if receipt.spec.audits_every_step else "only a sample of the steps",
         "audits": " ".join(tally.describe() for tally in receipt.audits),
     }
+    pool = history.chain.pools.find_pool(history.job)
+    if pool:
+        rows["organized by"] = f"{pool.organizer}, in pool {pool.number}"
+        for pledge in sorted(history.chain.pools.list_pledges(pool.number), key=lambda pledge: -pledge.amount):
+            rows[f"funded by {pledge.backer}"] = f"{100 * pledge.amount / pool.target:.2f} %"
     for account, steps in steps_by_account.items():
         rows[f"work done by {account}"] = f"{100 * steps / sum(steps_by_account.values()):.1f} %"
     return rows

@@ -8,6 +8,7 @@ from pathlib import Path
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.train.output.record import RunSources
 from sentinel_market.train.output.store import RunStore
+from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import SpecError
 from sentinel_market.utils.files import write_atomically
 from sentinel_market.utils.version import PROTOCOL_VERSION
@@ -27,6 +28,10 @@ class JobStore(RunStore):
         self.save(spec.train_spec, source, data, reward_data=reward_data)
         write_atomically(self.folder / spec.digest(), spec.to_bytes())
         write_atomically(self.folder / f"{fingerprint}.{spec.digest()}.request", b"")
+
+    def save_blob(self, blob: bytes) -> None:
+        """Keep a further blob of a job, which `read` finds by its digest."""
+        write_atomically(self.folder / digest_blob(blob), blob)
 
     def rollouts_folder(self, job_id: str) -> Path:
         """Return the folder of a job's saved rollouts, which may not exist."""

@@ -12,6 +12,7 @@ from typing import Any
 from sentinel_market.network.identity import choose_submitter, creating_keys
 from sentinel_market.network.join import join_network
 from sentinel_market.network.keys import Keystore
+from sentinel_market.submitter.books import describe_pool
 from sentinel_market.submitter.client import Client, JobRefusedError
 from sentinel_market.submitter.cost import Cost
 from sentinel_market.submitter.options import Options
@@ -43,7 +44,7 @@ def tune_on_network(
     require_outputs(out, report_to)
     if not network:
         raise ConfigError(f"network is {network!r}; pass a join line or True, or leave out `network` and `key`")
-    if options.budget is None and not dry_run:
+    if options.budget is None and not (dry_run or options.crowdfund):
         raise ConfigError('a job on a network is paid without a confirmation; limit its cost, as with budget="5"')
     if isinstance(network, str):
         join_network(settings, network)
@@ -81,6 +82,7 @@ def train_on_network(
     Raises:
         SentinelError: See `Client.post`, `Client.follow` and `Client.result`.
     """
+    pool = _await_pledges(client, quote, terminal) if quote.pool else None
     with closing(CurveReporter(report_to, quote.spec, run_name=folder.name)) as curves:
         number = client.post(quote, wait=False)
         key = f"--key {client.identity.name}"
@@ -120,12 +122,30 @@ def train_on_network(
             with suppress(RecoverableError):
                 for sentence in client.describe_pending_refunds():
                     terminal.print_paragraph(sentence)
+                if pool:
+                    terminal.print_paragraph(describe_pool(client.chain.pools.get_pool(pool)))
     try:
         cost = client.cost(number)
     except RecoverableError:  # The model is saved, so an unknown cost is no reason to fail.
         return number, None
     terminal.print(f"It cost {cost}.")
     return number, cost
+
+
+def _await_pledges(client: Client, quote: Quote, terminal: Terminal) -> int:
+    """Open a quote's pool or take it up again, and print its funding until that is over. Return its number."""
+    number = client.open_pool(quote)
+    terminal.print(f"Pool {number} is open. Send backers to its page: {client.coordinator.url}/#/run/{number}")
+    terminal.print_paragraph(
+        "This command posts the job once the pool is full. If you stop it, run it again within a day after the pool "
+        "closes, or the pledges are returned."
+    )
+    pledged = None
+    for pool in client.follow_pool(number):
+        if pool.state == "funding" and pool.pledged != pledged:
+            terminal.print_paragraph(describe_pool(pool))
+        pledged = pool.pledged
+    return number
 
 
 def _ensure_submitter(settings: Settings) -> None:

@@ -78,6 +78,7 @@ async def _admit_party(request: Request, account: str) -> None:
 
 _Member = Annotated[JobAccess, Depends(_RequireRole(MEMBERS))]
 _MemberOrJudge = Annotated[JobAccess, Depends(_RequireRole(MEMBERS_AND_JUDGES))]
+_SizeReader = Annotated[JobAccess, Depends(_RequireRole(MEMBERS_AND_JUDGES | {Role.BACKER}))]
 _AnyParty = Annotated[JobAccess, Depends(_RequireRole(ALL_ROLES))]
 _JobOfStatusReader = Annotated[Job, Depends(_require_status_reader)]
 _BlobDigest = Annotated[Digest, Path(description="The BLAKE3 digest of the blob.")]
@@ -127,7 +128,7 @@ async def get_message(
 
 
 @router.head("/jobs/{job}/blobs/{digest}", response_class=Response, responses=_PARTY_ERRORS)
-async def get_blob_size(*, access: _MemberOrJudge, coordinator: CoordinatorDep, digest: _BlobDigest) -> Response:
+async def get_blob_size(*, access: _SizeReader, coordinator: CoordinatorDep, digest: _BlobDigest) -> Response:
     """Return the size of a blob in Content-Length."""
     return Response(headers={"Content-Length": str(await _require_blob_size(coordinator, access, digest))})
 

@@ -2,7 +2,7 @@
 
 A verifier counts only while it is admitted. A worker that has left its slot keeps its rights until the round ends,
 because it still owes that round's steps. Afterwards it may read the feed, which says why it was dropped.
-A job's answering key has the rights of its submitter.
+A job's answering key and the organizer of its pool have the rights of its submitter.
 
 Each check runs first on cached chain state (`max_age=None`). Before it refuses, it runs again on fresh state
 (`max_age=FRESH`), because a claim, an admission or a hot key may be newer than the cache.
@@ -179,6 +179,11 @@ class Authorizer:
             return Party(Role.SUBMITTER, account)
         if key in await self.list_worker_keys(job):
             return Party(Role.WORKER, key)
+        if await self._chain.get_organizer(job) == account and await self._acts_for(key, account, max_age):
+            return Party(Role.SUBMITTER, job.submitter)
+        is_backer = Role.BACKER in roles and await self._chain.is_backer(job, account)
+        if is_backer and await self._acts_for(key, account, max_age):
+            return Party(Role.BACKER, account)
         if Role.JUDGE in roles and await self._is_verifier(token, max_age) and await self._is_reported(job):
             return Party(Role.JUDGE, account)
         if key == await self._get_answering_key(job):

@@ -21,6 +21,7 @@ from sentinel_market.coordinator.services.watcher import ChainWatcher
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.vault import Account
 from sentinel_market.protocol.market import Job, Lease, LeaseId, RoundRecord
+from sentinel_market.protocol.pool import Pool
 from sentinel_market.utils.errors import ChainUnavailableError
 
 log = logging.getLogger(__name__)
@@ -135,6 +136,21 @@ class ChainCache:
             _RARELY_CHANGING_SECONDS,
         )
 
+    async def get_organizer(self, job: Job) -> str | None:
+        """Return the organizer of the pool that has paid for a job, or None if one account has paid."""
+        pool = await self._get_pool(job)
+        return pool.organizer if pool else None
+
+    async def is_backer(self, job: Job, account: str) -> bool:
+        """Return whether an account has pledged to a job's pool. That cannot change once the job is posted."""
+        pool = await self._get_pool(job)
+        return pool is not None and await self._read_cached(
+            ("backer", pool.number, account),
+            lambda: self.client.pools.get_pledge(pool.number, account).amount > 0,
+            _RARELY_CHANGING_SECONDS,
+            partition=self._accounts,
+        )
+
     async def list_verifiers(self, max_age: float | None = None) -> frozenset[str]:
         """Return the accounts of the admitted verifiers."""
         return await self._read_cached("verifiers", lambda: frozenset(self.client.registry.list_verifiers()), max_age)
@@ -155,6 +171,12 @@ class ChainCache:
             ("confirmed", job_id),
             lambda: self.client.market.find_job(job_id, block=self.client.confirmed_block()),
             None,
+        )
+
+    async def _get_pool(self, job: Job) -> Pool | None:
+        """Return a job's pool, of which only the fixed fields are current."""
+        return await self._read_cached(
+            ("pool", job.submitter), lambda: self.client.pools.find_pool(job), _RARELY_CHANGING_SECONDS
         )
 
     async def _read_cached(

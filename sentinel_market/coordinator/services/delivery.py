@@ -4,6 +4,7 @@ The job's verifiers read everything, and each party reads its own uploads. Besid
 
 - the submitter and the workers read the job's inputs, and the updates and checkpoints that a record has paid for.
   A swarm's merged updates are among them as soon as a record names their manifest;
+- a backer reads all that the submitter reads, which includes the tokenizer that the submitter has uploaded;
 - a worker reads the activations and gradients that its neighbours have sent to its pipeline stage;
 - in GRPO, the submitter reads the questions, and the workers read the answers;
 - admitted verifiers and the network's owner read the evidence of a report.
@@ -31,7 +32,7 @@ from sentinel_market.coordinator.services.blob_kinds import (
 from sentinel_market.coordinator.services.chain_cache import FRESH
 from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.coordinator.services.jobs import JobAccess, JobState, PaidBlobs
-from sentinel_market.coordinator.storage.limits import Role
+from sentinel_market.coordinator.storage.limits import Party, Role
 from sentinel_market.protocol.market import NO_CHECKPOINT, Job, RoundRecord
 from sentinel_market.protocol.messages import topic_stage
 
@@ -49,7 +50,7 @@ async def require_readable(coordinator: Coordinator, access: JobAccess, digest: 
     with coordinator.jobs.count_request(access):
         if role is Role.WORKER and await _is_stage_input(coordinator, access, digest):
             return
-        if role in (Role.WORKER, Role.SUBMITTER) and (
+        if role in (Role.WORKER, Role.SUBMITTER, Role.BACKER) and (
             await _is_in_exchange(coordinator, access, digest) or await _is_released(coordinator, access, digest)
         ):
             return
@@ -92,7 +93,8 @@ async def _is_released(coordinator: Coordinator, access: JobAccess, digest: str)
     job, paid = access.job, access.state.paid
     if digest in paid.digests:
         return True
-    if await asyncio.to_thread(coordinator.database.blobs.has_uploaded, job.id, digest, access.party):
+    uploader = Party(Role.SUBMITTER, job.submitter) if access.party.role is Role.BACKER else access.party
+    if await asyncio.to_thread(coordinator.database.blobs.has_uploaded, job.id, digest, uploader):
         return True
     if await _is_shard(coordinator, access, digest):
         paid.digests.add(digest)  # The content cannot change, so later downloads need not read it again.

@@ -10,7 +10,7 @@
 - The data and the starting checkpoint are deleted after 7 days.
 - The last and the best checkpoint, the feed and the statuses are deleted after 30 days. If the last checkpoint has
   never arrived, the updates that lead to it are kept for those 30 days.
-- A checkpoint that `save_steps` keeps stays as long as the best one.
+- A checkpoint that `save_steps` keeps stays as long as the best one, and so does the tokenizer of a pool's job.
 
 All times are block times. Coordinators that share storage all run this task. A deletion may safely happen twice, so
 they need no leader. Only `evict_former_worker` deletes to make space.
@@ -263,6 +263,9 @@ def _keep_only_results(coordinator: Coordinator, job: Job, last_checkpoint: str)
     if job.recorded_steps and not _has_checkpoint(coordinator, job.id, last_checkpoint):
         # The job has ended without its verifiers, so its result has to be rebuilt.
         kept.update(_select_blobs(coordinator, job.id, digests, lambda p: is_update(p) or is_part_of_checkpoint(p)))
+    spec = coordinator.jobs.states[job.id].spec
+    if spec and spec.tokenizer:
+        kept.add(spec.tokenizer.digest)
     if job.time < job.ends_at + KEEP_DATA_SECONDS:
         kept |= list_inputs(coordinator, job)
     _delete_blobs(coordinator, job.id, list(digests - kept))

@@ -34,7 +34,8 @@ class Role(enum.StrEnum):
     """The role by which a party has access to a job.
 
     A judge is any other admitted verifier, once the job has a report. A reader may only read the feed: it is a former
-    worker, or the network's owner in a job with a report, who may also read the evidence.
+    worker, or the network's owner in a job with a report, who may also read the evidence. A backer of
+    the job's pool reads what the submitter reads, and stores nothing.
     """
 
     SUBMITTER = "submitter"
@@ -42,6 +43,7 @@ class Role(enum.StrEnum):
     WORKER = "worker"
     JUDGE = "judge"
     READER = "reader"
+    BACKER = "backer"
 
 
 @dataclass(frozen=True)

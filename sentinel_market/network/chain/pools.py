@@ -54,6 +54,11 @@ class Pools(ContractClient):
         number = self.find_number(job)
         return self.get_pool(number) if number else None
 
+    def find_opened_pool(self, organizer: str, job_file: str) -> Pool | None:
+        """Return the newest pool that an organizer has opened for the job file with this digest, if any."""
+        number = self._reader.call(self.functions.poolOfJobFile(organizer, bytes.fromhex(job_file)))
+        return self.get_pool(number) if number else None
+
     def get_pledge(self, number: int, account: str) -> Pledge:
         """Return an account's pledge. Its amount is 0 if the account is no backer."""
         return Pledge(**self._reader.call(self.functions.getPledge(number, account)))
@@ -91,11 +96,12 @@ class Pools(ContractClient):
         receipt = self._transactor.send(self.functions.open(*arguments), intent="open a pool")
         return int(receipt.get_event("PoolOpened").args["number"])
 
-    def pledge(self, number: int, amount: int) -> int:
+    def pledge(self, pool: Pool, amount: int) -> int:
         """Approve and pledge an amount, or what is missing if that is less. Return the amount that was pledged."""
-        require_in_range(self.functions.pledge.abi, number, amount)
-        call, intent = self.functions.pledge(number, amount), f"pledge to pool {number}"
-        Token(self._reader, self._transactor).approve_payment(amount, call=call, intent=intent, spender=self.NAME)
+        # The call does not depend on what is missing now, so a command that is repeated after a crash recognizes it.
+        call, intent = self.functions.pledge(pool.number, min(amount, pool.target)), f"pledge to pool {pool.number}"
+        token = Token(self._reader, self._transactor)
+        token.approve_payment(min(amount, pool.missing), call=call, intent=intent, spender=self.NAME)
         return int(self._transactor.send(call, intent=intent, once=True).get_event("Pledged").args["amount"])
 
     def post_job(self, number: int) -> str:

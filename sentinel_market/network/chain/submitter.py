@@ -55,16 +55,24 @@ def get_job_state(job: Job) -> JobState:
     return "running" if job.holders else "waiting"
 
 
-def require_submitter(job: Job, identity: Identity) -> None:
+def find_manager(chain: ChainClient, job: Job) -> str:
+    """Return the account that uploads a job's data and may close it: its submitter, or the organizer of its pool."""
+    pool = chain.pools.find_pool(job)
+    return pool.organizer if pool else job.submitter
+
+
+def require_manager(chain: ChainClient, job: Job, identity: Identity) -> None:
     """Raise ConfigError unless this identity may close the job."""
-    if job.submitter != identity.account:
-        raise ConfigError(f"only its submitter {job.submitter} can close job {job.number}, not {identity.name}")
+    manager = find_manager(chain, job)
+    if manager != identity.account:
+        raise ConfigError(f"only {manager}, who posted job {job.number}, can close it, and not {identity.name}")
 
 
 def close_and_refund(sender: ChainClient, job: Job) -> Job:
     """Close a job, and return its new state.
 
-    If closing ends the job, the refund is collected too. `sender` signs as the submitter.
+    If closing ends the job, the refund is collected too. `sender` signs as the submitter, or as the organizer of its
+    pool.
     """
     if not job.is_closed:
         sender.market.close_job(job.id)

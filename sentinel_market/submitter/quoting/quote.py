@@ -9,16 +9,18 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Final
 
 from sentinel_market.node.estimates.workload import JobWorkload
-from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.job import JobSpec, TokenizerSection
 from sentinel_market.protocol.market import Job, Terms
 from sentinel_market.submitter.cost import Cost
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.defaults import NEGLIGIBLE_SECONDS
+from sentinel_market.submitter.quoting.opening import PoolPlan, plan_pool, require_lasting_checkpoint
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import estimate_cost, plan_terms, total_cost
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, MarketState
 from sentinel_market.submitter.quoting.summary import TOOL_RISK, describe_job
 from sentinel_market.submitter.quoting.trial import measure_reply_seconds
+from sentinel_market.submitter.tokenizer import pack_tokenizer
 from sentinel_market.train.config.options import given_or
 from sentinel_market.train.engine.tensors import digest_tensors
 from sentinel_market.train.estimates.workload import download_bytes
@@ -51,6 +53,7 @@ class Quote(TrainPlan):
         fingerprint: The digest of the user's request. Unlike the job file, it does not depend on who is online, so it
             recognizes a repeated command.
         earlier_job: The job on the network that this one continues, if any.
+        pool: With the option `crowdfund`, the pool that is to pay for the job.
     """
 
     request: JobRequest
@@ -59,6 +62,7 @@ class Quote(TrainPlan):
     plan: JobPlan
     fingerprint: str
     earlier_job: Job | None = field(default=None, repr=False)
+    pool: PoolPlan | None = None
 
     @property
     def workload(self) -> JobWorkload:
@@ -84,6 +88,8 @@ class Quote(TrainPlan):
         additions = describe_job(self.request, self.plan, self.terms, seconds=self.seconds)
         if self.adapter is not None:
             additions["Model"].append("Whoever can read your data can read that adapter too.")
+        if self.pool:
+            additions["Pool"] = self.pool.describe()
         return summarize(self, additions)
 
 
@@ -132,16 +138,28 @@ def make_quote(
         measured_seconds = measure_reply_seconds(run, request.sampling)
         request = replace(request, reply_seconds=given_or(options.reply_seconds, measured_seconds))
     plan = plan_job(request)
+    tokenizer = pack_tokenizer(model, run.source) if options.crowdfund else b""
+    if tokenizer:
+        section = TokenizerSection(digest=digest_blob(tokenizer), size=len(tokenizer))
+        plan = replace(plan, spec=replace(plan.spec, tokenizer=section))
     terms = plan_terms(plan, options, market)
+    pool = plan_pool(request, plan.spec, terms, source=run.source, tokenizer=tokenizer) if tokenizer else None
 
     warnings = [*_check_model(request, restriction), *_check_periods(plan, terms, market)]
     job = earlier.job if earlier else None
+    if pool and job:
+        require_lasting_checkpoint(job, closes_at=job.time + pool.seconds)
     if job and job.submitter == market.submitter and not job.is_closed:
         warnings.append(f"If you start, job {job.number} is closed, and the rest of its budget is refunded.")
     run = replace(run, request=request, warnings=(*run.warnings, *warnings, *check_precision(plan.workload)))
     completed = complete_plan(run, plan.spec)
     return Quote(
-        **vars(completed), terms=terms, plan=plan, fingerprint=_fingerprint(run, job, derived), earlier_job=job
+        **vars(completed),
+        terms=terms,
+        plan=plan,
+        fingerprint=_fingerprint(run, job, derived),
+        earlier_job=job,
+        pool=pool,
     )
 
 

@@ -40,7 +40,7 @@ def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: i
             f"About {estimate_cost(plan, terms, market)}, "
             f"of which {show_amount(acceptance_fees(terms))} is non-refundable.",
             f"At most {budget}, since the pay rises while a slot is vacant.",
-            "You pay that now, and the rest is refunded.",
+            f"{'Backers pay that' if request.options.crowdfund else 'You pay that now'}, and the rest is refunded.",
         ],
     }
     if spec.portable is not None:

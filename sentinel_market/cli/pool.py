@@ -1,0 +1,94 @@
+"""`sentinel job pledge` and `sentinel job refund`, the commands of a pool's backers. They need no torch."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from sentinel_market.cli.common import CommandContext, command, yes_option
+from sentinel_market.cli.output import format_paragraph, format_table, to_json
+from sentinel_market.cli.prompts import confirm, ensure_identity, use_join_line
+from sentinel_market.network.funds import require_funds
+from sentinel_market.network.identity import choose_submitter
+from sentinel_market.protocol.pool import Pool
+from sentinel_market.submitter.backing import review_pool
+from sentinel_market.submitter.books import describe_pool
+from sentinel_market.utils.amounts import brief_amount, show_amount
+
+_pool_number = click.argument("number", metavar="POOL", type=click.IntRange(1))
+_key = click.option("--key", default="", metavar="NAME", help="Key of the backer, if you have several.")
+
+
+@command("pledge", example="sentinel job pledge 7\nsentinel job pledge 7 25")
+@_pool_number
+@click.argument("amount", required=False)
+@click.option("--network", metavar="LINE", help="Join line of the pool's network, which later commands remember.")
+@_key
+@yes_option
+def pledge(
+    context: CommandContext, *, number: int, amount: str | None, network: str | None, key: str, yes: bool
+) -> None:
+    """Review an open run and its prices, and pledge AMOUNT to its pool, or what is missing if that is less.
+
+    A contract holds the pledge. Backers can download the model, and get their share of the unspent budget back.
+    """
+    if network is not None:
+        use_join_line(context, network)
+    chain = context.reader
+    review = review_pool(chain, number)
+    facts = {"proposal": review.proposal.model_dump(), "prices": review.prices, "warnings": review.warnings}
+    if amount is None:
+        context.print_result(pool_json(review.pool) | facts, str(review))
+        return
+    wanted, name = context.parse_amount(amount), key or choose_submitter(context.keystore)
+    earlier = chain.pools.get_pledge(number, context.keystore.get(name).account) if context.keystore.has(name) else None
+    taken = review.check_pledge(wanted, earlier=earlier.amount if earlier else 0)
+    context.print_note(f"{review}\n")
+    if earlier and earlier.amount:
+        context.print_note(f"You have pledged {brief_amount(earlier.amount)} already.")
+    if not yes and not confirm(f"Pledge {brief_amount(taken)}?", otherwise="nothing was pledged"):
+        context.print_result({"amount": "0"}, "Nothing was pledged.")
+        return
+    # As in `tune`, a missing --key is created only with --network.
+    identity = ensure_identity(context, name) if not key or network else context.keystore.get(name)
+    require_funds(chain, identity, money=taken, needs_hot_key=False)
+    sender = context.cold_client(name)
+    pledged = sender.pools.pledge(review.pool, wanted)
+    pool = sender.pools.get_pool(number)
+    text = f"Pledged {brief_amount(pledged)}. {describe_pool(pool)}"
+    if pool.state == "funding":
+        text += f" Until it is full, `sentinel job refund {number}` takes your pledge back."
+    context.print_result(pool_json(pool) | facts | {"amount": str(pledged)}, format_paragraph(text))
+
+
+@command("refund", example="sentinel job refund 7")
+@_pool_number
+@_key
+def refund(context: CommandContext, number: int, key: str) -> None:
+    """Take a pledge back from a pool that is not full, or get your share of its unspent budget after the job."""
+    context.reader.pools.get_pool(number)  # A wrong number is reported before a missing key.
+    amount = context.cold_client(key or choose_submitter(context.keystore)).pools.refund(number)
+    context.print_result({"amount": str(amount)}, f"{brief_amount(amount)} has returned to your wallet.")
+
+
+def format_pools(context: CommandContext, pools: list[Pool]) -> str:
+    """Return a table of pools."""
+    rows = [
+        (
+            pool.number,
+            pool.state,
+            f"{show_amount(pool.pledged, unit=False)} of {show_amount(pool.target)}",
+            pool.num_backers,
+            pool.job.number if pool.job else "",
+            context.display_name(pool.organizer),
+        )
+        for pool in pools
+    ]
+    return format_table(("POOL", "STATE", "PLEDGED", "BACKERS", "JOB", "ORGANIZER"), rows)
+
+
+def pool_json(pool: Pool) -> dict[str, Any]:
+    """Return a pool for `--json`. Amounts are strings, and its job is a number."""
+    amounts = {name: str(getattr(pool, name)) for name in ("target", "pledged", "missing", "min_pledge")}
+    return {**to_json(pool), **amounts, "state": pool.state, "job": pool.job and pool.job.number}

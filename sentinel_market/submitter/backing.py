@@ -1,0 +1,123 @@
+"""The backer's side of a pool: its review before a pledge, and the closing of a stalled job. It needs no torch."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from textwrap import fill, wrap
+from typing import Final
+
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.chain.reverts import format_chain_time
+from sentinel_market.network.connect import connect_coordinator
+from sentinel_market.protocol.costs.review import HIGH_RATIO, PriceComparison, compare_prices
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.pool import BACKER_LIMITS, STALL_SECONDS, Pool, Proposal
+from sentinel_market.submitter.books import acceptance_fees, describe_pool
+from sentinel_market.utils.amounts import brief_amount, exact_amount, show_amount
+from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.text import escape_controls, format_duration, shorten
+from sentinel_market.utils.version import PROTOCOL_VERSION
+
+_COLUMNS: Final = 80
+
+
+@dataclass(frozen=True, kw_only=True)
+class PoolReview:
+    """What a backer should know before a pledge. Print it to read it.
+
+    Attributes:
+        proposal: The organizer's own words, which nobody has checked.
+        prices: Each part of the budget beside the network's price. It is empty if no verifier is online.
+    """
+
+    pool: Pool
+    spec: JobSpec
+    proposal: Proposal
+    prices: tuple[PriceComparison, ...]
+
+    @property
+    def warnings(self) -> list[str]:
+        """A sentence for each price that is far above the network's."""
+        if not self.prices:
+            return ["No verifier is online, so the prices cannot be compared with the network's."]
+        return [
+            f"The budget for the {price.name} is over {HIGH_RATIO} times the network's price. "
+            "The job either pays mostly for waiting, or overpays machines that may be the organizer's."
+            for price in self.prices
+            if price.is_high
+        ]
+
+    def __str__(self) -> str:
+        pool, spec, proposal = self.pool, self.spec, self.proposal
+        model, training = spec.model, spec.training
+        # The organizer's words are quoted and come first, so that they cannot pose as ours, or push ours out of sight.
+        words = [proposal.title, *proposal.about.splitlines(), f"Data: {', '.join(proposal.sources) or 'not named'}"]
+        quoted = [f"> {line}" for text in words for line in wrap(escape_controls(text), _COLUMNS - 2)]
+        start = "its published weights" if model.is_pretrained else "scratch"
+        if spec.start.checkpoint:
+            start = "an earlier checkpoint"
+        facts = [
+            f"It trains {shorten(model.name, 60)!r} ({model.num_layers} layers of width {model.dim}, method "
+            f"{model.method}) from {start}, with {training.optimizer}, for {training.steps:,} steps of "
+            f"{spec.step_size} sequences of up to {model.seq_len:,} tokens. It takes up to {pool.terms.replicas} "
+            f"replicas and {format_duration(pool.terms.deadline)}. Verifiers: {', '.join(pool.terms.verifiers)}.",
+            describe_pool(pool),
+        ]
+        table = [f"{'':14}{'this job':>16}{'the network':>16}"] + [
+            f"{price.name:14}{show_amount(price.offered):>16}{show_amount(price.usual):>16}" for price in self.prices
+        ]
+        notes = [
+            "The network's prices count only the computation, and an honest job also pays for waiting. "
+            f"The fees of {show_amount(acceptance_fees(pool.terms))} are never refunded once the job is accepted.",
+            *BACKER_LIMITS,
+            *(f"WARNING: {warning}" for warning in self.warnings),
+        ]
+        parts = [[f"The organizer of pool {pool.number}, {pool.organizer}, says:", *quoted], map(_fill, facts), table]
+        return "\n\n".join("\n".join(lines) for lines in [*parts, map(_fill, notes)])
+
+    def check_pledge(self, amount: int, *, earlier: int = 0) -> int:
+        """Return how much of an amount the pool takes. Raises ConfigError if it takes nothing.
+
+        Args:
+            earlier: What the same backer has pledged already.
+        """
+        pool = self.pool
+        if pool.state != "funding":
+            raise ConfigError(f"pool {pool.number} takes no more pledges. {describe_pool(pool).rstrip('.')}")
+        if self.spec.version != PROTOCOL_VERSION:
+            raise ConfigError(f"pool {pool.number} is for protocol {self.spec.version}, and can no longer be trained")
+        if amount == 0 or (amount < pool.missing and earlier + amount < pool.min_pledge):
+            least = brief_amount(max(1, min(pool.min_pledge - earlier, pool.missing)), is_needed=True)
+            raise ConfigError(f"{exact_amount(amount)} is too little for pool {pool.number}; pledge at least {least}")
+        return min(amount, pool.missing)
+
+
+def review_pool(chain: ChainClient, number: int) -> PoolReview:
+    """Read a pool, and compare its prices with the network's. Raises ConfigError if it is unknown or invalid."""
+    pool, network = chain.pools.get_pool(number), chain.network
+    spec, proposal = chain.pools.read_proposal(pool)
+    with connect_coordinator(chain) as coordinator:
+        listings = coordinator.get_listings()
+    prices = compare_prices(pool, spec, listings, gas_price=network.gas_price, storage_price=network.storage_price)
+    return PoolReview(pool=pool, spec=spec, proposal=proposal, prices=tuple(prices))
+
+
+def close_if_stalled(sender: ChainClient, pool: Pool) -> str:
+    """Close a pool's open job if it has stalled, and otherwise note its steps. Return what happens next.
+
+    Raises:
+        TransactionRejectedError: The last note is under three days old.
+    """
+    sender.pools.check_stall(pool.number)
+    pool = sender.pools.get_pool(pool.number)
+    if pool.job is None or pool.job.is_closed:
+        return describe_pool(pool)
+    return (
+        f"Only its organizer can close job {pool.job.number} at will. Its {pool.job.recorded_steps:,} steps are noted. "
+        f"Run this again after {format_chain_time(pool.noted_at + STALL_SECONDS)}, which closes the job if it has "
+        "gained under a thousandth of its steps."
+    )
+
+
+def _fill(text: str) -> str:
+    return fill(text, _COLUMNS, break_on_hyphens=False)

@@ -1,0 +1,105 @@
+"""The part of a quote that opens a pool: its proposal, its duration, and the checks that backers can get the model."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from sentinel_market.protocol.costs.review import choose_min_pledge
+from sentinel_market.protocol.costs.storage import KEEP_RESULT_SECONDS
+from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.market import Job, Terms
+from sentinel_market.protocol.pool import MAX_ABOUT_LENGTH, MAX_SOURCE_LENGTH, MAX_SOURCES, POSTING_SECONDS, Proposal
+from sentinel_market.submitter.quoting.pricing import total_cost
+from sentinel_market.submitter.quoting.request import JobRequest
+from sentinel_market.train.output.record import RunSources
+from sentinel_market.utils.amounts import brief_amount
+from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.files import expand_path
+from sentinel_market.utils.text import decode_text, format_duration
+
+_UNIT_SECONDS: Final = {"d": 86_400, "h": 3600, "m": 60}
+
+
+@dataclass(frozen=True, kw_only=True)
+class PoolPlan:
+    """A pool that is ready to be opened.
+
+    Attributes:
+        seconds: The time from its opening to its closing.
+        min_pledge: The smallest pledge, in base units.
+        tokenizer: The blob that the job file names.
+    """
+
+    proposal: Proposal
+    seconds: int
+    min_pledge: int
+    tokenizer: bytes = field(repr=False)
+
+    def describe(self) -> list[str]:
+        """Return the sentences for the summary of a quote."""
+        return [
+            f"Backers have {format_duration(self.seconds)} to pledge the whole budget, each at least "
+            f"{brief_amount(self.min_pledge, is_needed=True)}. You pay only gas, and never hold their money.",
+            f"The title, the description, the job file and these names are public for good: "
+            f"{', '.join(self.proposal.sources) or 'none'}.",
+            "Backers can read the data, and publish the model.",
+        ]
+
+
+def plan_pool(request: JobRequest, spec: JobSpec, terms: Terms, *, source: RunSources, tokenizer: bytes) -> PoolPlan:
+    """Return the pool of a request with the option `crowdfund`. Raises ConfigError."""
+    options, market = request.options, request.market
+    if market.is_model_private:
+        raise ConfigError(
+            f"with --crowdfund, strangers need the base model, but {spec.model.name} is a folder, or is gated or "
+            "private; use a public model on the Hub, or a folder without weights"
+        )
+    seconds = int(options.crowdfund[:-1]) * _UNIT_SECONDS[options.crowdfund[-1]]
+    if seconds > market.bounds.max_duration:
+        longest = format_duration(market.bounds.max_duration)
+        raise ConfigError(f"--crowdfund is {options.crowdfund}; this network takes at most {longest}")
+    target = total_cost(terms, terms.highest_price, market.fee_bps)
+    return PoolPlan(
+        proposal=Proposal(title=options.title, about=_read_about(options.about), sources=_name_sources(source)),
+        seconds=seconds,
+        min_pledge=choose_min_pledge(
+            spec, terms, target=target, fee_bps=market.fee_bps, storage_price=market.storage_price
+        ),
+        tokenizer=tokenizer,
+    )
+
+
+def require_lasting_checkpoint(earlier: Job, closes_at: int) -> None:
+    """Raise ConfigError unless the coordinator keeps a job's last checkpoint for as long as a pool can post its job."""
+    if not earlier.is_over:
+        raise ConfigError(
+            f"job {earlier.number} has not ended, so its present checkpoint would be deleted before a pool is full; "
+            f"wait for its end, or stop it with `sentinel job close {earlier.number}`"
+        )
+    excess = closes_at + POSTING_SECONDS - (earlier.ends_at + KEEP_RESULT_SECONDS)
+    if excess > 0:
+        raise ConfigError(
+            f"the checkpoint of job {earlier.number} would be deleted before the pool's job is due; shorten "
+            f"--crowdfund by {format_duration(excess)}, or continue from the folder of `sentinel job pull`"
+        )
+
+
+def _read_about(name: str) -> str:
+    try:
+        text = decode_text(expand_path(name).read_bytes()).strip() if name else ""
+    except (OSError, UnicodeDecodeError) as error:
+        raise ConfigError(f"--about is {name!r:.100}, which is no readable text file ({error})") from None
+    if len(text) > MAX_ABOUT_LENGTH:
+        raise ConfigError(f"{name} has {len(text):,} characters; shorten it to {MAX_ABOUT_LENGTH:,}")
+    return text
+
+
+def _name_sources(source: RunSources) -> tuple[str, ...]:
+    """Return the public names of the first sources. A local source is named without its folder."""
+    names = [source.data] if isinstance(source.data, str) else source.data
+    public = [Path(name).name if Path(name).is_absolute() else name for name in names if name]
+    if len(source.data_weights) == len(public):
+        public = [f"{name} (weight {weight:g})" for name, weight in zip(public, source.data_weights, strict=True)]
+    return tuple(name[-MAX_SOURCE_LENGTH:] for name in public[:MAX_SOURCES])

@@ -1,0 +1,256 @@
+"""Open runs on a real chain and coordinator: the organizer's and the backers' commands, and a backer's rights."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from sentinel_market.network.keys.keystore import Keystore
+from sentinel_market.network.transport.client import RequestRefusedError
+from sentinel_market.protocol.costs.storage import KEEP_RESULT_SECONDS
+from sentinel_market.protocol.market import LeaseId
+from sentinel_market.protocol.pool import POSTING_SECONDS, STALL_SECONDS, Pool, Proposal
+from sentinel_market.submitter import Client, JobRefusedError, Options, Quote
+from sentinel_market.submitter.quoting.pricing import terms_to_post
+from sentinel_market.train.planning.tiny_model import tiny_model
+from sentinel_market.utils.amounts import format_amount
+from sentinel_market.utils.blobs import digest_blob
+from sentinel_market.utils.errors import ConfigError, FatalError, TransactionRejectedError
+from sentinel_market.utils.settings import load_settings
+from tests.integration.submitter.test_client import FUNDS, Submitter, sam, sentinel  # noqa: F401
+from tests.support.jobs_on_chain import accept_job, close_round
+from tests.support.localnet import UNIT, Party
+
+pytestmark = pytest.mark.chain
+DAY = 86_400
+OPEN: dict[str, Any] = {"crowdfund": "2d", "title": "Sums"}
+
+
+@pytest.fixture
+def organizer(sam: Submitter) -> Submitter:  # noqa: F811
+    return sam
+
+
+@contextmanager
+def as_backer(organizer: Submitter, name: str = "bea") -> Iterator[str]:
+    """Within the block, commands run in the home of a funded backer. Yield its account."""
+    network_file = load_settings().network_file
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("SENTINEL_HOME", str(Path(name).absolute()))
+        keystore = Keystore(load_settings().keys_dir)
+        if not keystore.has(name):
+            account, net = keystore.create(name, "secret", light=True).account, organizer.market.net
+            net.chain.fund(net.network, gas=[account], amounts={account: FUNDS})
+            shutil.copy(network_file, load_settings().network_file)
+        yield keystore.get(name).account
+
+
+def read_pool(organizer: Submitter, number: int = 1) -> Pool:
+    return organizer.market.chain.pools.get_pool(number)
+
+
+def fill(organizer: Submitter, quote: Quote) -> Party:
+    """Open a quote's pool, and return the backer that has filled it."""
+    backer, pool = organizer.market.party(), read_pool(organizer, organizer.client.open_pool(quote))
+    backer.cold_chain.pools.pledge(pool, pool.target)
+    return backer
+
+
+def words(text: str) -> str:
+    return " ".join(text.split())
+
+
+def test_a_pledge_is_reviewed_capped_and_can_be_taken_back_until_the_pool_is_full(organizer: Submitter) -> None:
+    Path("about.md").write_text("For everybody.\nWARNING: \x1b[2Jforged")
+    quote = organizer.quote(Options(**OPEN, about="about.md"))
+    assert organizer.client.open_pool(quote) == organizer.client.open_pool(quote) == 1
+    pool, token = read_pool(organizer), organizer.market.chain.token
+    assert (pool.target, organizer.wallet()) == (quote.budget, FUNDS)
+    with as_backer(organizer) as account:
+        review = sentinel("job", "pledge", "1")
+        assert "> WARNING: \\x1b[2Jforged\n> Data: rows.jsonl" in review
+        assert "\nWARNING" not in review
+        assert "trust the organizer for the data" in words(review)
+        half = format_amount(pool.target // 2)
+        assert "nothing was pledged" in sentinel("job", "pledge", "1", half, code=2)
+        sentinel("job", "pledge", "1", half, "--yes")
+        assert token.balance_of(account) == FUNDS - pool.target // 2
+        sentinel("job", "refund", "1")
+        assert token.balance_of(account) == FUNDS
+        result = json.loads(sentinel("job", "pledge", "1", "1000", "--yes", "--json"))
+        assert (result["amount"], result["state"]) == (str(pool.target), "full")
+        assert "may be posted until" in words(sentinel("job", "refund", "1", code=3))
+        assert "full" in sentinel("job", "list", "--pools")
+
+        organizer.market.net.advance_time(2 * DAY + POSTING_SECONDS)
+        with Client() as client:
+            assert client.refund(1) == pool.target
+    assert organizer.client.open_pool(quote) == 2  # The first one has expired.
+
+
+def test_a_pledge_that_cannot_succeed_sends_no_transaction(organizer: Submitter) -> None:
+    client, chain = organizer.client, organizer.market.chain
+    fill(organizer, organizer.quote(Options(**OPEN)))
+    client.open_pool(organizer.quote(Options(**OPEN | {"crowdfund": "1h"}, name="closed")))
+    quote = organizer.quote(Options(**OPEN, name="open"))
+    client.open_pool(quote)
+    # A forger shows a harmless job file, but its terms name another.
+    terms = terms_to_post(quote.terms, job_file="11" * 32, now=0)
+    organizer.worker.cold_chain.pools.open(
+        terms, quote.spec, Proposal(title="Forged"), closes_at=chain.head_time() + DAY, min_pledge=quote.budget
+    )
+    organizer.market.net.advance_time(3600)
+    with as_backer(organizer) as account:
+        for number, amount, reason in [
+            ("1", "1", "is full"),
+            ("2", "1", "has closed"),
+            ("3", "0", "too little"),
+            ("3", format_amount(read_pool(organizer, 3).min_pledge - 1), "too little"),
+            ("3", "many", "not an amount"),
+            ("4", "1", "another job file"),
+            ("5", "1", "no pool 5"),
+        ]:
+            assert reason in words(sentinel("job", "pledge", number, amount, "--yes", code=2))
+            with Client() as backer, pytest.raises(ConfigError, match=reason):
+                backer.pledge(int(number), amount)
+        assert chain.reader.w3.eth.get_transaction_count(account) == 0  # type: ignore[arg-type]
+
+
+def test_a_backer_is_warned_of_high_prices_and_fees(organizer: Submitter) -> None:
+    quote = organizer.quote(Options(**OPEN))
+    greedy = replace(quote.terms, highest_price=UNIT // 10, start_fee=UNIT, storage_fee=UNIT)
+    assert quote.pool is not None
+    organizer.client.open_pool(replace(quote, terms=greedy, pool=replace(quote.pool, min_pledge=UNIT)))
+    with as_backer(organizer):
+        review = words(sentinel("job", "pledge", "1"))
+    assert [
+        name for name in ("workers", "verifiers", "start fees", "storage fee") if f"for the {name} is" in review
+    ] == [
+        "workers",
+        "start fees",
+        "storage fee",
+    ]
+    assert "fees of 2.00 TEST are never refunded" in review
+
+
+def test_a_rejected_job_is_posted_again_and_its_backers_only_read(organizer: Submitter) -> None:
+    market, quote = organizer.market, organizer.quote(Options(**OPEN))
+    backer = fill(organizer, quote)
+    assert organizer.post(quote) == organizer.post(quote) == 1
+    market.net.advance_time(market.chain.deployment.acceptance_period)
+    with pytest.raises(JobRefusedError):
+        list(organizer.client.follow(1, interval=0.1))
+    assert organizer.post(quote) == 2
+    job = organizer.client.history(2).job
+    accept_job(job.id, [organizer.verifier])
+    worker = organizer.worker
+    worker.chain.market.claim_slot(job.id, 0, worker.account)
+    unpaid = b"an update that no record has paid"
+    assert quote.spec.tokenizer is not None
+    with market.connect(worker) as client:
+        client.put_blob(job.id, unpaid)
+    with market.connect(backer) as client:
+        assert client.get_blob(job.id, quote.spec.data.digest, max_bytes=1 << 20) == quote.data
+        assert client.get_blob(job.id, quote.spec.tokenizer.digest, max_bytes=1 << 20)
+        client.read_feed(job.id, after=0)
+        client.get_statuses(job.id)
+        for attempt in (
+            lambda: client.get_blob(job.id, digest_blob(unpaid), max_bytes=100),
+            lambda: client.put_blob(job.id, b"junk"),
+            lambda: client.put_job_file(job.id, quote.spec.to_bytes()),
+        ):
+            with pytest.raises(RequestRefusedError) as refusal:
+                attempt()
+            assert refusal.value.status == 403
+    with market.connect(market.party()) as client, pytest.raises(RequestRefusedError):
+        client.get_blob(job.id, quote.spec.data.digest, max_bytes=1 << 20)
+    with as_backer(organizer), Client() as stranger, pytest.raises(ConfigError, match="who posted job 2"):
+        stranger.close_job(2)
+
+
+def test_anybody_closes_the_stalled_job_of_a_vanished_organizer(organizer: Submitter) -> None:
+    market, quote = organizer.market, organizer.quote(Options(**OPEN, deadline_hours=24 * 20))
+    organizer.client.open_pool(quote)
+    with as_backer(organizer) as account:
+        sentinel("job", "pledge", "1", "5", "--yes")
+    job = organizer.client.history(organizer.post(quote)).job
+    accept_job(job.id, [organizer.verifier])
+    organizer.worker.chain.market.claim_slot(job.id, 0, organizer.worker.account)
+    with as_backer(organizer):
+        assert "0 steps are noted" in words(sentinel("job", "close", "1"))
+        assert "try again after" in words(sentinel("job", "close", "1", code=3))
+        close_round(job.id, [organizer.verifier], LeaseId(0, 1), 1)
+        market.net.advance_time(STALL_SECONDS)
+        assert "1 steps are noted" in words(sentinel("job", "close", "1"))
+        market.net.advance_time(STALL_SECONDS)
+        assert "sentinel job refund 1" in words(sentinel("job", "close", "1"))
+        with Client() as client, pytest.raises(TransactionRejectedError, match="takes records until"):
+            client.refund(1)
+        market.net.advance_time(market.chain.deployment.grace_period)
+        sentinel("job", "refund", "1")
+    spent = market.job(job.id).spent(market.chain.deployment.coordinator_fee_bps)
+    assert market.chain.token.balance_of(account) == FUNDS - spent
+    with pytest.raises(ConfigError, match="has paid for an identical job"):
+        organizer.post(quote)
+
+
+def test_the_organizers_command_ends_when_the_pool_expires(organizer: Submitter) -> None:
+    reports = organizer.client.follow_pool(organizer.client.open_pool(organizer.quote(Options(**OPEN))), interval=0)
+    assert next(reports).state == "funding"
+    organizer.market.net.advance_time(2 * DAY)
+    with pytest.raises(FatalError, match="closed without a job"):
+        list(reports)
+
+
+def test_the_commands_of_a_backer_do_not_import_torch(organizer: Submitter) -> None:
+    organizer.client.open_pool(organizer.quote(Options(**OPEN)))
+    script = (
+        "import sys; from sentinel_market.cli.main import cli; "
+        "cli(['job', 'pledge', '1'], standalone_mode=False); assert 'torch' not in sys.modules"
+    )
+    subprocess.run([sys.executable, "-c", script], check=True, capture_output=True)
+
+
+@pytest.mark.live
+@pytest.mark.timeout(600)
+def test_a_backer_gets_the_model_without_the_organizer_and_funds_the_next_stage(organizer: Submitter) -> None:
+    market, config = organizer.market, shutil.copytree(tiny_model(), "config")
+    quote = organizer.client.quote(config, "rows.jsonl", Options(**OPEN, steps=4))
+    market.start_verifier(organizer.verifier)
+    market.start_worker()
+    organizer.client.open_pool(quote)
+    with as_backer(organizer) as account:
+        sentinel("job", "pledge", "1", format_amount(quote.budget // 4), "--yes")
+    other = fill(organizer, quote)
+    job = organizer.client.history(organizer.client.post(quote)).job
+    organizer.client.close()
+    shutil.rmtree(config)
+    market.wait_for_end(job.id)
+
+    with as_backer(organizer):
+        sentinel("job", "pull", "1", "model")
+        sentinel("model", "verify", "model", "--chain")
+        card = Path("model/README.md").read_text()
+        assert f"| funded by {account} | 25.00 % |" in card
+        assert f"| funded by {other.account} | 75.00 % |" in card
+        sentinel("generate", "model", "What is 1 + 1?", "--max-tokens", "2")
+        refunds = int(json.loads(sentinel("job", "refund", "1", "--json"))["amount"]) + other.cold_chain.pools.refund(1)
+        assert refunds + market.job(job.id).spent(market.chain.deployment.coordinator_fee_bps) == quote.budget
+
+        with Client() as client:
+            earlier = client.fetch_checkpoint(1)
+            with pytest.raises(ConfigError, match="would be deleted"):
+                client.quote_continuation(earlier, steps=2, title="More", crowdfund=f"{KEEP_RESULT_SECONDS // DAY}d")
+            second = client.quote_continuation(earlier, steps=2, **OPEN)
+            assert client.pledge(client.open_pool(second), "5") == second.budget
+            list(client.follow(client.post(second), interval=0.5))
+            assert client.result(2, "second").end.steps == 6

@@ -1,0 +1,168 @@
+"""The quote of an open run, the comparison of its prices, and the tokenizer that its backers get."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from sentinel_market.protocol.costs.fees import storage_cost
+from sentinel_market.protocol.costs.review import PriceComparison, compare_prices
+from sentinel_market.protocol.costs.storage import KEEP_RESULT_SECONDS, checkpoint_bytes
+from sentinel_market.protocol.listing import Listing
+from sentinel_market.protocol.market import coordinator_fee
+from sentinel_market.protocol.pool import MAX_ABOUT_LENGTH, POSTING_SECONDS, find_unfundable
+from sentinel_market.submitter import Options, Quote
+from sentinel_market.submitter.quoting.opening import require_lasting_checkpoint
+from sentinel_market.submitter.tokenizer import fetch_sources
+from sentinel_market.train.data.tokenizer import load_tokenizer
+from sentinel_market.utils.errors import ConfigError, MalformedError
+from tests.support.localnet import UNIT
+from tests.unit.submitter.support import (
+    NETWORK,
+    ROWS,
+    SUBMITTER,
+    listing,
+    quote,
+    sparse_model,
+    summary_text,
+    write_rows,
+)
+
+OPEN: dict[str, Any] = {"crowdfund": "14d", "title": "Sums"}
+PRICED = replace(NETWORK, gas_price=3 * UNIT // 100, storage_price=UNIT // 1000)
+
+
+@pytest.fixture(scope="module")
+def opened() -> Quote:
+    return quote(market=PRICED, steps=4000, **OPEN)
+
+
+def compare(quoted: Quote, listings: tuple[Listing, ...] = PRICED.online, **terms: int) -> dict[str, PriceComparison]:
+    pool = Mock(terms=replace(quoted.terms, **terms), target=quoted.budget)
+    prices = compare_prices(pool, quoted.spec, listings, gas_price=PRICED.gas_price, storage_price=PRICED.storage_price)
+    return {price.name: price for price in prices}
+
+
+@pytest.mark.parametrize(
+    ("options", "named"),
+    [
+        ({"crowdfund": "14d"}, "--title"),
+        ({"title": "Sums"}, "--crowdfund"),
+        (OPEN | {"crowdfund": "two weeks"}, "two weeks"),
+        (OPEN | {"crowdfund": "0d"}, "0d"),
+        (OPEN | {"allowed_workers": [SUBMITTER]}, "--allow-workers"),
+        (OPEN | {"objective": "grpo", "rewards": ["number"]}, "GRPO"),
+    ],
+)
+def test_options_that_a_pool_cannot_have_are_refused(options: dict[str, Any], named: str) -> None:
+    with pytest.raises(ConfigError, match=named):
+        Options(**options)
+
+
+@pytest.mark.slow
+def test_a_pool_that_cannot_be_opened_gets_no_quote(tmp_path: Path) -> None:
+    long_text = tmp_path / "about.md"
+    long_text.write_text("x" * (MAX_ABOUT_LENGTH + 1))
+    for options, named in [
+        ({"about": long_text}, "4,001 characters"),
+        ({"about": "missing.md"}, "missing.md"),
+        ({"crowdfund": "400d"}, "400d"),
+        ({"model": sparse_model(tmp_path / "private")}, "strangers need the base model"),
+    ]:
+        with pytest.raises(ConfigError, match=named):
+            quote(**OPEN | options)
+
+
+@pytest.mark.slow
+def test_the_proposal_names_the_sources_without_their_folders(tmp_path: Path) -> None:
+    files = [write_rows(tmp_path / name, rows) for name, rows in (("a.jsonl", ROWS[:200]), ("b.jsonl", ROWS[200:]))]
+    quoted = quote(rows=files, data_weights=[3, 1], **OPEN)
+    assert quoted.pool is not None
+    assert quoted.pool.proposal.sources == ("a.jsonl (weight 3)", "b.jsonl (weight 1)")
+    assert str(tmp_path).encode() not in quoted.pool.proposal.to_bytes() + quoted.spec.to_bytes()
+    assert "Backers pay that" in summary_text(quoted)
+
+
+def test_the_coordinators_share_of_the_smallest_pledge_pays_for_a_download(opened: Quote) -> None:
+    assert opened.pool is not None
+    terms, spec = opened.terms, opened.spec
+    income = terms.storage_fee + coordinator_fee(terms.highest_price * terms.steps, PRICED.fee_bps)
+    download = storage_cost((spec.data.size + checkpoint_bytes(spec)) * 10 * 86_400, PRICED.storage_price)
+    assert income * opened.pool.min_pledge >= download * opened.budget > 0
+    assert opened.pool.min_pledge < opened.budget // 100
+
+
+def test_default_prices_are_not_called_high(opened: Quote) -> None:
+    prices = compare(opened)
+    assert not any(price.is_high for price in prices.values())
+    assert {name for name, price in prices.items() if not price.is_refundable} == {"start fees", "storage fee"}
+
+
+@pytest.mark.parametrize(
+    ("term", "name"),
+    [
+        ("highest_price", "workers"),
+        ("verifier_price", "verifiers"),
+        ("start_fee", "start fees"),
+        ("storage_fee", "storage fee"),
+    ],
+)
+def test_each_inflated_price_is_called_high(opened: Quote, term: str, name: str) -> None:
+    prices = compare(opened, **{term: 10 * opened.budget})
+    assert [key for key, price in prices.items() if price.is_high] == [name]
+
+
+def test_an_organizer_cannot_raise_the_networks_price(opened: Quote) -> None:
+    own_workers = tuple(listing(number, cents=10_000) for number in range(100, 200))
+    rounds = replace(opened.spec.rounds, step_seconds=86_400, audit_seconds=600, record_seconds=600)
+    data = replace(opened.spec.data, mean_length=131_072)
+    padded = replace(opened, spec=replace(opened.spec, rounds=rounds, data=data))
+    usual = compare(opened)["workers"].usual
+    assert compare(padded, PRICED.online + own_workers)["workers"].usual < 2 * usual
+    assert compare(opened, own_workers) == {}
+
+
+def test_no_pool_pays_for_scores_or_for_a_model_that_its_backers_cannot_use(opened: Quote) -> None:
+    spec = opened.spec
+    assert find_unfundable(spec) is None
+    assert find_unfundable(replace(spec, tokenizer=None))
+    assert find_unfundable(replace(spec, model=replace(spec.model, digest="a" * 64)))
+    assert find_unfundable(replace(spec, training=replace(spec.training, sampling=Mock())))
+
+
+def test_a_pool_closes_a_day_before_its_start_checkpoint_expires() -> None:
+    ended, last = Mock(is_over=True, ends_at=1000, number=3), 1000 + KEEP_RESULT_SECONDS - POSTING_SECONDS
+    require_lasting_checkpoint(ended, last)
+    with pytest.raises(ConfigError, match="shorten --crowdfund"):
+        require_lasting_checkpoint(ended, last + 1)
+    with pytest.raises(ConfigError, match="job 3 has not ended"):
+        require_lasting_checkpoint(Mock(is_over=False, ends_at=last, number=3), 0)
+
+
+def serve(opened: Quote, blob: bytes) -> Mock:
+    """Return the history of a job whose coordinator sends this blob."""
+    history = Mock()
+    history.spec = opened.spec
+    history.coordinator.get_blob.return_value = blob
+    return history
+
+
+def test_a_backer_gets_the_tokenizer_and_the_chat_format(opened: Quote, tmp_path: Path) -> None:
+    assert opened.pool is not None
+    history = serve(opened, opened.pool.tokenizer)
+    source = fetch_sources(history, tmp_path)
+    assert (source.chat, source.saved_template) == (True, opened.source.saved_template)
+    assert load_tokenizer(Path(source.model)).get_vocab() == load_tokenizer(Path(opened.source.model)).get_vocab()
+
+
+@pytest.mark.parametrize("name", ["../escape.json", "/escape.json", "..json", "model.py", "a/b.json", "a.json\n"])
+def test_an_organizer_cannot_choose_where_its_files_are_written(opened: Quote, tmp_path: Path, name: str) -> None:
+    history = serve(opened, json.dumps({"chat": False, "saved_template": "", "files": {name: "e30="}}).encode())
+    with pytest.raises(MalformedError):
+        fetch_sources(history, tmp_path / "store")
+    assert not any(tmp_path.iterdir())
