@@ -77,6 +77,8 @@ class Opening:
 class Standstill:
     """The state of a lease that cannot train: its replica lacks workers, or its job is queued.
 
+    A swarm below `JobSpec.min_replicas` counts as one replica that needs so many workers. `Opening` counts likewise.
+
     Attributes:
         number: The job's number.
         missing: The workers that its replica lacks. With 0, the job is queued.
@@ -143,26 +145,36 @@ def choose_slot(job: Job, only_slot: int | None) -> int | None:
 
 
 def describe_opening(
-    job: Job, slot: int, statuses: Sequence[SeenStatus], *, hourly_pay: int, full_verifiers: Collection[str] = ()
+    job: Job,
+    slot: int,
+    statuses: Sequence[SeenStatus],
+    *,
+    hourly_pay: int,
+    full_verifiers: Collection[str] = (),
+    min_replicas: int = 1,
 ) -> Opening:
     """Return the `Opening` of a vacant slot.
 
     Args:
         full_verifiers: Verifiers that are known from another job to have no room.
+        min_replicas: See `JobSpec.min_replicas`.
     """
     counts = workers_by_stage(job)
     # This slot's replica lacks a worker in each stage that has no more workers than the slot's own stage.
     missing = sum(count <= counts[slot % len(counts)] for count in counts)
+    missing = max(missing, min_replicas - len(job.holders))
     return Opening(
         number=job.number,
         missing=missing,
-        waiting=len(counts) - missing,
+        waiting=max(len(counts), min_replicas) - missing,
         is_queued=_is_queued(job, _find_full_verifiers(job, statuses) | set(full_verifiers)),
         hourly_pay=hourly_pay,
     )
 
 
-def find_standstill(job: Job, plan: RoundPlan, own: Lease, statuses: Sequence[SeenStatus]) -> Standstill | None:
+def find_standstill(
+    job: Job, plan: RoundPlan, own: Lease, statuses: Sequence[SeenStatus], *, min_replicas: int = 1
+) -> Standstill | None:
     """Return the `Standstill` of a lease, or None if it trains or is about to."""
     holders = job.holders
     replica = plan.find_replica(own.id)
@@ -180,14 +192,16 @@ def find_standstill(job: Job, plan: RoundPlan, own: Lease, statuses: Sequence[Se
     else:  # The places go to the workers on the roster, or before the first roster to the lowest slots.
         num_earlier = sum(holder.slot % stages == stage and holder < own.id for holder in holders)
         is_spare = max(num_earlier, len(plan.replicas)) >= num_complete
-    full_verifiers = _find_full_verifiers(job, statuses)
-    if not (is_spare or _is_queued(job, full_verifiers)):
-        return None
     missing = counts.count(num_complete) if is_spare else 0
+    if replica is None:  # A worker on the roster finishes its round, however many others have left.
+        missing = max(missing, min_replicas - len(holders))
+    full_verifiers = _find_full_verifiers(job, statuses)
+    if not (missing or _is_queued(job, full_verifiers)):
+        return None
     return Standstill(
         number=job.number,
         missing=missing,
-        waiting=stages - missing,
+        waiting=max(stages, min_replicas) - missing,
         seconds=job.time - own.claimed_at,
         full_verifiers=full_verifiers,
     )

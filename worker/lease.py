@@ -146,7 +146,7 @@ class LeaseManager:
             return is_round_open and self._finishes_round(replica, pay, drop_seconds)
 
         statuses = self._presence.statuses if self._presence.is_current else None
-        standstill = find_standstill(job, snapshot.plan, self.lease, statuses or ())
+        standstill = find_standstill(job, snapshot.plan, self.lease, statuses or (), min_replicas=spec.min_replicas)
         can_train = replica is not None and standstill is None
         has_verifiers = statuses is not None and verifier_silence(job, statuses) <= self._contact_seconds
 
@@ -158,7 +158,9 @@ class LeaseManager:
         if self.lease.id in snapshot.laggards:
             self.leave(JobUnavailableError(ASKED_TO_LEAVE))
         has_just_woken = self._availability.has_just_woken  # Then the job is not to blame for the lost time.
-        if standstill is not None or has_just_woken:
+        # The newcomers that complete a swarm's minimum may need hours to download the model and to qualify.
+        awaits_newcomers = spec.min_replicas > 1 and not snapshot.plan.replicas and not self._wait.is_stalled
+        if standstill is not None or has_just_woken or awaits_newcomers:
             pay.excuse_wait()
         try:
             pay.update(snapshot, is_training=can_train and has_verifiers and not has_just_woken)

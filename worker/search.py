@@ -226,7 +226,9 @@ class JobSearch:
         if awaits_submitter(job, statuses, participant.chain.network.contact_seconds):
             raise JobIdleError(AWAITS_SUBMITTER)
         hourly_pay = pay.hourly(job.slots[slot].price)
-        opening = describe_opening(job, slot, statuses, hourly_pay=hourly_pay, full_verifiers=full_verifiers)
+        opening = describe_opening(
+            job, slot, statuses, hourly_pay=hourly_pay, full_verifiers=full_verifiers, min_replicas=spec.min_replicas
+        )
         return Candidate(job=job, spec=spec, slot=slot, opening=opening)
 
     def _skip(self, job: Job, reason: str, seconds: float) -> None:

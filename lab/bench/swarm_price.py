@@ -12,7 +12,7 @@ import math
 import random
 from collections import deque
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from statistics import fmean
 from typing import Any, Final
 
@@ -177,8 +177,26 @@ def ideal_seconds(plan: JobPlan) -> float:
     return training.steps * plan.spec.parallelism.stages / sum(1 / step for step in seconds)
 
 
+@dataclass(frozen=True)
+class Simulation:
+    """A simulated job.
+
+    Attributes:
+        verifier_seconds: The time in which the verifier replays, checks and merges updates.
+    """
+
+    seconds: float
+    num_rounds: int
+    verifier_seconds: float
+
+
 def simulate_seconds(plan: JobPlan, seed: int, *, lag: int | None = None) -> float:
-    """Play out a swarm with random audits, and return its duration. With a `lag` of 0, each audit holds its record.
+    """Return the duration from `simulate`."""
+    return simulate(plan, seed, lag=lag).seconds
+
+
+def simulate(plan: JobPlan, seed: int, *, lag: int | None = None) -> Simulation:
+    """Play out a swarm with random audits and the plan's workers. With a `lag` of 0, each audit holds its record.
 
     Flags, evaluations and checkpoint uploads are left out.
     """
@@ -193,12 +211,14 @@ def simulate_seconds(plan: JobPlan, seed: int, *, lag: int | None = None) -> flo
         cards.append(replace(on_worker(workload, worker, spec.compute_class), local_steps=local_steps))
     cards.sort(key=lambda card: card.step_seconds(size, bits))
     fitting = [card.count_update_steps(training, spec.rounds.seconds) for card in cards]
-    merging, replaying = workload.merge_seconds(shape.replicas), [card.audit_seconds(size) for card in cards]
+    merging, replaying = workload.merge_seconds(len(cards)), [card.audit_seconds(size) for card in cards]
+    recording = replace(workload, parallelism=replace(shape, replicas=len(cards))).record_seconds(size, bits)
+    checking = merging + len(cards) * workload.check_seconds(size, bits) + workload.probing_seconds(spec)
     draws_per_step = spec.verification.num_audits * shape.replicas / training.steps
     shares = [len(spec.remaining_batches(replica, 0)) for replica in range(shape.replicas)]
 
     # This clock stands still during merges, in which the verifier replays nothing.
-    clock = audited_at = 0.0
+    clock = audited_at = replayed = 0.0
     num_rounds = 0
     open_rounds: deque[float] = deque()  # When the draws of each recent record will have been replayed.
     while any(shares):
@@ -207,19 +227,20 @@ def simulate_seconds(plan: JobPlan, seed: int, *, lag: int | None = None) -> flo
         is_complete = all(done == min(training.local_steps, rest) for done, rest in zip(steps, shares, strict=False))
         complete_after = cards[-1].update_seconds(size, bits, max(steps)) if is_complete else math.inf
         clock += min(spec.rounds.seconds, complete_after)
-        clock += spec.rounds.record_seconds - merging
+        clock += recording - merging
         if lag and len(open_rounds) == lag:
             clock = max(clock, open_rounds.popleft())
         updates = list(zip(steps, replaying, strict=False)) * shape.stages
-        drawn = (done * seconds for done, seconds in updates if generator.random() < done * draws_per_step)
-        audited_at = max(clock, audited_at) + sum(drawn)
+        drawn = sum(done * seconds for done, seconds in updates if generator.random() < done * draws_per_step)
+        audited_at = max(clock, audited_at) + drawn
+        replayed += drawn
         open_rounds.append(audited_at)
         if not lag:
             clock = audited_at
         for replica, done in enumerate(steps):
             shares[replica] -= done
         num_rounds += 1
-    return clock + num_rounds * merging
+    return Simulation(clock + num_rounds * merging, num_rounds, replayed + num_rounds * checking)
 
 
 def _describe_plan(plan: JobPlan) -> list[str]:

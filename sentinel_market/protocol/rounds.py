@@ -274,6 +274,7 @@ def build_roster(
 
     The fastest pipeline becomes the replica that has read the fewest batches. So a batch that was not merged is read in
     the next round, and the cursors stay close together even if some replicas have no workers.
+    With fewer workers than `spec.min_replicas`, the roster is empty.
 
     Args:
         cursors: The cursor of each replica in the record.
@@ -291,6 +292,8 @@ def build_roster(
 
     replicas = sorted(range(len(cursors)), key=cursors.__getitem__)
     roster = [GAP] * (num_stages * len(replicas))
+    if len(workers) < spec.min_replicas:
+        return tuple(roster)
     for stage in range(num_stages):
         candidates = sorted(worker for worker in workers if worker.slot % num_stages == stage)
         for replica, worker in zip(replicas, sorted(candidates, key=slowness), strict=False):

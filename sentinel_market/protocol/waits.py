@@ -57,7 +57,7 @@ def is_stalled(job: Job, spec: JobSpec | None, *, recorded_at: int, halt: int, c
     """Return whether an open job's next record is overdue. That includes a record that should drop a worker.
 
     No record is due before a replica is complete. The first roster then has an hour, because the verifiers may have to
-    queue the job and download its model.
+    queue the job and download its model. A swarm with local steps owes no record while it lacks `min_replicas` workers.
 
     Args:
         spec: The job file, or None if the file cannot be read. Every record then gets an hour.
@@ -67,6 +67,11 @@ def is_stalled(job: Job, spec: JobSpec | None, *, recorded_at: int, halt: int, c
     if job.is_closed:
         return False
     now = job.time + halt
+    if spec is not None and spec.training.local_steps > 1:
+        claims = sorted(holder.claimed_at for holder in job.holders.values())
+        if len(claims) < spec.min_replicas:
+            return False
+        recorded_at = max(recorded_at, claims[spec.min_replicas - 1])
     has_begun = job.rounds > 1  # The first record is the acceptance, and the second has the first roster.
     if has_begun:
         limit = STALL_TIMEOUT_SECONDS if spec is None else max_record_seconds(spec, contact_seconds)
@@ -74,7 +79,7 @@ def is_stalled(job: Job, spec: JobSpec | None, *, recorded_at: int, halt: int, c
     if min(workers_by_stage(job)) == 0:
         return False
     limit = STALL_TIMEOUT_SECONDS
-    if spec is not None and spec.round_kind.qualifies_newcomers:  # The first roster waits for all replicas to qualify.
+    if spec is not None and spec.round_kind.qualifies_newcomers:  # The first roster waits for workers to qualify.
         limit += max(spec.rounds.seconds, spec.rounds.timeout_seconds)
     return now - max(holder.claimed_at for holder in job.holders.values()) > limit
 
@@ -107,7 +112,15 @@ def explain_wait(
         reasons = ["The job waits for a valid job file from its submitter."]
     else:
         step_seconds = _SLOW_STEP_FACTOR * planned_step_seconds(spec) * spec.training.local_steps
-        reasons = [describe_wait(job, statuses, contact_seconds=contact_seconds, step_seconds=step_seconds)]
+        reasons = [
+            describe_wait(
+                job,
+                statuses,
+                contact_seconds=contact_seconds,
+                step_seconds=step_seconds,
+                min_replicas=spec.min_replicas,
+            )
+        ]
         if reasons == [None] and any(slot.vacant for slot in job.slots):
             skips = tuple(_describe_skips(job, statuses))
         verifiers = verifier_statuses(job, statuses).values()
@@ -122,13 +135,14 @@ def explain_wait(
 
 
 def describe_wait(
-    job: Job, statuses: Sequence[SeenStatus], *, contact_seconds: int, step_seconds: float = 0.0
+    job: Job, statuses: Sequence[SeenStatus], *, contact_seconds: int, step_seconds: float = 0.0, min_replicas: int = 1
 ) -> str | None:
     """Return a status line for a waiting job, or None if the job is training or has ended.
 
     Args:
         contact_seconds: The network's contact period.
         step_seconds: The line names a worker that is in contact only after a wait of this length.
+        min_replicas: See `JobSpec.min_replicas`.
     """
     if job.has_ended:
         return None
@@ -140,7 +154,7 @@ def describe_wait(
     # A verifier is shown as absent after half a contact period, so that users are warned before workers leave.
     present = {account: seen for account, seen in verifiers.items() if 2 * seen.age <= contact_seconds}
     serving = {account: seen for account, seen in present.items() if seen.status.state != "refused"}
-    is_staffed = min(workers_by_stage(job)) > 0
+    is_staffed = min(workers_by_stage(job)) >= min_replicas
     is_absence_blocking = is_staffed or verifier_silence(job, statuses) > contact_seconds
     if len(serving) < job.terms.threshold and is_absence_blocking:
         return _describe_absence(job, verifiers, serving, contact_seconds)
@@ -150,17 +164,17 @@ def describe_wait(
             "machine that posted the job. Otherwise its workers leave, and it closes within a day after that."
         )
     if not is_staffed:
-        return _describe_vacancy(job, statuses)
+        return _describe_vacancy(job, statuses, min_replicas)
     unready = [seen for seen in serving.values() if seen.status.state != "working"]
     if len(serving) - len(unready) < job.terms.threshold:
         return _describe_unready(unready)
     awaited = [entry for seen in serving.values() for entry in seen.status.awaited]
     if job.terms.round_kind.qualifies_newcomers:
         if job.rounds <= 1:
-            return "Waiting for the workers to qualify. The first round starts when all have, or at the job's timeout."
-        # Rounds do not wait for newcomers. So if the paid workers form a complete replica, name only paid workers.
+            return "Waiting for the workers to qualify for the first round."
+        # Rounds do not wait for newcomers. So if the paid workers are enough to train, name only paid workers.
         paid = {worker for worker, lease in job.holders.items() if lease.earned}
-        if len({worker.slot % job.terms.stages for worker in paid}) == job.terms.stages:
+        if len(paid) >= min_replicas and len({worker.slot % job.terms.stages for worker in paid}) == job.terms.stages:
             awaited = [entry for entry in awaited if entry.worker in paid]
     for entry in sorted(awaited, key=lambda entry: entry.seconds_left):
         line = _describe_awaited(job, entry, statuses, contact_seconds, step_seconds)
@@ -272,12 +286,14 @@ def _describe_absence(
     return " ".join([*sentences, outlook])
 
 
-def _describe_vacancy(job: Job, statuses: Sequence[SeenStatus]) -> str:
+def _describe_vacancy(job: Job, statuses: Sequence[SeenStatus], min_replicas: int) -> str:
     stages = job.terms.stages
-    empty = [stage for stage, count in enumerate(workers_by_stage(job)) if count == 0]
-    slots = [slot for number, slot in enumerate(job.slots) if number % stages in empty]
+    empty = [stage for stage, count in enumerate(workers_by_stage(job)) if count < min_replicas]
+    slots = [slot for number, slot in enumerate(job.slots) if number % stages in empty and slot.vacant]
     since = max([job.accepted_at, *(slot.newest.ends_at for slot in slots if slot.newest is not None)])
     wanted = "a worker" if stages == 1 else f"workers in {len(empty)} of {stages} pipeline stages"
+    if min_replicas > 1:
+        wanted = f"{min_replicas - len(job.holders)} more of the {min_replicas} workers that the swarm needs"
     is_rising = any(slot.price < job.terms.highest_price for slot in slots)
     outlook = "The price is rising" if is_rising else "The price is at its highest"
     sentences = [f"Waiting for {wanted}, so far {_for(job.time - since)}.", f"{outlook}."]

@@ -104,14 +104,16 @@ class Options(TrainOptions):
     )
     opening_price: Amount | None = option(
         None,
-        "Price of a step at which the auction of a slot opens. Default: what the cheapest suitable workers ask.",
+        "Price of a step at which the auction of a slot opens. Default: what the cheapest suitable workers ask. "
+        "A swarm has no auction.",
         group=_PRICES,
         inherit="never",
         metavar="AMOUNT",
     )
     highest_price: Amount | None = option(
         None,
-        "Price at which the auction ends. Default: at least twice the workers' price.",
+        "Price at which the auction ends, or the one price of a swarm. Default: at least twice the workers' price, or "
+        "1.25 times in a swarm.",
         group=_PRICES,
         inherit="never",
         metavar="AMOUNT",
@@ -138,7 +140,7 @@ class Options(TrainOptions):
     deadline_hours: Annotated[float, Field(gt=0, le=1_000_000)] | None = option(
         None,
         "Time after which the job is closed. Default: ten times the estimate, plus 24 for a large dataset, and at "
-        "least 24.",
+        "least 24. With local steps, 1.5 times the estimate for an eighth of the replicas, and at least 24.",
         group=_ROUNDS,
         inherit="never",
     )
@@ -219,6 +221,11 @@ class Options(TrainOptions):
             raise ConfigError(
                 f"--round-steps is {self.round_steps}, but a round of {self.replicas} replicas has one update of each; "
                 "use --local-steps instead"
+            )
+        if self.replicas > 1 and (self.opening_price or self.auction_seconds is not None):
+            raise ConfigError(
+                f"a swarm of {self.replicas} replicas has no auction; remove --opening-price and --auction-seconds, "
+                "and set its one price with --highest-price"
             )
         if self.verifiers and self.num_verifiers not in (None, len(self.verifiers)):
             raise ConfigError(

@@ -79,12 +79,12 @@ class DisturbedJob:
             self._tune += ["--replicas", self.shape.replicas, "--local-steps", 2]
             options.append("--num-audits=20")  # Half of the updates are drawn.
         else:
-            options.append("--round-steps=4")
+            options += ["--round-steps=4", "--auction-seconds=0"]
         for flag, names in (("--verifier", self.shape.verifiers), ("--allow-workers", self.shape.workers)):
             options += [flag, ",".join(network.accounts[name] for name in names)]
         self._limit_uploads("900kbit")  # A step's update then takes two seconds, so the job outlasts its faults.
         wait_for(network.is_everybody_listed, "the listings")  # A jump of the operator's clock lets them expire.
-        self.submitter.start(name, *self._tune, *options, "--auction-seconds=0")
+        self.submitter.start(name, *self._tune, *options)
 
         def find_number() -> re.Match[str] | None:
             assert self.submitter.exit_code(name) is None, self.submitter.read_terminal(name)

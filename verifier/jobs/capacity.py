@@ -51,9 +51,9 @@ class Candidate:
     is_training: bool
 
 
-def has_complete_replica(job: Job) -> bool:
-    """Return whether steps can start: the job is open, and each pipeline stage has a worker."""
-    return not job.is_closed and min(workers_by_stage(job)) > 0
+def is_staffed(job: Job, min_replicas: int = 1) -> bool:
+    """Return whether steps can start: the job is open, and each pipeline stage has `min_replicas` workers."""
+    return not job.is_closed and min(workers_by_stage(job)) >= min_replicas
 
 
 def queue_position(job: Job, *, has_verifiers: bool) -> tuple[float, int]:
@@ -62,7 +62,7 @@ def queue_position(job: Job, *, has_verifiers: bool) -> tuple[float, int]:
     Args:
         has_verifiers: Whether enough of the job's verifiers are in contact. Otherwise the job comes last.
     """
-    if not has_verifiers or not has_complete_replica(job):
+    if not has_verifiers or not is_staffed(job):
         return math.inf, job.number
     first_claims: dict[int, int] = {}
     for holder in sorted(job.holders.values(), key=lambda holder: holder.claimed_at):

@@ -29,7 +29,7 @@ from sentinel_market.utils.errors import (
     TransactionRejectedError,
 )
 from verifier.audits.draws import MACHINE_ERRORS
-from verifier.jobs.capacity import has_complete_replica, has_threshold
+from verifier.jobs.capacity import has_threshold, is_staffed
 from verifier.rounds.answers import can_resume
 from verifier.rounds.solo import SoloRound
 from verifier.rounds.state import VerifierState
@@ -323,7 +323,7 @@ class JobVerifier:
     def _is_idle(self, current: AnyRound, snapshot: JobSnapshot) -> bool:
         """Return whether a job for which no record is due has had nothing to verify for a while."""
         is_busy = (
-            (has_complete_replica(snapshot.job) and not self._state.is_suspended)
+            (is_staffed(snapshot.job, self._session.spec.min_replicas) and not self._state.is_suspended)
             or any(current.drops.find_wait(tracker) for tracker in current.trackers)
             or not self._session.is_connected
             or not self._state.evaluator.is_idle

@@ -48,7 +48,7 @@ from sentinel_market.utils.errors import (
 from sentinel_market.utils.files import disk_errors, require_working_disks
 from sentinel_market.utils.text import escape_controls
 from verifier.jobs.acceptance import Inspection, inspect_job, measure_capacity, require_fair_terms, require_room
-from verifier.jobs.capacity import Candidate, choose_jobs, has_complete_replica, has_threshold, queue_position
+from verifier.jobs.capacity import Candidate, choose_jobs, has_threshold, is_staffed, queue_position
 from verifier.jobs.loop import JobVerifier
 from verifier.rounds.votes import IdleJobVoter
 from verifier.steps.checker import StepChecker
@@ -107,8 +107,9 @@ class _Entry:
         if self.can_resume:
             return False
         job = self.job
+        min_replicas = self.inspection.spec.min_replicas if self.inspection else 1
         # Training starts only after the second record, which names the first roster.
-        return has_complete_replica(job) or (job.rounds > 1 and job.newest_record != self.idle_record)
+        return is_staffed(job, min_replicas) or (job.rounds > 1 and job.newest_record != self.idle_record)
 
 
 class JobTable:
@@ -314,7 +315,7 @@ class JobTable:
         """Load a job's model and data, and verify it until it ends or is idle."""
         job, spec = entry.job, inspection.spec
         snapshot = poll_job(participant.chain, job.id, spec, previous=None)
-        if not snapshot.plan.replicas and not has_complete_replica(snapshot.job) and not self._has_draws(job.id):
+        if not (snapshot.plan.replicas or is_staffed(snapshot.job, spec.min_replicas) or self._has_draws(job.id)):
             entry.idle_record = snapshot.plan.parent
             return
         with Presence(participant, job.id, "verifier") as presence:

@@ -102,8 +102,9 @@ class SwarmRound(Round["SwarmTracker"]):
             return False
         if outlook.steps > 0 or outlook.has_drops:
             return True
-        # The first round starts with all replicas, or when the missing ones have had time to join.
-        if outlook.starts_training and summary.seconds < max(spec.rounds.seconds, spec.rounds.timeout_seconds):
+        # Synchronous steps start with all replicas, or when the missing ones have had time to join.
+        awaits_all = outlook.starts_training and spec.training.local_steps == 1
+        if awaits_all and summary.seconds < max(spec.rounds.seconds, spec.rounds.timeout_seconds):
             return outlook.num_staffed == spec.parallelism.replicas
         return outlook.num_staffed > 0
 

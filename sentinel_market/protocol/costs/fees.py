@@ -91,8 +91,11 @@ def runs_at_loss(spec: JobSpec, job: Job, gas_price: int) -> bool:
 
 
 def count_priced_replicas(spec: JobSpec) -> int:
-    """Return the working replicas that a verifier's price assumes: half of all. Fewer need more records."""
-    return divide_up(spec.parallelism.replicas, 2)
+    """Return the working replicas that a verifier's price assumes. Fewer need more records.
+
+    With local steps, these are the fewest that train. Synchronous steps assume half of all replicas.
+    """
+    return spec.min_replicas if spec.training.local_steps > 1 else divide_up(spec.parallelism.replicas, 2)
 
 
 def planned_storage_bytes(spec: JobSpec, num_verifiers: int) -> int:

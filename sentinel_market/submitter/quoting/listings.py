@@ -15,7 +15,7 @@ from sentinel_market.node.estimates.workload import JobWorkload
 from sentinel_market.protocol.costs.rates import usual_hourly_price
 from sentinel_market.protocol.costs.storage import verifier_disk_bytes, worker_disk_bytes
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.listing import ListedRole, Listing, Machine
+from sentinel_market.protocol.listing import MAX_AMOUNT, ListedRole, Listing, Machine
 from sentinel_market.submitter.quoting import pricing
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, MarketState
 from sentinel_market.submitter.quoting.verifiers import is_avoided
@@ -35,6 +35,7 @@ _PLAUSIBLE_FACTOR: Final = 10
 """A worker is overpriced if it costs this many times as much as the verifier's machine at its usual price."""
 _LOAD_TOLERANCE: Final = 2
 """A verifier with less load is preferred if it costs at most this many times as much as the cheapest."""
+_HOME_LINK: Final = {"uplink": 20_000_000, "max_downlink": None, "round_trip_ms": 100}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -98,6 +99,13 @@ def rank_workers(workers: Ranking, workload: JobWorkload, compute_class: Compute
     plausible = [item for item in by_cost if costs[item] <= limit and item.hourly_price >= min_hourly_price]
     ranked = sorted(by_cost, key=lambda item: (costs[item] > limit, item.is_busy))
     return replace(workers, listings=ranked), plausible
+
+
+def as_worker(verifier: Listing) -> Listing:
+    """Return a stand-in for a worker that has yet to come: the verifier's machine on a home link, at the usual pay."""
+    machine = verifier.machine.model_copy(update=_HOME_LINK)
+    terms = {"hourly_price": usual_hourly_price(flops=machine.half_flops), "max_stake": MAX_AMOUNT, "is_busy": False}
+    return verifier.model_copy(update={"role": "worker", "machine": machine, **terms})
 
 
 def on_worker(workload: W, worker: Listing, compute_class: ComputeClass) -> W:

@@ -35,13 +35,28 @@ _MIXED_SLOWDOWN: Final = 1.1
 
 
 def plan_job(request: JobRequest) -> JobPlan:
+    """Return the best plan for the machines that are online.
+
+    A swarm's workers may come weeks later. So if too few are online to fill a swarm, and the job does not suit them,
+    it is planned for workers like the verifiers, on a home link and at the usual price.
+
+    Raises:
+        UserError: The job cannot run. The message gives the reason and a way out.
+    """
+    options, market = request.options, request.market
+    if options.replicas == 1 or options.allowed_workers or len(market.list_online("worker")) >= options.replicas:
+        return _choose_plan(request)
+    with suppress(ConfigError):
+        return _choose_plan(request)
+    stand_ins = [listings.as_worker(item) for item in list_eligible_verifiers(request)] * given_or(options.stages, 1)
+    return _choose_plan(replace(request, market=replace(market, online=(*market.list_online("verifier"), *stand_ins))))
+
+
+def _choose_plan(request: JobRequest) -> JobPlan:
     """Make one plan for each compute class, and return the cheapest that is fast enough.
 
     A swarm with local steps also gets a mixed plan for each native class that a worker has. Such a plan comes first,
     because it shuts out no card, and lets each card train in its fastest class.
-
-    Raises:
-        UserError: The job cannot run. The message gives the reason and a way out.
     """
     # Report a mistyped address now. Later it would only seem that no worker can take the job.
     pricing.parse_accounts("allowed_workers", request.options.allowed_workers)

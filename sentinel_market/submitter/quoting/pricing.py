@@ -1,7 +1,7 @@
 """Sets the terms of a job: its prices, fees, stake, verifiers and deadline. All functions are pure.
 
 Workers are paid per step. The price of a vacant slot rises from the opening price to the highest price, until a worker
-claims it. Amounts are in base units.
+claims it. A swarm has no such auction, so all its workers get one price. Amounts are in base units.
 """
 
 from __future__ import annotations
@@ -25,10 +25,15 @@ from sentinel_market.submitter.quoting.request import JobPlan, MarketState
 from sentinel_market.train.config.options import given_or
 from sentinel_market.utils.amounts import format_amount, parse_amount, show_amount
 from sentinel_market.utils.errors import ConfigError, Obstacle
+from sentinel_market.utils.text import format_duration
 
 _BPS: Final = 10_000
 _HOUR: Final = 3600
 _AUCTION_SECONDS: Final = 600
+_SWARM_PRICE_MARGIN: Final = 1.25
+"""A swarm pays this many times what its expected workers ask, since later workers differ and no auction adapts."""
+_DEADLINE_MARGIN: Final = 1.5
+"""With local steps, the default deadline is this many times the job's time with its fewest workers."""
 _POSTING_SECONDS: Final = 600
 """The storage fee pays for this much more time, because the chain's clock is read before the job is posted."""
 
@@ -37,7 +42,7 @@ def plan_terms(plan: JobPlan, options: Options, market: MarketState) -> Terms:
     """Return the terms for `terms_to_post`. Their deadline counts from the posting.
 
     The auction opens at the price of the expected workers. It ends at twice that price, or at the median worker's
-    price if that is higher.
+    price if that is higher. A swarm opens at its highest price.
 
     Raises:
         ConfigError: An option is malformed, or outside the bounds of the network.
@@ -49,9 +54,8 @@ def plan_terms(plan: JobPlan, options: Options, market: MarketState) -> Terms:
     asked_verifier_price = max(verifier_price(plan, listing, market) for listing in plan.verifiers)
 
     max_duration = market.bounds.max_duration
-    wait_for_data = 24 * _HOUR if spec.data.shards else 0
-    default_duration = min(max_duration, max(24 * _HOUR, 10 * plan.seconds + wait_for_data))
-    duration = math.ceil(default_duration if options.deadline_hours is None else options.deadline_hours * _HOUR)
+    hours = options.deadline_hours
+    duration = math.ceil(_choose_duration(plan, max_duration) if hours is None else hours * _HOUR)
     terms = Terms(
         job_file="",
         stages=spec.parallelism.stages,
@@ -71,10 +75,28 @@ def plan_terms(plan: JobPlan, options: Options, market: MarketState) -> Terms:
         allowed_workers=parse_accounts("allowed_workers", options.allowed_workers),
     )
     terms = _fit_budget(terms, options, market.fee_bps)
+    if spec.is_swarm:
+        terms = replace(terms, opening_price=terms.highest_price, auction_period=0)
     if options.stake is None:
         terms = replace(terms, stake=min(terms.stake, _max_stake(terms, market)))
     _require_within_bounds(terms, market)
     return terms
+
+
+def _choose_duration(plan: JobPlan, max_duration: int) -> float:
+    """Return the default time until the deadline. Raises ConfigError if a swarm's does not fit the network."""
+    spec = plan.spec
+    if spec.training.local_steps == 1:
+        seconds = 10 * plan.seconds + (24 * _HOUR if spec.data.shards else 0)
+    else:
+        seconds = _DEADLINE_MARGIN * plan.longest_seconds
+        if seconds > max_duration:
+            raise ConfigError(
+                f"with only {spec.min_replicas} of its {spec.parallelism.replicas} workers, the job needs a deadline "
+                f"of {format_duration(seconds)}, and this network allows {format_duration(max_duration)}; use more "
+                "--replicas or fewer --tokens, or set --deadline-hours if you can count on more workers"
+            )
+    return min(max_duration, max(24 * _HOUR, seconds))
 
 
 def count_verifiers(options: Options) -> int:
@@ -112,15 +134,26 @@ def find_price_excess(options: Options, name: str, price: int) -> Obstacle | Non
 
 
 def _choose_auction(plan: JobPlan, options: Options, market: MarketState) -> tuple[int, int]:
-    """Return the opening and the highest price. If the options set only one, the other adapts to it."""
-    price = worker_price(plan.spec, plan.workers)
-    ceiling = min(max(2 * price, worker_price(plan.spec, plan.median_workers)), market.bounds.max_price)
+    """Return the opening and the highest price. If the options set only one, the other adapts to it.
+
+    For a swarm, the opening price is only the lowest price to which a budget may reduce the highest.
+    """
+    spec = plan.spec
+    price = worker_price(spec, plan.workers)
+    if spec.is_swarm:
+        # The price also suits a newcomer with the median machine, the default --min-pay, and the job's slowest class.
+        machine = plan.workload.worker
+        seconds = machines.worker_seconds(spec.by_class[-1], machine)
+        newcomer_price = rates.step_price(rates.usual_hourly_price(flops=machine.half_flops), seconds)
+        ceiling = int(_SWARM_PRICE_MARGIN * max(price, newcomer_price))
+    else:
+        ceiling = max(2 * price, worker_price(spec, plan.median_workers))
     opening_price = _parse_amount_option(options, "opening_price")
     highest_price = _parse_amount_option(options, "highest_price")
     if opening_price is None:
         opening_price = price if highest_price is None else min(price, highest_price)
     if highest_price is None:
-        highest_price = max(1, opening_price, ceiling)
+        highest_price = max(1, opening_price, min(ceiling, market.bounds.max_price))
     return opening_price, highest_price
 
 
@@ -143,7 +176,7 @@ def total_cost(terms: Terms, price: int, fee_bps: int) -> int:
 
 def estimate_cost(plan: JobPlan, terms: Terms, market: MarketState) -> Cost:
     """Return a job's cost if the planned workers do all steps at the opening price."""
-    num_staffed = len(plan.workers) // terms.stages
+    num_staffed = max(plan.spec.min_replicas, len(plan.workers) // terms.stages)
     num_records = UNPAID_RECORDS + count_paid_records(plan.spec, num_staffed)
     return split_cost(
         total_cost(terms, terms.opening_price, market.fee_bps),

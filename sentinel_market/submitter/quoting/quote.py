@@ -215,14 +215,15 @@ def _check_periods(plan: JobPlan, terms: Terms, market: MarketState) -> list[str
     warnings = []
     if any(listing.is_busy for listing in plan.workers + plan.verifiers):
         warnings.append("Machines that the job needs are busy, so it will wait for them.")
-    if len(plan.workers) < terms.stages * terms.replicas:
+    num_online = sum(worker in market.online for worker in plan.workers)
+    if num_online < terms.stages * terms.replicas:
         warnings.append(
-            "Too few suitable workers are online to fill the swarm. It is slower until more come, and its verifiers "
-            "may end it if it stays less than half full."
+            f"Too few suitable workers are online to fill the swarm: {num_online} now. "
+            "It is slower until more come, and closes after a day without any worker."
         )
-    if plan.seconds > terms.deadline:
+    if plan.longest_seconds > terms.deadline:
         warnings.append(
-            f"The job is closed after {format_duration(terms.deadline)}, which is before its expected end; "
+            f"The job is closed after {format_duration(terms.deadline)}, which may be before its end; "
             "use a later --deadline-hours, or use fewer --steps."
         )
     if plan.seconds > NEGLIGIBLE_SECONDS and plan.workload.computing_share(plan.spec) < _MIN_COMPUTING_SHARE:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from sentinel_market.network.chain.deployment import Bounds, Deployment
 from sentinel_market.network.manifest import Network
@@ -131,3 +131,20 @@ class JobPlan:
     def seconds(self) -> float:
         """The estimated training time, in seconds."""
         return self.workload.training_seconds(self.spec)
+
+    @property
+    def longest_seconds(self) -> float:
+        """The estimated training time of a swarm with local steps and only `min_replicas` workers. Else `seconds`."""
+        spec = self.spec
+        if spec.training.local_steps == 1:
+            return self.seconds
+        # The job has as many draws as before. Its records are quicker than planned, since they merge fewer updates.
+        shape = replace(spec.parallelism, replicas=spec.min_replicas)
+        num_audits = spec.verification.num_audits * spec.parallelism.replicas // shape.replicas
+        spec = replace(
+            spec,
+            parallelism=shape,
+            verification=replace(spec.verification, num_audits=num_audits),
+            rounds=replace(spec.rounds, record_seconds=0),
+        )
+        return replace(self.workload, parallelism=shape).training_seconds(spec)

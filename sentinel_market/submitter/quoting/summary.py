@@ -29,21 +29,32 @@ def describe_job(request: JobRequest, plan: JobPlan, terms: Terms, *, seconds: i
     spec, market = plan.spec, request.market
     budget = show_amount(total_cost(terms, terms.highest_price, market.fee_bps))
     readers = "the workers that you allow" if terms.allowed_workers else "any worker (see --allow-workers)"
+    pay = "the pay rises while a slot is vacant"
+    if spec.is_swarm:
+        pay = f"every worker gets {show_amount(terms.highest_price)} for a step"
     topics: dict[str, list[str]] = {
         "Model": [],
         "Data": [f"Your data can be read by the coordinator, the verifiers, and {readers}."],
-        "Workers": [f"{len(plan.workers)} on {plan.workload.worker.device}, in the class {spec.describe_classes()}."],
+        "Workers": [
+            f"{terms.stages * terms.replicas} on {plan.workload.worker.device}, in the class {spec.describe_classes()}."
+        ],
         "Verifiers": list(terms.verifiers),
         "Audits": _describe_audits(spec, market),
         "Time": [f"About {format_duration(seconds)} after all have joined and downloaded."],
         "Price": [
             f"About {estimate_cost(plan, terms, market)}, "
             f"of which {show_amount(acceptance_fees(terms))} is non-refundable.",
-            f"At most {budget}, since the pay rises while a slot is vacant.",
+            f"At most {budget}, since {pay}.",
             f"{'Backers pay that' if request.options.crowdfund else 'You pay that now'}, and the rest is refunded.",
         ],
     }
+    if spec.training.local_steps > 1:
+        topics["Time"].append(
+            f"About {format_duration(plan.longest_seconds)} with only {spec.min_replicas} of them, "
+            f"and the deadline is in {format_duration(terms.deadline)}."
+        )
     if spec.portable is not None:
+        topics["Price"].append("That pay suits the portable class. `--compute-class native` can cost less.")
         topics["Workers"].append("Each takes the faster class that it has, and no local run has the bits of a mix.")
     if spec.model.is_pretrained and not spec.model.is_on_hub:
         topics["Model"].append("Each worker and verifier needs a copy of it (`sentinel model add`).")

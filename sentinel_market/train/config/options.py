@@ -343,7 +343,7 @@ class TrainOptions(spec.Hyperparameters):
     replicas: spec.Replicas = option(
         1,
         "Number of data-parallel replicas, each with its own batch. On a network each has one worker per stage, and a "
-        "local run computes them in turn.",
+        "local run computes them in turn. A swarm with local steps trains while an eighth of them have workers.",
         group=COMPUTE,
     )
     local_steps: spec.NumLocalSteps | None = option(

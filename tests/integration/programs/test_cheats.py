@@ -193,6 +193,7 @@ def test_a_gradient_that_overflows_in_the_stage_before_does_not_frame_it(market:
 
 
 @pytest.mark.live
+@pytest.mark.usefixtures("full_first_round")
 def test_a_verifier_that_stops_with_open_draws_finishes_them_after_the_refund(
     market: Market, model: ModelSection, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -50,6 +50,7 @@ def name_stage() -> str:
 
 
 @pytest.mark.live
+@pytest.mark.usefixtures("full_first_round")
 def test_a_slow_worker_is_audited_and_paid_for_the_steps_that_fit(market: Market, tmp_path: Path) -> None:
     model = load_test_model(write_model(tmp_path / "model", "llama-3.2"), method="full")  # Its embedding is tied.
     rounds = RoundsSection(steps=3, seconds=ROUND_SECONDS)

@@ -564,6 +564,7 @@ def test_a_job_is_not_continued_on_an_edited_base(sam: Submitter) -> None:
 
 @pytest.mark.live
 @pytest.mark.timeout(600)
+@pytest.mark.usefixtures("full_first_round")
 def test_a_swarm_in_which_all_deliver_all_muon_steps_has_the_bits_of_its_local_run(sam: Submitter) -> None:
     second = sam.market.party()
     sam.publish(second, "worker")
@@ -587,6 +588,7 @@ def test_a_swarm_in_which_all_deliver_all_muon_steps_has_the_bits_of_its_local_r
 @pytest.mark.live
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("replicas", [1, 2])
+@pytest.mark.usefixtures("full_first_round")
 def test_saved_checkpoints_wait_for_the_submitter_and_have_the_local_bits(sam: Submitter, replicas: int) -> None:
     workers = [sam.worker, sam.market.party()][:replicas]
     sam.publish(workers[-1], "worker")
@@ -631,6 +633,7 @@ def test_saved_checkpoints_wait_for_the_submitter_and_have_the_local_bits(sam: S
 @pytest.mark.soak
 @pytest.mark.live
 @pytest.mark.timeout(600)
+@pytest.mark.usefixtures("full_first_round")
 def test_a_swarm_with_local_steps_gives_the_result_of_its_local_run_and_is_continued(sam: Submitter) -> None:
     second = sam.market.party()
     sam.publish(second, "worker")

@@ -188,3 +188,31 @@ def test_a_swarm_that_trains_beside_a_vacant_slot_tells_why_workers_skip_it() ->
     wait = explain(accepted_job([0], replicas=2, rounds=2), *statuses, seconds=1)
     assert wait == Wait(skips=("A worker skips the job: it pays too little.",))
     assert explain(accepted_job([0, 1], replicas=2, rounds=2), *statuses, seconds=1) == Wait()
+
+
+def open_run_spec() -> JobSpec:
+    spec = replace(make_spec(replicas=17), rounds=SPEC.rounds)
+    return replace(spec, training=replace(spec.training, local_steps=10))
+
+
+@pytest.mark.parametrize("rounds", [1, 5])
+def test_a_swarm_below_an_eighth_is_not_stalled_and_says_how_many_are_missing(rounds: int) -> None:
+    job = accepted_job([4], replicas=17, rounds=rounds)
+    wait = explain(job, verifier_status("accepted"), seconds=6000, spec=open_run_spec())
+    assert not wait.is_stalled
+    assert "2 more of the 3 workers" in str(wait.text)
+
+
+def test_a_swarms_record_is_due_from_the_claim_that_completes_its_eighth() -> None:
+    def is_stalled_after(claims: list[int]) -> bool:
+        job = accepted_job(range(len(claims)), replicas=17, rounds=5, time=100_000, closes_at=10**6, ends_at=10**6)
+        slots = list(job.slots)
+        for number, claimed_at in enumerate(claims):
+            lease = slots[number].newest
+            assert lease is not None
+            slots[number] = replace(slots[number], newest=replace(lease, claimed_at=claimed_at, ends_at=10**6))
+        job = replace(job, slots=tuple(slots))
+        return explain_wait(job, open_run_spec(), (), recorded_at=0, halt=0, contact_seconds=CONTACT_SECONDS).is_stalled
+
+    assert not is_stalled_after([0, 0, 99_999])
+    assert is_stalled_after([0, 0, 0, 99_999])

@@ -293,8 +293,8 @@ def test_a_worker_asks_for_the_planned_wait_whatever_its_own_link(home: JobPlan)
     assert extra == pytest.approx(100 / spec.rounds.steps, rel=0.05)
 
 
-def test_a_verifier_is_paid_the_gas_of_a_half_full_swarm(home: JobPlan) -> None:
-    spec, gas_price = with_replicas(home.spec, 16), 10**12
+def test_a_verifier_is_paid_the_gas_of_an_eighth_of_the_swarm(home: JobPlan) -> None:
+    spec, gas_price = with_replicas(home.spec, 64), 10**12
     spec = replace(spec, training=replace(spec.training, steps=800 * spec.rounds.steps))
     price = fees.min_verifier_price(spec, 1, gas_price, hourly_price=0, busy_seconds=0)
     assert 8 * spec.rounds.steps * price == pytest.approx(fees.record_cost(spec, 1, gas_price, num_staffed=8))

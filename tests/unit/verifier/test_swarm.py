@@ -30,7 +30,7 @@ from sentinel_market.train.engine.step import Update
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.verification.ema_check import EmaFlag, EmaResult, TensorStream
-from tests.support.in_memory import JOB, MemoryCoordinator
+from tests.support.in_memory import CONTACT_SECONDS, JOB, MemoryCoordinator
 from tests.support.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob, overflow, scale
 from verifier.steps.checker import StepChecker
 from verifier.steps.cuts import make_cut
@@ -453,3 +453,33 @@ def test_a_cached_state_needs_only_the_merged_updates_since(start_job: StartJob)
     }
     assert [rebuild(undone)] == recorded_state(job)
     assert not {update.blob for update in job.messages(UpdateMessage)} & set(manifest.updates)
+
+
+@pytest.mark.usefixtures("toy_model")
+def test_local_steps_train_only_while_an_eighth_of_the_slots_has_qualified(post_job: StartJob) -> None:
+    job = post_job(replicas=9, local_steps=2)
+    job.accept()
+    job.claim(0)
+    second = job.claim(1, qualifies=False)
+    job.verifiers = [None]
+    job.restart_verifier()
+    job.settle()
+    assert len(job.records) == 1
+
+    job.qualify(second)
+    job.settle()
+    assert roster(job) == {FIRST, second}
+
+    job.leave(second)
+    job.train_round()
+    assert job.paid_steps() == job.paid_steps(second) == 2
+    assert roster(job) == set()
+    assert job.wait_for_record(limit=2 * CONTACT_SECONDS) is None
+    assert not job.verifiers[0].is_active  # The verifier is free for other jobs.
+
+    third = job.claim(5)
+    job.restart_verifier()
+    job.settle()
+    job.train_round()
+    assert (job.paid_steps(), job.paid_steps(third)) == (4, 2)
+    assert not job.dropped

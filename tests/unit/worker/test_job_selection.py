@@ -161,3 +161,15 @@ def test_the_wait_for_a_price_is_rounded_up(price: int, seconds: int) -> None:
     job = replace(job, terms=replace(job.terms, highest_price=4, auction_period=100))
 
     assert seconds_until_price(job, 0, price) == seconds
+
+
+def test_a_swarm_below_its_minimum_stands_still_and_draws_no_worker_from_an_equal_one() -> None:
+    job = accepted_job([0, 9, 20], replicas=64)
+    own = find_standstill(job, NO_PLAN, job.holders[LeaseId(9, 1)], (), min_replicas=8)
+    assert own is not None
+    assert (own.missing, own.waiting) == (5, 3)
+
+    other = describe_opening(replace(job, number=job.number + 1), 1, (), hourly_pay=0, min_replicas=8)
+    assert (other.missing, other.waiting) == (5, 3)
+    assert not switches(own, other)
+    assert find_standstill(job, NO_PLAN, job.holders[LeaseId(9, 1)], (), min_replicas=3) is None

@@ -221,3 +221,22 @@ def test_a_worker_logs_a_stall_and_its_end(start_job: StartJob, caplog: pytest.L
     append_record(job, 0)
     holder.update()
     assert "no longer stalled" in caplog.text
+
+
+@pytest.mark.usefixtures("toy_model")
+def test_a_worker_stays_while_its_swarm_lacks_an_eighth_and_while_the_newcomer_qualifies(post_job: StartJob) -> None:
+    job = post_job(replicas=9, local_steps=2, rounds=replace(ROUNDS, seconds=1000))
+    job.accept()
+    job.claim(0)
+    holder, patience = Holder(job), max_stall_seconds(job.spec)
+    holder.update(3 * patience)
+    assert holder.find_other_work.call_args.args[0].missing == 1
+
+    job.claim(1, qualifies=False)
+    holder.update()
+    holder.update(patience + 1)
+    assert holder.lease_manager.reason is None
+
+    for _ in range(4):  # No roster ever comes.
+        holder.update(patience)
+    assert isinstance(holder.lease_manager.reason, JobNotWorthwhileError)

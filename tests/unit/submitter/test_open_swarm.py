@@ -1,0 +1,82 @@
+"""The quote of a swarm whose workers come and go: its one price, its deadline, and its fees when nearly empty."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from lab.bench.staffing import make_open_request, measure
+from sentinel_market.protocol.market import Terms
+from sentinel_market.submitter import Options
+from sentinel_market.submitter.quoting.planner import plan_job
+from sentinel_market.submitter.quoting.pricing import plan_terms, total_cost, worker_price
+from sentinel_market.submitter.quoting.request import JobPlan
+from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.text import format_duration
+from tests.unit.submitter.support import quote, summary_text
+
+pytestmark = pytest.mark.slow
+
+REQUEST = make_open_request(1e10)
+
+
+@pytest.fixture(scope="module")
+def plan() -> JobPlan:
+    return plan_job(REQUEST)
+
+
+def terms_of(plan: JobPlan, max_duration: float = 365 * 86_400, **options: Any) -> Terms:
+    market = replace(REQUEST.market, bounds=replace(REQUEST.market.bounds, max_duration=int(max_duration)))
+    return plan_terms(plan, replace(REQUEST.options, **options), market)
+
+
+@pytest.mark.parametrize("num_staffed", [8, 64])
+def test_skipping_loses_the_verifier_is_paid_and_the_job_ends_in_time(plan: JobPlan, num_staffed: int) -> None:
+    found = measure(REQUEST, plan, num_staffed)
+    assert found.slash > 1.5
+    assert found.verifier_pay > 1
+    assert found.deadline > 1.3
+    assert found.seconds == pytest.approx(plan.longest_seconds if num_staffed == 8 else plan.seconds, rel=0.15)
+
+
+def test_the_deadline_is_one_and_a_half_times_the_time_with_an_eighth_or_is_refused(plan: JobPlan) -> None:
+    needed = 1.5 * plan.longest_seconds
+    assert terms_of(plan, needed + 2).deadline == pytest.approx(needed, abs=1)
+    with pytest.raises(ConfigError, match=r"8 of its 64 workers.*--deadline-hours"):
+        terms_of(plan, needed - 2)
+    assert terms_of(plan, needed - 2, deadline_hours=100).deadline == 360_000
+
+
+def test_a_swarm_has_one_price_also_with_a_budget_or_a_given_price(plan: JobPlan) -> None:
+    usual = terms_of(plan)
+    budget = total_cost(usual, usual.highest_price, REQUEST.market.fee_bps) * 9 // 10**19
+    reduced, given = terms_of(plan, budget=str(budget)), terms_of(plan, highest_price="1")
+    assert reduced.highest_price < usual.highest_price < given.highest_price == 10**18
+    for terms in (usual, reduced, given):
+        assert (terms.opening_price, terms.auction_period) == (terms.highest_price, 0)
+
+
+@pytest.mark.parametrize("option", [{"opening_price": "0"}, {"auction_seconds": 0}])
+def test_a_swarm_refuses_the_options_of_an_auction(option: dict[str, Any]) -> None:
+    with pytest.raises(ConfigError, match=r"no auction.*--highest-price"):
+        Options(replicas=2, **option)
+
+
+@pytest.mark.parametrize("num_online", [0, 1])
+def test_a_swarm_that_is_quoted_before_its_workers_come_suits_cards_of_both_classes(num_online: int) -> None:
+    request = make_open_request(1e10, num_online=num_online)
+    plan = plan_job(request)
+    terms = plan_terms(plan, request.options, request.market)
+    assert terms.replicas == 64
+    assert len(plan.spec.classes) == 2
+    assert worker_price(plan.spec, REQUEST.market.list_online("worker")) <= terms.highest_price
+
+
+def test_the_summary_has_both_times_and_no_auction() -> None:
+    quoted = quote(replicas=16, local_steps=10, steps=3200, audit="all")
+    text = summary_text(quoted)
+    assert f"{format_duration(quoted.plan.longest_seconds)} with only 2" in text
+    assert "every worker gets" in text
+    assert quoted.cost.total == quoted.budget
