@@ -2,7 +2,7 @@
 
 Nothing is trained. The quote's own functions plan and price each job, on a network with a real currency's default
 periods and a default coordinator. Workers have home links. Four verifiers have the workers' machine, with a larger disk
-and a gigabit link. The coordinator's link is not limited.
+and a gigabit link. The coordinator's link is not limited. The slowest jobs set the longest deadline, a year.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from lab.bench.swarm_price import GIGABIT, SEQ_LEN, ideal_seconds, make_scaling_request
+from lab.bench.swarm_price import GIGABIT, LONGEST_DEADLINE, SEQ_LEN, ideal_seconds, make_scaling_request
 from lab.demo.figure import draw_text, wrap_svg
 from lab.harness.estimates import HOURLY_RENT, Estimate, estimate_job, estimate_rent
 from lab.harness.machines import MACHINES, market_of
@@ -53,7 +53,8 @@ _TITLE: Final = "A swarm gets through the tokens sooner than one rented H100, an
 def make_large_request(name: str, machine: Machine | None = None, **options: Any) -> JobRequest:
     """Return the request to pretrain a model of `TOKENS` on 32 equal machines, by default RTX 4090s with enough RAM."""
     machine = machine or SMALLEST_MACHINES[name].model_copy(update={"gpu_bytes": _RTX_4090.gpu_bytes})
-    request = make_scaling_request(REPLICAS, name=name, tokens=TOKENS[name], **{"compute_class": None} | options)
+    settings = {"compute_class": None} | (LONGEST_DEADLINE if name == "8B" else {})
+    request = make_scaling_request(REPLICAS, name=name, tokens=TOKENS[name], **settings | options)
     members = market_of(machine, num_workers=REPLICAS)
     defaults, [first] = ShareOptions(), members.list_online("verifier")
     server = first.machine.model_copy(update=GIGABIT | {"disk_bytes": 2 * 10**12})
@@ -184,12 +185,12 @@ def main() -> None:
         rented = estimate_rent(make_large_request(name), card, hourly_rent=_H100_RENT)
         drawn = {"1 rented H100, 80 GB": rented}
         rows.append([name, "1 rented H100", "", "", "", "", f"{rented.hours / 24:.1f}", f"${rented.price:,.0f}", ""])
-        for compute_class in ("native", "portable"):
-            request = make_large_request(name, compute_class=compute_class)
+        for compute_class, deadline in (("native", {}), ("portable", LONGEST_DEADLINE)):
+            request = make_large_request(name, compute_class=compute_class, **deadline)
             plan = plan_job(request)
             drawn[f"32 RTX 4090s, {compute_class} class"] = estimate_job(request, plan)
             rows.append([name, compute_class, *_describe_job(request, plan)])
-        control = make_large_request(name, compute_class="native", round_seconds=1800)
+        control = make_large_request(name, compute_class="native", round_seconds=1800, **LONGEST_DEADLINE)
         try:
             rows.append([name, "native, control", *_describe_job(control, plan_job(control))])
         except ConfigError as refusal:

@@ -13,6 +13,7 @@ import random
 from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from statistics import fmean
 from typing import Any, Final
 
@@ -46,6 +47,8 @@ CONFIGS: Final = {
     "8B": llama_config(4096, 14_336, layers=32, heads=32),
 }
 GIGABIT: Final = {"uplink": 10**9, "max_downlink": 10**9, "round_trip_ms": 20}
+LONGEST_DEADLINE: Final[dict[str, Any]] = {"deadline_hours": 365 * 24}
+"""The option of a job that could not end within a year if only an eighth of its workers came."""
 _SEQUENCES: Final = 5000 * 16 * 32
 _NUM_SEEDS: Final = 5
 _PAPER: Final = {"replicas": 16, "batch_size": 32}
@@ -266,13 +269,14 @@ def _list_jobs() -> Iterator[tuple[str, JobRequest]]:
     for replicas in (4, 16, 64):
         yield f"1.1B, 10B tokens, {replicas} unequal cards", make_crowd_request(replicas, tokens=1e10)
     for replicas in (16, 64):
-        request = make_scaling_request(replicas, [1.0] * replicas, tokens=1e10, compute_class=None)
-        yield f"1.1B, 10B tokens, {replicas} RTX 4090s", request
+        yield f"1.1B, 10B tokens, {replicas} RTX 4090s", make_scaling_request(replicas, [1.0] * replicas, tokens=1e10)
+    yield "The same 16, open to all cards", make_scaling_request(16, [1.0] * 16, tokens=1e10, compute_class=None)
     yield "1.1B, 100B tokens, 64 unequal cards", make_crowd_request(64, tokens=1e11)
     for billions in (10, 20, 100):
         crowd = f"16 unequal cards with 5 RTX 4090s, 1.1B, {billions}B tokens"
-        yield crowd, make_mixed_request(tokens=billions * 1e9)
-        yield f"{crowd}, all portable", make_mixed_request(tokens=billions * 1e9, compute_class="portable")
+        request = partial(make_mixed_request, tokens=billions * 1e9, **(LONGEST_DEADLINE if billions == 100 else {}))
+        yield crowd, request()
+        yield f"{crowd}, all portable", request(compute_class="portable")
     yield "LoRA of 8B, 80M tokens, 16 unequal cards", make_lora_request(16, 8e7)
 
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from statistics import fmean
 from typing import Any
 
 import pytest
 
-from lab.bench.swarm_price import make_mixed_request, simulate_seconds
+from lab.bench.swarm_price import LONGEST_DEADLINE, simulate_seconds
+from lab.bench.swarm_price import make_mixed_request as make_default_request
 from sentinel_market.node.estimates import machines
 from sentinel_market.node.estimates.deterrence import require_deterrence
 from sentinel_market.submitter.quoting.planner import plan_job
@@ -22,6 +24,7 @@ from tests.unit.submitter.support import CLASSES, PORTABLE, listing, online_mark
 pytestmark = pytest.mark.slow
 
 TOKENS = 1e11
+make_mixed_request = partial(make_default_request, **LONGEST_DEADLINE)
 
 
 @pytest.fixture(scope="module")

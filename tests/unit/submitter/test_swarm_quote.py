@@ -293,11 +293,14 @@ def test_a_worker_asks_for_the_planned_wait_whatever_its_own_link(home: JobPlan)
     assert extra == pytest.approx(100 / spec.rounds.steps, rel=0.05)
 
 
-def test_a_verifier_is_paid_the_gas_of_an_eighth_of_the_swarm(home: JobPlan) -> None:
-    spec, gas_price = with_replicas(home.spec, 64), 10**12
-    spec = replace(spec, training=replace(spec.training, steps=800 * spec.rounds.steps))
+@pytest.mark.parametrize(("replicas", "local_steps"), [(64, 2), (16, 1)])
+def test_a_verifier_is_paid_the_gas_of_an_eighth_with_local_steps_and_else_of_half(
+    home: JobPlan, replicas: int, local_steps: int
+) -> None:
+    spec, gas_price = with_replicas(home.spec, replicas), 10**12
+    spec = replace(spec, training=replace(spec.training, steps=1600, local_steps=local_steps))
     price = fees.min_verifier_price(spec, 1, gas_price, hourly_price=0, busy_seconds=0)
-    assert 8 * spec.rounds.steps * price == pytest.approx(fees.record_cost(spec, 1, gas_price, num_staffed=8))
+    assert 8 * local_steps * price == pytest.approx(fees.record_cost(spec, 1, gas_price, num_staffed=8))
 
 
 def test_the_storage_has_room_for_rounds_of_one_slow_worker(home: JobPlan) -> None:
