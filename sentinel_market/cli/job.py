@@ -94,7 +94,7 @@ def show(context: CommandContext, number: int) -> None:
         "compute class": "unknown, because the job file is not available" if spec is None else spec.describe_classes(),
         "verifiers": f"{_names(context, terms.verifiers)} ({terms.threshold} must sign)",
         "workers": _names(context, terms.allowed_workers) or "anybody",
-        "price": f"{show_amount(terms.opening_price)} to {show_amount(terms.highest_price)} for a step",
+        "price": " to ".join(map(show_amount, sorted({terms.opening_price, terms.highest_price}))) + " for a step",
         "fees": f"{show_amount(acceptance_fees(terms))}, {'paid' if job.is_accepted else 'due'} at the acceptance",
         "stake": f"{show_amount(terms.stake)} for a slot, of which {show_amount(terms.deposit)} is the deposit",
         "money": f"{show_amount(job.paid)} paid, of a budget of {show_amount(job.budget)}",
