@@ -181,7 +181,7 @@ def main() -> None:
     for name in ("4B", "8B"):
         card = MACHINES["80gb"]
         if name == "8B":  # A single replica of 8B needs 100 GB, so this baseline is better than a real card.
-            card = card.model_copy(update={"gpu_bytes": 100 << 30, "host_bytes": 512 * 10**9})
+            card = card.model_copy(update={"gpu_bytes": 100 << 30, "host_bytes": 10**12})
         rented = estimate_rent(make_large_request(name), card, hourly_rent=_H100_RENT)
         drawn = {"1 rented H100, 80 GB": rented}
         rows.append([name, "1 rented H100", "", "", "", "", f"{rented.hours / 24:.1f}", f"${rented.price:,.0f}", ""])

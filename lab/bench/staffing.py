@@ -110,8 +110,8 @@ def main() -> None:
                 checks.append([f"{billions}B", num_staffed, hours, *ratios])
     titles = ("hours: quoted, simulated", "slash / cheat's pay", "verifier's pay / cost", "deadline / duration")
     print_table(("tokens", "workers", *titles), checks)
-    titles = ("cards that accept the pay", "price of 1B tokens", "over one rented card")
-    print_table(("tokens", "online at the quote", *titles), prices)
+    columns = ("cards that accept the pay", "price of 1B tokens", "over one rented card")
+    print_table(("tokens", "online at the quote", *columns), prices)
 
 
 if __name__ == "__main__":

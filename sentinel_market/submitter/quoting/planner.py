@@ -25,6 +25,7 @@ from sentinel_market.train.config.spec import ComputeClass, TrainSpec
 from sentinel_market.train.engine.checks import require_portable
 from sentinel_market.train.planning.fitting import draft_specs, draft_workload, expected_workload
 from sentinel_market.utils.errors import ConfigError, SpecError
+from sentinel_market.utils.text import format_duration
 
 _ACCEPTABLE_SECONDS: Final = 3600
 """Any class that finishes a job within this time is fast enough."""
@@ -197,11 +198,18 @@ def _staff(
 
 
 def _require_acceptable(request: JobRequest, plan: JobPlan) -> None:
-    """Raise ConfigError if the coordinator would refuse the job's size, or the verifiers its stake."""
+    """Raise ConfigError if the network would refuse the job's size or deadline, or the verifiers its stake."""
     spec, market = plan.spec, request.market
     obstacle = find_storage_excess(spec, len(plan.verifiers), market.caps, uploads_start=request.uploads_start)
     if obstacle:
         raise ConfigError("; ".join(obstacle))
+    duration, max_duration = pricing.default_duration(plan), market.bounds.max_duration
+    if spec.training.local_steps > 1 and request.options.deadline_hours is None and duration > max_duration:
+        raise ConfigError(
+            f"with only {spec.min_replicas} of its {spec.parallelism.replicas} workers, the job needs a deadline of "
+            f"{format_duration(duration)}, and this network allows {format_duration(max_duration)}; use more "
+            "--replicas or fewer --tokens, or set --deadline-hours if you can count on more workers"
+        )
     require_deterrence(spec, market.describe_court(spec), pricing.plan_terms(plan, request.options, market))
 
 

@@ -25,7 +25,6 @@ from sentinel_market.submitter.quoting.request import JobPlan, MarketState
 from sentinel_market.train.config.options import given_or
 from sentinel_market.utils.amounts import format_amount, parse_amount, show_amount
 from sentinel_market.utils.errors import ConfigError, Obstacle
-from sentinel_market.utils.text import format_duration
 
 _BPS: Final = 10_000
 _HOUR: Final = 3600
@@ -54,8 +53,8 @@ def plan_terms(plan: JobPlan, options: Options, market: MarketState) -> Terms:
     asked_verifier_price = max(verifier_price(plan, listing, market) for listing in plan.verifiers)
 
     max_duration = market.bounds.max_duration
-    hours = options.deadline_hours
-    duration = math.ceil(_choose_duration(plan, max_duration) if hours is None else hours * _HOUR)
+    usual_duration = min(max_duration, max(24 * _HOUR, default_duration(plan)))
+    duration = math.ceil(usual_duration if options.deadline_hours is None else options.deadline_hours * _HOUR)
     terms = Terms(
         job_file="",
         stages=spec.parallelism.stages,
@@ -83,20 +82,12 @@ def plan_terms(plan: JobPlan, options: Options, market: MarketState) -> Terms:
     return terms
 
 
-def _choose_duration(plan: JobPlan, max_duration: int) -> float:
-    """Return the default time until the deadline. Raises ConfigError if a swarm's does not fit the network."""
-    spec = plan.spec
-    if spec.training.local_steps == 1:
-        seconds = 10 * plan.seconds + (24 * _HOUR if spec.data.shards else 0)
-    else:
-        seconds = _DEADLINE_MARGIN * plan.longest_seconds
-        if seconds > max_duration:
-            raise ConfigError(
-                f"with only {spec.min_replicas} of its {spec.parallelism.replicas} workers, the job needs a deadline "
-                f"of {format_duration(seconds)}, and this network allows {format_duration(max_duration)}; use more "
-                "--replicas or fewer --tokens, or set --deadline-hours if you can count on more workers"
-            )
-    return min(max_duration, max(24 * _HOUR, seconds))
+def default_duration(plan: JobPlan) -> float:
+    """Return the default seconds from the posting to the deadline, which may exceed what the network allows."""
+    if plan.spec.training.local_steps > 1:
+        return _DEADLINE_MARGIN * plan.longest_seconds
+    wait_for_data = 24 * _HOUR if plan.spec.data.shards else 0
+    return 10 * plan.seconds + wait_for_data
 
 
 def count_verifiers(options: Options) -> int:

@@ -8,11 +8,12 @@ from typing import Any
 import pytest
 
 from lab.bench.staffing import make_open_request, measure
+from lab.bench.swarm_price import make_scaling_request
 from sentinel_market.protocol.market import Terms
 from sentinel_market.submitter import Options
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms, total_cost, worker_price
-from sentinel_market.submitter.quoting.request import JobPlan
+from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import format_duration
 from tests.unit.submitter.support import quote, summary_text
@@ -27,9 +28,13 @@ def plan() -> JobPlan:
     return plan_job(REQUEST)
 
 
-def terms_of(plan: JobPlan, max_duration: float = 365 * 86_400, **options: Any) -> Terms:
-    market = replace(REQUEST.market, bounds=replace(REQUEST.market.bounds, max_duration=int(max_duration)))
-    return plan_terms(plan, replace(REQUEST.options, **options), market)
+def terms_of(plan: JobPlan, **options: Any) -> Terms:
+    return plan_terms(plan, replace(REQUEST.options, **options), REQUEST.market)
+
+
+def with_max_days(request: JobRequest, days: int) -> JobRequest:
+    bounds = replace(request.market.bounds, max_duration=days * 86_400)
+    return replace(request, market=replace(request.market, bounds=bounds))
 
 
 @pytest.mark.parametrize("num_staffed", [8, 64])
@@ -41,12 +46,16 @@ def test_skipping_loses_the_verifier_is_paid_and_the_job_ends_in_time(plan: JobP
     assert found.seconds == pytest.approx(plan.longest_seconds if num_staffed == 8 else plan.seconds, rel=0.15)
 
 
-def test_the_deadline_is_one_and_a_half_times_the_time_with_an_eighth_or_is_refused(plan: JobPlan) -> None:
-    needed = 1.5 * plan.longest_seconds
-    assert terms_of(plan, needed + 2).deadline == pytest.approx(needed, abs=1)
-    with pytest.raises(ConfigError, match=r"8 of its 64 workers.*--deadline-hours"):
-        terms_of(plan, needed - 2)
-    assert terms_of(plan, needed - 2, deadline_hours=100).deadline == 360_000
+def test_the_deadline_is_one_and_a_half_times_the_time_with_an_eighth(plan: JobPlan) -> None:
+    assert terms_of(plan).deadline == pytest.approx(1.5 * plan.longest_seconds, abs=1)
+
+
+def test_a_swarm_that_an_eighth_could_not_finish_needs_a_given_deadline() -> None:
+    request = make_scaling_request(9, [1.0], tokens=1e11, local_steps=400)
+    with pytest.raises(ConfigError, match=r"only 2 of its 9 workers.*allows 100 days.*--deadline-hours"):
+        plan_job(with_max_days(request, 100))
+    plan = plan_job(with_max_days(replace(request, options=replace(request.options, deadline_hours=2400)), 100))
+    assert plan.seconds < 100 * 86_400 < 1.5 * plan.longest_seconds
 
 
 def test_a_swarm_has_one_price_also_with_a_budget_or_a_given_price(plan: JobPlan) -> None:
