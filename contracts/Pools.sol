@@ -150,7 +150,7 @@ contract Pools is ReentrancyGuardTransient {
         if (msg.sender != pool.organizer) revert NotOrganizer(pool.organizer);
         if (pool.pledged != pool.target) revert PoolIsNotFull(pool.target - pool.pledged);
         if (block.timestamp >= _postingEndsAt(pool)) revert PostingIsOver(_postingEndsAt(pool));
-        if (!_isWhole(pool, _collect(pool))) revert PoolIsSpent();
+        if (!_isUnused(pool, _collect(pool))) revert PoolIsSpent();
 
         pool.notedAt = 0;
         // The earlier job's id is the salt, so that a second posting within the same second gets another id.
@@ -165,7 +165,7 @@ contract Pools is ReentrancyGuardTransient {
         Pool storage pool = _requirePool(number);
         bool hasNote = pool.notedAt != 0;
         if (hasNote && block.timestamp < pool.notedAt + STALL_PERIOD) revert NoteIsRecent(pool.notedAt + STALL_PERIOD);
-        uint32 steps = IMarketViews(address(market)).getJob(pool.job).recordedSteps;
+        uint32 steps = _getJob(pool).recordedSteps;
         if (hasNote && (steps - pool.notedSteps) * STALL_DIVISOR < _terms[number].steps) {
             pool.account.closeJob(pool.job);
         } else {
@@ -189,7 +189,7 @@ contract Pools is ReentrancyGuardTransient {
         } else {
             uint256 balance = _collect(pool);
             uint40 until = _postingEndsAt(pool);
-            if (_isWhole(pool, balance) && block.timestamp < until) revert PledgesAwaitPosting(until);
+            if (block.timestamp < until && _isUnused(pool, balance)) revert PledgesAwaitPosting(until);
             amount = Math.mulDiv(balance, own.amount, pool.target - pool.settled);
             pool.settled += own.amount;
             _pledges[number][msg.sender].settled = true;
@@ -239,9 +239,15 @@ contract Pools is ReentrancyGuardTransient {
         terms.deadline += uint40(block.timestamp);
     }
 
-    /// @dev Whether a full pool still has all its pledges, as before the first posting and after a rejection.
-    function _isWhole(Pool storage pool, uint256 balance) private view returns (bool) {
-        return pool.settled == 0 && balance >= pool.target;
+    /// @dev Whether a full pool has all its pledges, and no job of it was accepted. The balance alone does not tell,
+    /// because a donation can replace what a job has spent. The job is read last, since that costs the most gas.
+    function _isUnused(Pool storage pool, uint256 balance) private view returns (bool) {
+        if (pool.settled != 0 || balance < pool.target) return false;
+        return pool.job == 0 || _getJob(pool).rounds == 0;
+    }
+
+    function _getJob(Pool storage pool) private view returns (Market.Job memory) {
+        return IMarketViews(address(market)).getJob(pool.job);
     }
 
     function _postingEndsAt(Pool storage pool) private view returns (uint40) {

@@ -4,6 +4,7 @@ pragma solidity ^0.8.28;
 import {Terms} from "../libraries/JobTerms.sol";
 import {LeaseId, RoundRecord} from "../libraries/RoundRecords.sol";
 import {Fixture} from "./Fixture.sol";
+import {PoolFixture} from "./PoolFixture.sol";
 import {Vm} from "./Vm.sol";
 
 /// @notice Measures whole transactions: 21,000, the calldata and the call, without any refund. All that comes before
@@ -158,5 +159,69 @@ contract GasOfEndingsTest is Gas {
     function test_Unbond() public {
         vm.prank(WORKER);
         measure(address(vault), abi.encodeCall(vault.unbond, (WORKER, 1)), "unbond");
+    }
+}
+
+/// @notice `Pools` reads the job through `getJob`, whose gas grows with the slots. This is the largest job of a network.
+contract GasOfTheLargestPoolTest is PoolFixture {
+    // The cap of EIP-7825, less the transaction's own gas, and a reserve for 7 verifiers and 128 stages.
+    uint256 private constant MOST_GAS = 2 ** 24 - 300_000;
+
+    uint64 private _rejected;
+    uint64 private _donatedTo;
+
+    function setUp() public override {
+        super.setUp();
+        Terms memory terms = poolTerms();
+        terms.stages = 1;
+        terms.replicas = 512;
+        terms.steps = 512;
+        terms.stake = MIN_STAKE;
+        terms.auctionPeriod = MAX_DURATION;
+
+        _donatedTo = number = open(terms);
+        _useEverySlot(0x10000);
+        closeRound(lastRecord());
+        donate(ACCEPTANCE_FEES);
+
+        _rejected = number = open(terms);
+        fill();
+        postPoolJob();
+
+        number = open(terms);
+        _useEverySlot(0x20000);
+        checkStall();
+        wait(STALL);
+    }
+
+    function test_TheCodeOfThePoolsFitsOnARealChain() public view {
+        assertTrue(address(pools).code.length <= 24_576, "the code of the pools");
+    }
+
+    function test_AStalledJobIsClosed() public {
+        pools.checkStall{gas: MOST_GAS}(number);
+        vm.snapshotValue("pools", "close a stalled job of 512 slots", vm.lastCallGas().used);
+        assertEq(getJob().closesAt, clock(), "closed");
+    }
+
+    function test_ARejectedJobIsPostedAgain() public {
+        vm.prank(ORGANIZER);
+        pools.postJob{gas: MOST_GAS}(_rejected);
+    }
+
+    function test_ARefundThatReadsTheJob() public {
+        vm.prank(FIRST);
+        assertEq(pools.refund{gas: MOST_GAS}(_donatedTo), FIRST_PLEDGE, "refund");
+    }
+
+    /// @dev A slot costs the most gas if a worker of its own has left it, and its price still rises. One stays held.
+    function _useEverySlot(uint160 firstWorker) private {
+        startJob();
+        for (uint16 slot = 0; slot < 512; ++slot) {
+            join(address(firstWorker + slot));
+            claim(address(firstWorker + slot), slot);
+        }
+        wait(MIN_HOLD);
+        for (uint16 slot = 1; slot < 512; ++slot) leaveSlot(address(firstWorker + slot), LeaseId(slot, 1));
     }
 }

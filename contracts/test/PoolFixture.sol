@@ -1,0 +1,138 @@
+// SPDX-License-Identifier: Apache-2.0
+pragma solidity ^0.8.28;
+
+import {Config} from "../libraries/Config.sol";
+import {Terms} from "../libraries/JobTerms.sol";
+import {LeaseId} from "../libraries/RoundRecords.sol";
+import {Pools} from "../Pools.sol";
+import {Fixture} from "./Fixture.sol";
+import {OddToken} from "./OddToken.sol";
+
+/// @notice A deployment with the pools, three backers with money, and one open pool without any pledge.
+abstract contract PoolFixture is Fixture {
+    uint40 internal constant FUNDING = 7 days;
+    uint40 internal constant CLOSES_AT = START + FUNDING;
+    uint40 internal constant POSTING_ENDS_AT = CLOSES_AT + 1 days;
+    uint40 internal constant STALL = 3 days;
+    uint32 internal constant JOB_DURATION = 20 days;
+    uint32 internal constant MAX_DURATION = 30 days;
+    uint96 internal constant START_FEE = 400;
+    uint96 internal constant STORAGE_FEE = 777;
+    // Three start fees with 2.5 % on top, and the storage fee.
+    uint128 internal constant ACCEPTANCE_FEES = 2007;
+    uint128 internal constant TARGET = BUDGET + ACCEPTANCE_FEES;
+    uint128 internal constant MIN_PLEDGE = 1000;
+    // No share of a refund is a whole number with these pledges.
+    uint128 internal constant FIRST_PLEDGE = 400_009;
+    uint128 internal constant SECOND_PLEDGE = 200_003;
+    uint128 internal constant THIRD_PLEDGE = TARGET - FIRST_PLEDGE - SECOND_PLEDGE;
+
+    address internal constant ORGANIZER = address(0x7000);
+    address internal constant FIRST = address(0x7001);
+    address internal constant SECOND = address(0x7002);
+    address internal constant THIRD = address(0x7003);
+
+    Pools internal pools;
+    uint64 internal number;
+
+    function setUp() public virtual override {
+        vm.warp(START);
+        token = new OddToken(6);
+        verifiers = makeSigners(100, 3);
+        Config memory config = defaultConfig();
+        config.bounds.maxDuration = MAX_DURATION;
+        config.bounds.maxSteps = 100_000;
+        config.bounds.maxSlots = 512;
+        deployAndJoin(config);
+        pools = _deployPools();
+        addBacker(FIRST);
+        addBacker(SECOND);
+        addBacker(THIRD);
+        number = open(poolTerms());
+    }
+
+    function addBacker(address backer) internal {
+        token.faucet(backer, WALLET);
+        vm.prank(backer);
+        token.approve(address(pools), type(uint256).max);
+    }
+
+    function poolTerms() internal view returns (Terms memory terms) {
+        terms = defaultTerms();
+        terms.deadline = JOB_DURATION;
+        terms.startFee = START_FEE;
+        terms.storageFee = STORAGE_FEE;
+    }
+
+    function open(Terms memory terms) internal returns (uint64) {
+        uint128 minPledge = MIN_PLEDGE + market.budgetOf(terms) / 1_000_000 * 100;
+        vm.prank(ORGANIZER);
+        return pools.open(terms, clock() + FUNDING, minPledge, "job file", "proposal");
+    }
+
+    function pledge(address backer, uint128 amount) internal returns (uint128) {
+        vm.prank(backer);
+        return pools.pledge(number, amount);
+    }
+
+    function fill() internal {
+        pledge(FIRST, FIRST_PLEDGE);
+        pledge(SECOND, SECOND_PLEDGE);
+        pledge(THIRD, WALLET);
+    }
+
+    function postPoolJob() internal {
+        vm.prank(ORGANIZER);
+        jobId = pools.postJob(number);
+    }
+
+    /// @dev Fills the pool, posts its job, and lets the verifiers accept it.
+    function startJob() internal {
+        fill();
+        postPoolJob();
+        closeRound(emptyRecord());
+    }
+
+    /// @dev Starts the job, and pays 7 steps to a worker that goes on holding its slot.
+    function startTraining() internal returns (LeaseId memory lease) {
+        startJob();
+        lease = claim(WORKER, 0);
+        closeRound(payRecord(lease, 7));
+    }
+
+    function closeAsOrganizer() internal {
+        vm.prank(ORGANIZER);
+        market.closeJob(jobId);
+    }
+
+    function checkStall() internal {
+        vm.prank(STRANGER);
+        pools.checkStall(number);
+    }
+
+    function refund(address backer) internal returns (uint256) {
+        vm.prank(backer);
+        return pools.refund(number);
+    }
+
+    function donate(uint256 amount) internal {
+        token.faucet(poolAccount(), amount);
+    }
+
+    function getPool() internal view returns (Pools.Pool memory pool) {
+        (pool, , ) = pools.getPool(number);
+    }
+
+    function poolAccount() internal view returns (address) {
+        return address(getPool().account);
+    }
+
+    /// @dev Uses the optimized build, as `deploy` does.
+    function _deployPools() private returns (Pools deployed) {
+        bytes memory code = bytes.concat(vm.getCode("contracts/Pools.sol:Pools"), abi.encode(market));
+        // solhint-disable-next-line no-inline-assembly
+        assembly ("memory-safe") {
+            deployed := create(0, add(code, 32), mload(code))
+        }
+    }
+}

@@ -1,0 +1,580 @@
+// SPDX-License-Identifier: Apache-2.0
+pragma solidity ^0.8.28;
+
+import {SafeERC20} from "@openzeppelin/contracts/token/ERC20/utils/SafeERC20.sol";
+import {ReentrancyGuardTransient} from "@openzeppelin/contracts/utils/ReentrancyGuardTransient.sol";
+import {JobTerms, Terms} from "../libraries/JobTerms.sol";
+import {LeaseId} from "../libraries/RoundRecords.sol";
+import {Market} from "../Market.sol";
+import {PoolAccount} from "../PoolAccount.sol";
+import {Pools} from "../Pools.sol";
+import {StakeVault} from "../StakeVault.sol";
+import {VerifierRegistry} from "../VerifierRegistry.sol";
+import {OddToken} from "./OddToken.sol";
+import {PoolFixture} from "./PoolFixture.sol";
+
+abstract contract PoolChecks is PoolFixture {
+    function expectRefusedRefund(address backer, bytes4 selector) internal {
+        vm.expectPartialRevert(selector);
+        refund(backer);
+    }
+
+    function expectRefusedPosting(bytes4 selector) internal {
+        vm.expectPartialRevert(selector);
+        postPoolJob();
+    }
+
+    /// @dev What the workers, the verifiers and the coordinator have got.
+    function sumEarnings() internal view returns (uint256 total) {
+        total = balanceOf(WORKER) + balanceOf(RIVAL) + balanceOf(COORDINATOR);
+        for (uint256 i = 0; i < verifiers.length; ++i) total += balanceOf(verifiers[i]);
+    }
+
+    /// @dev Refunds the three backers, who must share `left` in proportion, and leave nothing behind.
+    function assertRefunds(uint256 left) internal {
+        address[3] memory backers = [FIRST, SECOND, THIRD];
+        uint256 total = 0;
+        for (uint256 i = 0; i < 3; ++i) {
+            uint256 pledged = pools.getPledge(number, backers[i]).amount;
+            uint256 share = (left * pledged) / getPool().target;
+            uint256 wallet = token.balanceOf(backers[i]);
+            uint256 amount = refund(backers[i]);
+            assertEq(token.balanceOf(backers[i]), wallet + amount, "the backer's wallet");
+            assertTrue(share <= amount && amount <= share + i, "a share, and what earlier shares lost by rounding");
+            total += amount;
+        }
+        assertEq(total, left, "all refunds");
+        assertEq(token.balanceOf(poolAccount()) + balanceOf(poolAccount()), 0, "what remains in the pool");
+        assertEq(token.balanceOf(ORGANIZER) + balanceOf(ORGANIZER), 0, "what the organizer has got");
+    }
+}
+
+contract PoolFundingTest is PoolChecks {
+    function test_APoolKeepsWhatItWasOpenedWith() public {
+        vm.roll(77);
+        Terms memory terms = poolTerms();
+        vm.expectEmit();
+        emit Pools.PoolOpened(2, STRANGER, "file", "text");
+        vm.prank(STRANGER);
+        assertEq(pools.open(terms, CLOSES_AT + 5, 1234, "file", "text"), 2, "number");
+
+        (Pools.Pool memory pool, Terms memory stored, uint256 backers) = pools.getPool(2);
+        assertEq(keccak256(abi.encode(stored)), keccak256(abi.encode(terms)), "terms");
+        assertEq(pool.organizer, STRANGER, "organizer");
+        assertEq(pool.closesAt, CLOSES_AT + 5, "closing time");
+        assertEq(pool.openedBlock, 77, "block");
+        assertEq(pool.target, TARGET, "target");
+        assertEq(pool.minPledge, 1234, "smallest pledge");
+        assertEq(pool.pledged + backers, 0, "pledges");
+        assertEq(pools.poolCount(), 2, "pools");
+        assertEq(pools.poolOfAccount(address(pool.account)), 2, "the pool of the account");
+        assertTrue(address(pool.account) != poolAccount(), "an account of its own");
+    }
+
+    function test_APoolIsRefusedOutsideItsBounds() public {
+        Terms memory terms = poolTerms();
+        _expectOutOfBounds("closesAt", START, START + 1, START + MAX_DURATION);
+        pools.open(terms, START, MIN_PLEDGE, "f", "p");
+        _expectOutOfBounds("closesAt", START + MAX_DURATION + 1, START + 1, START + MAX_DURATION);
+        pools.open(terms, START + MAX_DURATION + 1, MIN_PLEDGE, "f", "p");
+        _expectOutOfBounds("minPledge", 64, 65, TARGET);
+        pools.open(terms, CLOSES_AT, 64, "f", "p");
+        _expectOutOfBounds("minPledge", TARGET + 1, 65, TARGET);
+        pools.open(terms, CLOSES_AT, TARGET + 1, "f", "p");
+        _expectOutOfBounds("jobFile", 65_537, 1, 65_536);
+        pools.open(terms, CLOSES_AT, MIN_PLEDGE, new bytes(65_537), "p");
+        _expectOutOfBounds("proposal", 32_769, 1, 32_768);
+        pools.open(terms, CLOSES_AT, MIN_PLEDGE, "f", new bytes(32_769));
+        pools.open(terms, START + MAX_DURATION, 65, new bytes(65_536), new bytes(32_768));
+    }
+
+    function test_APoolIsRefusedIfTheMarketWouldRefuseItsJob() public {
+        Terms memory terms = poolTerms();
+        terms.deadline = MAX_DURATION + 1;
+        _expectOutOfBounds("deadline", START + MAX_DURATION + 1, START + 1, START + MAX_DURATION);
+        pools.open(terms, CLOSES_AT, MIN_PLEDGE, "f", "p");
+
+        remove(verifiers[1]);
+        vm.expectPartialRevert(VerifierRegistry.NotAdmitted.selector);
+        pools.open(poolTerms(), CLOSES_AT, MIN_PLEDGE, "f", "p");
+    }
+
+    function test_AnOrganizerCannotReserveTheJobForItsOwnWorkers() public {
+        Terms memory terms = poolTerms();
+        terms.allowedWorkers = only(ORGANIZER);
+        _expectOutOfBounds("allowedWorkers", 1, 0, 0);
+        pools.open(terms, CLOSES_AT, MIN_PLEDGE, "f", "p");
+    }
+
+    function test_AnUnknownPoolTakesNothing() public {
+        number = 2;
+        vm.expectPartialRevert(Pools.UnknownPool.selector);
+        pledge(FIRST, MIN_PLEDGE);
+        expectRefusedRefund(FIRST, Pools.UnknownPool.selector);
+        expectRefusedPosting(Pools.UnknownPool.selector);
+        vm.expectPartialRevert(Pools.UnknownPool.selector);
+        checkStall();
+        vm.expectPartialRevert(Pools.UnknownPool.selector);
+        pools.getPool(0);
+    }
+
+    function test_PledgesAddUpAndStopAtTheTarget() public {
+        pledge(FIRST, MIN_PLEDGE);
+        vm.expectEmit();
+        emit Pools.Pledged(number, FIRST, 1);
+        pledge(FIRST, 1);
+        assertEq(pledge(SECOND, WALLET), TARGET - MIN_PLEDGE - 1, "what was missing");
+        assertEq(token.balanceOf(SECOND), WALLET - (TARGET - MIN_PLEDGE - 1), "the backer's wallet");
+        assertEq(token.balanceOf(poolAccount()), TARGET, "the pool's money");
+        vm.expectPartialRevert(Pools.PoolIsFull.selector);
+        pledge(THIRD, MIN_PLEDGE);
+
+        Pools.Pledge[] memory pledges = pools.listPledges(number, 0, 100);
+        assertEq(pledges.length, 2, "backers");
+        assertEq(pledges[0].backer, FIRST, "the first backer");
+        assertEq(pledges[0].amount, MIN_PLEDGE + 1, "its pledges");
+        assertEq(pools.listPledges(number, 1, 2)[0].backer, SECOND, "the second page");
+        assertEq(pools.listPledges(number, 5, 9).length, 0, "a page past the end");
+    }
+
+    function test_OnlyThePledgeThatFillsThePoolMayBeSmall() public {
+        vm.expectRevert(abi.encodeWithSelector(Pools.PledgeTooSmall.selector, MIN_PLEDGE));
+        pledge(FIRST, MIN_PLEDGE - 1);
+        pledge(FIRST, TARGET - 2);
+        vm.expectPartialRevert(Pools.PledgeTooSmall.selector);
+        pledge(SECOND, 1);
+        assertEq(pledge(SECOND, 2), 2, "the last pledge");
+    }
+
+    function test_APoolThatIsNotFilledInTimeReturnsEveryPledge() public {
+        vm.warp(CLOSES_AT - 1);
+        pledge(FIRST, TARGET - 1);
+        wait(1);
+        vm.expectRevert(abi.encodeWithSelector(Pools.PoolIsClosed.selector, CLOSES_AT));
+        pledge(SECOND, 1);
+        vm.expectRevert(abi.encodeWithSelector(Pools.PoolIsNotFull.selector, 1));
+        postPoolJob();
+        refund(FIRST);
+        assertEq(token.balanceOf(FIRST), WALLET, "the backer's wallet");
+    }
+
+    function test_APledgeIsTakenBackOnceWhileThePoolIsNotFull() public {
+        pledge(FIRST, FIRST_PLEDGE);
+        pledge(SECOND, SECOND_PLEDGE);
+        vm.expectEmit();
+        emit Pools.PledgeRefunded(number, FIRST, FIRST_PLEDGE);
+        refund(FIRST);
+        assertEq(token.balanceOf(FIRST), WALLET, "the backer's wallet");
+        expectRefusedRefund(FIRST, Pools.NothingToRefund.selector);
+        expectRefusedRefund(ORGANIZER, Pools.NothingToRefund.selector);
+        (Pools.Pool memory pool, , uint256 backers) = pools.getPool(number);
+        assertEq(pool.pledged, SECOND_PLEDGE, "pledged");
+        assertEq(backers, 1, "backers");
+
+        pledge(FIRST, MIN_PLEDGE);
+        assertEq(pools.getPledge(number, FIRST).amount, MIN_PLEDGE, "a new pledge");
+    }
+
+    function test_ADonationFillsNoPoolAndEnlargesNoPledge() public {
+        pledge(FIRST, FIRST_PLEDGE);
+        donate(TARGET);
+        expectRefusedPosting(Pools.PoolIsNotFull.selector);
+        assertEq(refund(FIRST), FIRST_PLEDGE, "refund");
+    }
+
+    function test_PoolsShareNoMoney() public {
+        pledge(FIRST, FIRST_PLEDGE);
+        uint64 earlier = number;
+        number = open(poolTerms());
+        startTraining();
+        closeRound(lastRecord());
+        assertRefunds(TARGET - sumEarnings());
+        number = earlier;
+        expectRefusedRefund(SECOND, Pools.NothingToRefund.selector);
+        assertEq(refund(FIRST), FIRST_PLEDGE, "the pledge to the other pool");
+    }
+
+    function test_ATokenThatKeepsAPartOrMovesNothingIsRefused() public {
+        token.keep(true);
+        vm.expectRevert(abi.encodeWithSelector(Pools.InexactTransfer.selector, 10_000, 9900));
+        pledge(FIRST, 10_000);
+        token.keep(false);
+        pledge(FIRST, 10_000);
+
+        token.lie(true);
+        vm.expectPartialRevert(SafeERC20.SafeERC20FailedOperation.selector);
+        pledge(SECOND, 10_000);
+        expectRefusedRefund(FIRST, SafeERC20.SafeERC20FailedOperation.selector);
+    }
+
+    function test_ATokenCannotEnterThePoolsAgain() public {
+        pledge(FIRST, FIRST_PLEDGE);
+        bytes[5] memory calls = [
+            abi.encodeCall(pools.open, (poolTerms(), CLOSES_AT, MIN_PLEDGE, "f", "p")),
+            abi.encodeCall(pools.pledge, (number, MIN_PLEDGE)),
+            abi.encodeCall(pools.postJob, (number)),
+            abi.encodeCall(pools.checkStall, (number)),
+            abi.encodeCall(pools.refund, (number))
+        ];
+        for (uint256 i = 0; i < calls.length; ++i) {
+            token.callBack(address(pools), calls[i]);
+            pledge(SECOND, SECOND_PLEDGE);
+            _assertReentryWasRefused();
+            refund(SECOND);
+            _assertReentryWasRefused();
+        }
+        pledge(SECOND, WALLET);
+        postPoolJob();
+        _assertReentryWasRefused();
+    }
+
+    function _assertReentryWasRefused() private view {
+        bytes4 expected = ReentrancyGuardTransient.ReentrancyGuardReentrantCall.selector;
+        assertEq(bytes32(bytes4(token.answer())), bytes32(expected), "the error of the inner call");
+    }
+
+    function _expectOutOfBounds(string memory term, uint256 value, uint256 lowest, uint256 highest) private {
+        vm.expectRevert(abi.encodeWithSelector(JobTerms.TermOutOfBounds.selector, term, value, lowest, highest));
+    }
+}
+
+contract PoolJobTest is PoolChecks {
+    function test_OnlyTheOrganizerPostsAndTheDeadlineCountsFromThen() public {
+        fill();
+        vm.warp(POSTING_ENDS_AT - 1);
+        vm.expectRevert(abi.encodeWithSelector(Pools.NotOrganizer.selector, ORGANIZER));
+        vm.prank(FIRST);
+        pools.postJob(number);
+        postPoolJob();
+
+        (Market.Job memory job, Terms memory posted, ) = market.getJob(jobId);
+        Terms memory terms = poolTerms();
+        terms.deadline = clock() + JOB_DURATION;
+        assertEq(keccak256(abi.encode(posted)), keccak256(abi.encode(terms)), "terms");
+        assertEq(job.submitter, poolAccount(), "submitter");
+        assertEq(getPool().job, jobId, "the pool's job");
+        assertEq(vault.escrow(), TARGET, "escrow");
+        assertEq(token.allowance(poolAccount(), address(vault)), 0, "the allowance that remains");
+    }
+
+    function test_AJobThatIsNeverPostedCostsNothing() public {
+        fill();
+        vm.warp(POSTING_ENDS_AT - 1);
+        vm.expectRevert(abi.encodeWithSelector(Pools.PledgesAwaitPosting.selector, POSTING_ENDS_AT));
+        refund(FIRST);
+        wait(1);
+        expectRefusedPosting(Pools.PostingIsOver.selector);
+        assertRefunds(TARGET);
+        assertEq(token.balanceOf(THIRD), WALLET, "the last backer's wallet");
+    }
+
+    function test_ARejectedJobIsPostedAgainOrCostsNothing() public {
+        fill();
+        postPoolJob();
+        bytes32 rejected = jobId;
+        expectRefusedPosting(Market.JobHasNotEnded.selector);
+        wait(ACCEPTANCE);
+        expectRefusedRefund(FIRST, Pools.PledgesAwaitPosting.selector);
+        postPoolJob();
+        assertTrue(jobId != rejected, "another job");
+        assertEq(vault.escrow(), TARGET, "escrow");
+        vm.warp(POSTING_ENDS_AT);
+        assertRefunds(TARGET);
+    }
+
+    function test_AJobThatIsClosedBeforeItsAcceptanceIsPostedAgainInTheSameSecond() public {
+        fill();
+        for (uint256 i = 0; i < 3; ++i) {
+            postPoolJob();
+            closeAsOrganizer();
+        }
+        vm.warp(POSTING_ENDS_AT);
+        assertRefunds(TARGET);
+    }
+
+    function test_AJobThatIsClosedAtOnceCostsItsFeesOnce() public {
+        startJob();
+        closeAsOrganizer();
+        expectRefusedPosting(Pools.PoolIsSpent.selector);
+        assertEq(sumEarnings(), ACCEPTANCE_FEES, "fees");
+        assertRefunds(TARGET - ACCEPTANCE_FEES);
+    }
+
+    function test_ADonationThatReplacesTheSpentMoneyBlocksNoRefund() public {
+        startJob();
+        closeAsOrganizer();
+        donate(ACCEPTANCE_FEES);
+        expectRefusedPosting(Pools.PoolIsSpent.selector);
+        assertRefunds(TARGET);
+    }
+
+    /// @dev Some issuers can take tokens from an account, and give them back.
+    function test_APoolThatHasLostMoneyRefundsAtOnceAndIsNeverPosted() public {
+        fill();
+        vm.prank(poolAccount());
+        token.transfer(STRANGER, 1);
+        expectRefusedPosting(Pools.PoolIsSpent.selector);
+        donate(refund(FIRST) + 1);
+        expectRefusedPosting(Pools.PoolIsSpent.selector);
+        assertEq(refund(SECOND) + refund(THIRD), TARGET, "the other refunds");
+    }
+
+    function test_NobodyIsRefundedWhileTheJobCanStillPay() public {
+        LeaseId memory lease = startTraining();
+        donate(TARGET);
+        expectRefusedRefund(FIRST, Market.JobHasNotEnded.selector);
+        closeAsOrganizer();
+        wait(GRACE - 1);
+        expectRefusedRefund(FIRST, Market.JobHasNotEnded.selector);
+        closeRound(payRecord(lease, 3));
+        wait(1);
+        assertRefunds(2 * TARGET - sumEarnings());
+    }
+
+    function test_ABackerIsRefundedOnceAndStaysABacker() public {
+        startTraining();
+        closeRound(lastRecord());
+        refund(FIRST);
+        expectRefusedRefund(FIRST, Pools.NothingToRefund.selector);
+        expectRefusedRefund(STRANGER, Pools.NothingToRefund.selector);
+        vm.expectPartialRevert(Pools.PoolIsFull.selector);
+        pledge(FIRST, MIN_PLEDGE);
+        Pools.Pledge memory own = pools.getPledge(number, FIRST);
+        assertTrue(own.settled && own.amount == FIRST_PLEDGE, "the pledge");
+        assertEq(pools.listPledges(number, 0, 9).length, 3, "backers");
+    }
+
+    function test_AJobThatSpendsItsWholeBudgetLeavesRefundsOfNothing() public {
+        startJob();
+        wait(AUCTION);
+        closeRound(payRecord(claim(WORKER, 0), STEPS));
+        closeRound(payRecord(claim(RIVAL, 1), STEPS));
+        closeRound(lastRecord());
+        assertEq(sumEarnings(), TARGET, "pay and fees");
+        // Some tokens refuse a transfer of nothing.
+        token.lie(true);
+        assertRefunds(0);
+    }
+
+    function test_AJobThatLosesItsVerifiersIsRefundedAtOnce() public {
+        startTraining();
+        remove(verifiers[0]);
+        remove(verifiers[1]);
+        assertRefunds(TARGET - sumEarnings());
+    }
+
+    function test_APoolThatLosesAVerifierBeforeThePostingCostsNothing() public {
+        fill();
+        remove(verifiers[0]);
+        expectRefusedPosting(VerifierRegistry.NotAdmitted.selector);
+        vm.warp(POSTING_ENDS_AT);
+        assertRefunds(TARGET);
+    }
+
+    function test_AnOrganizerWithHighFeesGetsNoneOfThem() public {
+        Terms memory terms = poolTerms();
+        terms.startFee = 10_000_000;
+        terms.storageFee = 50_000_000;
+        number = open(terms);
+        startJob();
+        closeAsOrganizer();
+        assertEq(sumEarnings(), 80_750_000, "the fees of the verifiers and the coordinator");
+        assertRefunds(BUDGET);
+    }
+
+    function test_OthersMayBringTheRefundBackFirst() public {
+        for (uint256 i = 0; i < 2; ++i) {
+            uint256 earlier = sumEarnings();
+            number = open(poolTerms());
+            startTraining();
+            closeRound(lastRecord());
+            vm.prank(STRANGER);
+            market.refundJob(jobId);
+            if (i == 1) {
+                address account = poolAccount();
+                vm.prank(ORGANIZER);
+                vault.withdraw(account);
+            }
+            assertRefunds(TARGET - (sumEarnings() - earlier));
+        }
+    }
+
+    function test_TheOrganizersHotKeyRedirectsNothing() public {
+        startTraining();
+        address account = poolAccount();
+        vm.startPrank(ORGANIZER);
+        vault.setRecipient(ORGANIZER);
+        vault.setHotKey(STRANGER, WALLET);
+        vm.expectPartialRevert(StakeVault.NotEnoughFreeStake.selector);
+        market.claimSlot(jobId, 1, account);
+        vm.expectPartialRevert(StakeVault.NotEnoughFreeStake.selector);
+        vault.unbond(account, 1);
+        market.closeJob(jobId);
+        wait(GRACE);
+        market.refundJob(jobId);
+        vault.withdraw(account);
+        vm.stopPrank();
+        assertTrue(!vault.actsFor(account, STRANGER), "the organizer's own hot key");
+        assertRefunds(TARGET - sumEarnings());
+    }
+
+    function test_NoBackerClosesARunningJob() public {
+        startTraining();
+        vm.expectPartialRevert(StakeVault.NotAuthorized.selector);
+        vm.prank(FIRST);
+        market.closeJob(jobId);
+    }
+
+    function test_TheAccountObeysOnlyThePools() public {
+        fill();
+        PoolAccount account = getPool().account;
+        Terms memory terms = defaultTerms();
+        bytes memory refusal = abi.encodeWithSelector(PoolAccount.NotPools.selector, ORGANIZER);
+        vm.startPrank(ORGANIZER);
+        vm.expectRevert(refusal);
+        account.pay(ORGANIZER, 1);
+        vm.expectRevert(refusal);
+        account.postJob(terms, 0, TARGET);
+        vm.expectRevert(refusal);
+        account.closeJob(0);
+        vm.expectRevert(refusal);
+        account.collect(0);
+    }
+
+    function test_ABackerThatCannotReceiveBlocksNobody() public {
+        startTraining();
+        closeRound(lastRecord());
+        uint256 left = TARGET - sumEarnings();
+        token.refuse(FIRST);
+        expectRefusedRefund(FIRST, OddToken.BlockedAccount.selector);
+        assertEq(refund(SECOND), (left * SECOND_PLEDGE) / TARGET, "the second share");
+        refund(THIRD);
+        assertTrue(token.balanceOf(poolAccount()) >= (left * FIRST_PLEDGE) / TARGET, "the first share waits");
+    }
+
+    function test_ATokenThatStartsToKeepAPartBlocksNoRefund() public {
+        startTraining();
+        closeRound(lastRecord());
+        uint256 left = TARGET - sumEarnings();
+        token.keep(true);
+        assertEq(refund(THIRD) + refund(SECOND) + refund(FIRST), left - left / 100, "refunds");
+        assertEq(token.balanceOf(poolAccount()), 0, "what remains in the pool");
+    }
+
+    function testFuzz_PayFeesAndRefundsAddUpToThePledges(uint256 seed, uint16 donation, uint8 steps) public {
+        uint128 first = uint128(MIN_PLEDGE + (seed % (TARGET - 2 * MIN_PLEDGE)));
+        pledge(FIRST, first);
+        pledge(SECOND, uint128(MIN_PLEDGE + ((seed >> 64) % (TARGET - first - MIN_PLEDGE))));
+        pledge(THIRD, WALLET);
+        postPoolJob();
+        closeRound(emptyRecord());
+        wait((seed >> 128) % (2 * AUCTION));
+        closeRound(payRecord(claim(WORKER, 0), steps % (STEPS + 1)));
+        closeRound(payRecord(claim(RIVAL, 1), uint32((seed >> 160) % (STEPS + 1))));
+        donate(donation);
+
+        uint256 ending = (seed >> 192) % 4;
+        if (ending == 0) closeRound(lastRecord());
+        else if (ending == 1) closeAsOrganizer();
+        else if (ending == 2) wait(JOB_DURATION);
+        else for (uint256 i = 0; i < 2; ++i) remove(verifiers[i]);
+        wait(GRACE);
+        assertRefunds(TARGET + donation - sumEarnings());
+        assertEq(vault.escrow(), 0, "escrow");
+    }
+
+    function testFuzz_EveryBackerGetsItsShareInAnyOrder(uint256 seed) public {
+        uint256 count = 0;
+        for (; getPool().pledged < TARGET; ++count) {
+            addBacker(address(uint160(0x8000 + count)));
+            seed = uint256(keccak256(abi.encode(seed)));
+            pledge(address(uint160(0x8000 + count)), uint128(MIN_PLEDGE + (seed % (TARGET / 8))));
+        }
+        postPoolJob();
+        closeRound(emptyRecord());
+        closeRound(payRecord(claim(WORKER, 0), uint32(seed % STEPS)));
+        closeRound(lastRecord());
+
+        uint256 left = TARGET - sumEarnings();
+        for (uint256 i = 0; i < count; ++i) {
+            address backer = address(uint160(0x8000 + (((seed >> 8) + i) % count)));
+            uint256 share = (left * pools.getPledge(number, backer).amount) / TARGET;
+            uint256 amount = refund(backer);
+            assertTrue(share <= amount && amount <= share + i, "a share, and what earlier shares lost by rounding");
+        }
+        assertEq(token.balanceOf(poolAccount()), 0, "what remains in the pool");
+    }
+}
+
+contract PoolStallTest is PoolChecks {
+    function test_AStrangerClosesTheJobOfAVanishedOrganizerWhileASlotIsHeld() public {
+        startTraining();
+        vm.expectEmit();
+        emit Pools.StepsNoted(number, 7);
+        checkStall();
+        uint40 until = clock() + STALL;
+        vm.warp(until - 1);
+        vm.expectRevert(abi.encodeWithSelector(Pools.NoteIsRecent.selector, until));
+        checkStall();
+        expectRefusedRefund(FIRST, Market.JobHasNotEnded.selector);
+        wait(1);
+        checkStall();
+        assertEq(getJob().closesAt, until, "closed");
+        wait(GRACE);
+        assertRefunds(TARGET - sumEarnings());
+    }
+
+    function test_TheFirstCheckOnlyNotesTheSteps() public {
+        startJob();
+        claim(WORKER, 0);
+        wait(2 * STALL);
+        checkStall();
+        assertEq(getJob().closesAt, START + JOB_DURATION, "still open");
+        assertEq(getPool().notedAt, clock(), "the time of the note");
+    }
+
+    function test_AThousandthOfTheStepsKeepsAJobOpen() public {
+        LeaseId memory lease = _startLongJob(5000);
+        checkStall();
+        closeRound(payRecord(lease, 5));
+        wait(STALL);
+        checkStall();
+        assertEq(getJob().closesAt, START + JOB_DURATION, "still open");
+        closeRound(payRecord(lease, 4));
+        wait(STALL);
+        checkStall();
+        assertEq(getJob().closesAt, clock(), "closed");
+    }
+
+    function test_ANoteOfARejectedJobDoesNotCloseTheNextOne() public {
+        fill();
+        vm.expectPartialRevert(Market.UnknownJob.selector);
+        checkStall();
+        postPoolJob();
+        checkStall();
+        wait(STALL);
+        postPoolJob();
+        closeRound(emptyRecord());
+        checkStall();
+        assertTrue(getJob().closesAt > clock(), "still open");
+    }
+
+    function testFuzz_AJobIsClosedExactlyIfItHasStalled(uint16 length, uint8 earlier, uint8 gain) public {
+        uint32 steps = 600 + uint32(length);
+        LeaseId memory lease = _startLongJob(steps);
+        closeRound(payRecord(lease, earlier));
+        checkStall();
+        closeRound(payRecord(lease, gain % 70));
+        wait(STALL);
+        checkStall();
+        assertTrue((getJob().closesAt == clock()) == (uint256(gain % 70) * 1000 < steps), "closed if stalled");
+    }
+
+    function _startLongJob(uint32 steps) private returns (LeaseId memory) {
+        Terms memory terms = poolTerms();
+        terms.steps = steps;
+        number = open(terms);
+        startJob();
+        return claim(WORKER, 0);
+    }
+}
