@@ -41,15 +41,16 @@ contract PoolHandler is PoolFixture {
 
     function act(uint256 seed) external {
         _seed = uint256(keccak256(abi.encode(seed, _time)));
-        _time += uint40(_draw(14) == 0 ? _draw(2 * STALL) : _draw(100));
+        _time += uint40(_draw(20) == 0 ? _draw(2 * STALL) : _draw(100));
         vm.warp(_time);
         uint64 count = pools.poolCount();
-        _select(_draw(5) == 0 ? uint64(1 + _draw(count)) : count);
+        _select(_draw(3) == 0 ? uint64(1 + _draw(count)) : count);
         uint256 choice = _draw(100);
-        if (choice < 4) _open();
-        else if (choice < 26) _pledge();
-        else if (choice < 40) _post();
-        else if (choice < 48) _claim();
+        if (choice < 9 && (jobId != 0 || _time >= getPool().closesAt)) _open();
+        else if (choice < 58 && getPool().pledged < getPool().target) _pledge();
+        else if (choice < 11) _pledge();
+        else if (choice < 30 || (choice < 58 && jobId == 0)) _post();
+        else if (choice < 42) _claim();
         else if (choice < 58) _record();
         else if (choice < 70) _checkStall();
         else if (choice < 72) closeAsOrganizer();
@@ -109,6 +110,7 @@ contract PoolHandler is PoolFixture {
         terms.startFee = uint96(_draw(2) * _draw(500));
         terms.storageFee = uint96(_draw(2) * _draw(500));
         open(terms);
+        ++reached["opened"];
     }
 
     function _pledge() private {
@@ -119,13 +121,15 @@ contract PoolHandler is PoolFixture {
     }
 
     function _post() private {
-        if (jobId != 0) ++reached["posted again"];
+        ++reached[jobId == 0 ? "posted" : "posted again"];
         postPoolJob();
         uint256 fate = _draw(6);
         if (fate == 0) closeAsOrganizer();
+        if (fate == 0 && _draw(2) == 0) _post();
         if (fate < 2) return;
         _closeAndBook(emptyRecord());
         if (_draw(3) != 0) _claim();
+        if (_draw(2) == 0) checkStall();
     }
 
     function _claim() private {
@@ -148,6 +152,10 @@ contract PoolHandler is PoolFixture {
     }
 
     function _checkStall() private {
+        if (getPool().notedAt != 0 && _draw(2) == 0) {
+            _time += STALL;
+            vm.warp(_time);
+        }
         checkStall();
         ++reached[getPool().notedAt == _time ? "steps noted" : "stalled job closed"];
     }
@@ -169,14 +177,12 @@ contract PoolHandler is PoolFixture {
 
     function _collect() private {
         address account = poolAccount();
-        if (_draw(2) == 0) {
-            vm.prank(STRANGER);
-            market.refundJob(jobId);
-        } else {
-            vm.prank(ORGANIZER);
-            vault.withdraw(account);
-            ++reached["withdrawal by the organizer"];
-        }
+        vm.prank(STRANGER);
+        market.refundJob(jobId);
+        if (_draw(3) == 0 || balanceOf(account) == 0) return;
+        vm.prank(ORGANIZER);
+        vault.withdraw(account);
+        ++reached["withdrawal by the organizer"];
     }
 
     function _refund(uint256 i) private {
@@ -284,7 +290,11 @@ contract PoolInvariantsTest is Assertions {
         for (uint256 seed = 0; seed < 900; ++seed) {
             try _handler.act(seed) {} catch {}
         }
-        string[7] memory states = [
+        _handler.checkBooks();
+        _handler.windDown();
+        string[9] memory states = [
+            "opened",
+            "posted",
             "pledge taken back",
             "posted again",
             "steps noted",
@@ -293,8 +303,9 @@ contract PoolInvariantsTest is Assertions {
             "refund without a job",
             "refund after a job"
         ];
+        for (uint256 i = 0; i < states.length; ++i) {
+            vm.snapshotValue("reached by pools", states[i], _handler.reached(states[i]));
+        }
         for (uint256 i = 0; i < states.length; ++i) assertTrue(_handler.reached(states[i]) > 0, states[i]);
-        _handler.checkBooks();
-        _handler.windDown();
     }
 }

@@ -32,7 +32,7 @@ from sentinel_market.utils.errors import ChainMismatchError, ConfigError
 ACCEPTANCE_SECONDS: Final = 600
 MIN_HOLD_SECONDS: Final = 120
 MAX_JOB_SLOTS: Final = 512
-"""The most slots of a job. `Market.getJob` takes 20,000 gas per slot, and some nodes abort a call at 2^24 gas."""
+"""The most slots of a job. `Market.getJob` takes 30,000 gas per slot, and a transaction has at most 2^24 gas."""
 _CANCUN_PROBE: Final = bytes.fromhex("5f5f5d5f5f5f5e00")
 """This code runs TSTORE and MCOPY. The contracts need them, and older chains lack them."""
 
