@@ -192,14 +192,14 @@ class History:
         totals = self._fetch(select(INDEX_TOTALS).where(INDEX_TOTALS.c.day >= midnights[0]).filter_by(account=account))
         return {day // DAY: _sum_pay([row for row in totals if row.day == day])["earned"] for day in midnights}
 
-    def list_leaders(self, *, limit: int = 20) -> list[Leader]:
-        """Return the workers that were paid the most. Banned accounts are left out."""
+    def list_leaders(self, *, job_id: str = ALL_JOBS, limit: int = 20) -> list[Leader]:
+        """Return the workers that were paid the most, in one job or in all. Banned accounts are left out."""
         other = INDEX_TOTALS.alias()
         totals = select(other).filter_by(account=INDEX_TOTALS.c.account, day=ALL_DAYS, job=ALL_JOBS)
         is_banned = totals.filter_by(kind="slashed").exists()
         query = (
             select(INDEX_TOTALS)
-            .filter_by(kind="worker", day=ALL_DAYS, job=ALL_JOBS)
+            .filter_by(kind="worker", day=ALL_DAYS, job=job_id)
             .where(INDEX_TOTALS.c.steps > 0, ~is_banned)
             .order_by(INDEX_TOTALS.c.amount.desc(), INDEX_TOTALS.c.account)
         )

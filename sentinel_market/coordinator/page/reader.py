@@ -45,6 +45,7 @@ JOBS_PER_PAGE: Final = 20
 _RECENT_JOBS: Final = 5
 _LEADERS: Final = 10
 _MAX_POINTS: Final = 500
+MAX_EVALUATIONS: Final = 5000
 _MAX_ROUNDS: Final = 100
 _MAX_EVENTS: Final = 100
 _MAX_ROWS: Final = 50
@@ -92,20 +93,25 @@ class ViewReader:
         return JobListView(jobs=self._summarize_all(jobs), page=page, num_pages=num_pages, num_jobs=num_jobs)
 
     def read_job(self, number: int) -> JobDetailView:
-        """Return the view of a job. While the chain stands still, the job is read from the index, without a roster."""
+        """Return the view of a job. While the chain stands still, it is read from the index, without roster or pool."""
         before = min(number + 1, 2**53)  # A stranger's number can exceed the database's integers.
         newest = self._history.list_jobs(before=before, limit=1) if self._stalls.measure_halt() else []
         indexed = next((job for job in newest if job.number == number), None)
         job = indexed or self._get_job(number)
         spec = self._history.get_spec(job.id)
         record = None if indexed else self._chain.market.newest_record(job)
-        validation = self._database.progress.list_validation_points(job, 10 * _MAX_POINTS)
+        pool = None if indexed else self._chain.pools.find_pool(job)
+        validation = self._database.progress.list_validation_points(job, MAX_EVALUATIONS)
         stride = len(validation) // _MAX_POINTS + 1
         # Keep evenly spaced points, and always the last one.
         thinned = validation[:-1][::stride] + validation[-1:]
         events = self._history.list_events(job.id, limit=_MAX_EVENTS)
         accusations = self._list_accusations(job)
-        parties = [job.submitter, *job.terms.verifiers, *(accusation.worker for accusation in accusations)]
+        parties = [
+            pool.organizer if pool else job.submitter,
+            *job.terms.verifiers,
+            *(accusation.worker for accusation in accusations),
+        ]
         parties += [event.account for event in events if event.account is not None]
         parties += [slot.newest.worker for slot in job.slots if slot.newest is not None]
         metric: Literal["loss", "reward"] = "loss" if spec is None else spec.training.main_metric
@@ -132,7 +138,7 @@ class ViewReader:
             events=events,
             names=self._find_names(parties),
         )
-        return build_job_view(job, spec, progress, fee_bps=self._fee_bps)
+        return build_job_view(job, spec, progress, pool=pool, fee_bps=self._fee_bps)
 
     def read_account(self, address: str) -> AccountView:
         """Return the view of a checksummed address."""

@@ -17,11 +17,12 @@ from fastapi.responses import FileResponse, HTMLResponse
 from sentinel_market.coordinator.api.cache import ViewCache
 from sentinel_market.coordinator.api.dependencies import CoordinatorDep
 from sentinel_market.coordinator.api.openapi import errors
-from sentinel_market.coordinator.page.reader import ViewReader
+from sentinel_market.coordinator.page.runs import RunReader
 from sentinel_market.coordinator.page.views.account import AccountView
 from sentinel_market.coordinator.page.views.case import CaseView
 from sentinel_market.coordinator.page.views.job import JobDetailView, JobListView
 from sentinel_market.coordinator.page.views.market import JoinView, MarketView, build_join_view
+from sentinel_market.coordinator.page.views.run import RunDetailView, RunSummary
 from sentinel_market.coordinator.services.coordinator import Coordinator
 from sentinel_market.coordinator.wheel import build_wheel
 from sentinel_market.protocol.signing import to_checksum_address
@@ -37,9 +38,10 @@ class Page:
     """
 
     def __init__(self, coordinator: Coordinator) -> None:
-        self.reader = ViewReader(coordinator)
+        self.reader = RunReader(coordinator)
         max_age = 1.5 * coordinator.chain.block_seconds
         self.market_cache = ViewCache(max_age)
+        self.run_cache = ViewCache(max_age)
         self.job_cache = ViewCache(max_age)
         self.account_cache = ViewCache(max_age)
         self.case_cache = ViewCache(max_age)
@@ -52,6 +54,7 @@ async def _get_page(request: Request) -> Page:
 
 _PageDep = Annotated[Page, Depends(_get_page)]
 _JobNumber = Annotated[int, PathParameter(ge=1, description="The job's number, which counts from 1.")]
+_PoolNumber = Annotated[int, PathParameter(ge=1, description="The number of the run's pool, which counts from 1.")]
 _PageNumber = Annotated[int, Query(alias="page", ge=1, description="The first page has the newest jobs.")]
 _Origin = Annotated[
     str,
@@ -92,6 +95,19 @@ async def get_join_commands(origin: _Origin, coordinator: CoordinatorDep) -> Joi
         return build_join_view(coordinator.chain.client.network, release, origin)
     except ValueError:
         raise HTTPException(422, f"the origin {origin} has an invalid host") from None
+
+
+@router.get("/api/runs", response_model=list[RunSummary])
+async def list_runs(page: _PageDep) -> Response:
+    """Return the open or recently ended runs with the most pledged money."""
+    return await page.market_cache.get_response("runs", page.reader.read_runs)
+
+
+@router.get("/api/runs/{pool}", response_model=RunDetailView, responses=errors(404, 422))
+async def get_run(pool: _PoolNumber, page: _PageDep, coordinator: CoordinatorDep) -> Response:
+    """Return a run's proposal, funding, prices and job."""
+    listings = await coordinator.directory.get_listings()
+    return await page.run_cache.get_response(pool, partial(page.reader.read_run, pool, listings))
 
 
 @router.get("/api/jobs", response_model=JobListView, responses=errors(404, 422))

@@ -3,21 +3,20 @@
 import { renderAccount } from "./account.js";
 import { renderCase } from "./case.js";
 import { element, patch } from "./dom.js";
-import { toSentence } from "./format.js";
+import { toPlainText, toSentence } from "./format.js";
 import { renderJob } from "./job.js";
 import { renderJobs } from "./jobs.js";
 import { renderMarket } from "./market.js";
+import { renderRun } from "./run.js";
 import { notice, paragraph, useNames } from "./components.js";
 
 const POLL_MS = 2000;
 const TIMEOUT_MS = 15000;
+const JOIN_PATH = `/api/join?origin=${encodeURIComponent(location.origin)}`;
 const ROUTES = [
   // A join line opens the market too.
-  {
-    pattern: /^(#\/?|#[0-9a-f]{32})?$/,
-    paths: () => ["/api/market", `/api/join?origin=${encodeURIComponent(location.origin)}`],
-    render: renderMarket,
-  },
+  { pattern: /^(#\/?|#[0-9a-f]{32})?$/, paths: () => ["/api/market", JOIN_PATH, "/api/runs"], render: renderMarket },
+  { pattern: /^#\/run\/([1-9]\d{0,14})$/, paths: (pool) => [`/api/runs/${pool}`, JOIN_PATH], render: renderRun },
   { pattern: /^#\/jobs(?:\/([1-9]\d{0,8}))?$/, paths: (page = 1) => [`/api/jobs?page=${page}`], render: renderJobs },
   { pattern: /^#\/job\/([1-9]\d{0,14})$/, paths: (number) => [`/api/jobs/${number}`], render: renderJob },
   {
@@ -43,9 +42,12 @@ class RefusedError extends Error {
   }
 }
 
+// Strangers have written many of the strings, so all of them are cleaned here.
+const cleanString = (_, value) => (typeof value === "string" ? toPlainText(value) : value);
+
 async function fetchJson(path) {
   const response = await fetch(path, { signal: AbortSignal.timeout(TIMEOUT_MS) });
-  if (response.ok) return response.json();
+  if (response.ok) return JSON.parse(await response.text(), cleanString);
   // The coordinator refuses with a sentence. Anything else comes from a proxy in front of it.
   if (!response.headers.get("Content-Type")?.startsWith("text/plain")) throw new Error(response.statusText);
   throw new RefusedError(response.status, await response.text());
@@ -114,7 +116,7 @@ async function navigate() {
   const view = { route, paths, responses: null, readAt: null, choices: {} };
   activeView = view;
   main.replaceChildren(element("div", { class: "loading", role: "status", "data-key": "loading" }, "Loading…"));
-  if (!route) return showMessage("Not found", "This address names no job, account or case.");
+  if (!route) return showMessage("Not found", "This address names no run, job, account or case.");
   while (view === activeView) {
     // A page that nobody sees asks for nothing.
     if (!document.hidden || !view.responses) await refresh(view);
@@ -124,6 +126,8 @@ async function navigate() {
 
 function findHashForQuery(query) {
   if (/^[1-9]\d{0,14}$/.test(query)) return `#/job/${query}`;
+  const pool = query.match(/^(?:pool|run) ?([1-9]\d{0,14})$/i);
+  if (pool) return `#/run/${pool[1]}`;
   if (/^0x[0-9a-f]{40}$/i.test(query)) return `#/account/${query}`;
   if (/^(0x)?[0-9a-f]{64}$/i.test(query)) return `#/case/${query.slice(-64).toLowerCase()}`;
   return null;
@@ -154,7 +158,7 @@ search.addEventListener("submit", (event) => {
     location.hash = target;
     search.reset();
   } else {
-    search.query.setCustomValidity("Type a job's number, an address that begins with 0x, or the full id of a case.");
+    search.query.setCustomValidity(`Type a job's number, "pool 7", an address, or the full id of a case.`);
     search.reportValidity();
   }
 });

@@ -4,8 +4,8 @@ import { element } from "./dom.js";
 import { capitalize, formatCount, formatDuration } from "./format.js";
 
 const TONES = {
-  good: ["training", "finished", "available", "online"],
-  accent: ["verifier", "owner", "busy", "joining"],
+  good: ["training", "running", "finished", "available", "online"],
+  accent: ["funding", "full", "verifier", "owner", "busy", "joining"],
   warn: ["unaccepted", "waiting", "closing", "vacant", "open", "refused", "undecided"],
   bad: ["stalled", "slashed", "banned"],
 };
@@ -39,6 +39,7 @@ export const accountLink = (address) =>
   );
 export const caseLink = (id, text = `Case ${id.slice(0, 8)}`) => element("a", { href: `#/case/${id}` }, text);
 export const jobLink = (number, text = `Job ${number}`) => element("a", { href: `#/job/${number}` }, text);
+export const runLink = (pool, text = `Pool ${pool}`) => element("a", { href: `#/run/${pool}` }, text);
 export const jobTitle = (job) => (job.name ? `Job ${job.number} · ${job.name}` : `Job ${job.number}`);
 
 export function card(title, { hint, action }, ...children) {
@@ -132,6 +133,10 @@ export const copyable = (text, name) =>
     ),
     element("button", { type: "button", class: "copy", "aria-label": `Copy ${name}` }, "Copy"),
   );
+
+/** Return an item of a list of `commands`. */
+export const commandItem = (title, command, help) =>
+  element("li", { "data-key": title }, element("h3", {}, title), copyable(command, title), help && note(help));
 
 /** Return a slot's computing and waiting time, or nothing before its worker's first update. */
 export function slotTime(times) {

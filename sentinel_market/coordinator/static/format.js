@@ -7,6 +7,13 @@ export const formatCompact = (value) =>
 export const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 export const toSentence = (text) => capitalize(text).replace(/\.?$/, ".");
 
+/** Return a text without controls that reorder it, piles of accents, or runs of empty lines. */
+export const toPlainText = (text) =>
+  text
+    .replace(/\p{Bidi_Control}|(?![\n\t])\p{Cc}/gu, "")
+    .replace(/(\p{M}{4})\p{M}+/gu, "$1")
+    .replace(/\n\s*\n/g, "\n\n");
+
 export const formatScientific = (value) =>
   value.toLocaleString("en", { maximumSignificantDigits: 3, notation: "scientific" }).toLowerCase();
 

@@ -30,9 +30,11 @@ import {
   notice,
   pageHead,
   progressBar,
+  runLink,
   select,
   slotTime,
   table,
+  useNames,
 } from "./components.js";
 import { emaChart, curveName } from "./ema.js";
 import { isSwarm, swarmCard } from "./swarm.js";
@@ -40,15 +42,17 @@ import { isSwarm, swarmCard } from "./swarm.js";
 const SHOWN_EVENTS = 8;
 
 // A reward can have any size, and so can a worker's claim.
-const formatMetric = (value) =>
+export const formatMetric = (value) =>
   Math.abs(value) >= 0.01 && Math.abs(value) < 1000 ? value.toFixed(3) : formatFigure(value);
 
 export function renderJob([job], choices) {
   const { summary } = job;
+  const [pool, organizer] = job.pool ?? [];
+  if (pool) useNames({ ...job.names, [job.submitter]: `Pool ${pool}` });
   const subtitle = note(
     summary.model && `${summary.model} · `,
-    "submitted by ",
-    accountLink(job.submitter),
+    pool ? ["an ", runLink(pool, `open run of pool ${pool}`), " · posted by its organizer "] : "submitted by ",
+    accountLink(organizer ?? job.submitter),
     ` on ${formatTime(job.posted_at)}`,
   );
   const trail = [element("a", { href: "#/jobs" }, "Jobs")];
@@ -92,7 +96,7 @@ function describeReplays({ replayed_steps: replayed, summary, grid }) {
   return `${share.toLocaleString("en", format)} replayed by verifiers`;
 }
 
-function curveFigure(job) {
+export function curveFigure(job) {
   const title = `Validation ${job.metric}`;
   const curve = job.validation_curve;
   if (!curve.length) return [title, "–", "Not measured yet"];
@@ -110,7 +114,7 @@ function throughputFigure({ tokens_per_second: rate, metric }) {
   ];
 }
 
-function timeFigure(job) {
+export function timeFigure(job) {
   if (job.ended_at !== null)
     return ["Duration", formatDuration(job.ended_at - job.posted_at), `Ended ${formatTime(job.ended_at)}`];
   const untilDeadline = formatDuration(job.seconds_to_deadline);
@@ -118,7 +122,7 @@ function timeFigure(job) {
   return ["Time left", `≈ ${formatDuration(job.seconds_left)}`, `Deadline in ${untilDeadline}`];
 }
 
-function curveCard(job) {
+export function curveCard(job) {
   const name = job.metric;
   if (!job.training_curve.length && !job.validation_curve.length)
     return card(capitalize(name), {}, emptyState(`The ${name} curve appears with the first step.`));
@@ -201,7 +205,7 @@ function findingsTable(findings) {
   });
 }
 
-function workersCard({ grid: [slots], slot_times: times }) {
+export function workersCard({ grid: [slots], slot_times: times }) {
   const slotCell = (slot, stage) =>
     element(
       "div",
@@ -234,9 +238,10 @@ function eventsCard({ events }, choices) {
 function modelCard(job) {
   if (!job.summary.recorded_steps) return null;
   const checkpoint = job.ended_at === null ? "newest" : "final";
+  const owner = job.pool ? "Any backer" : "The submitter";
   return card(
     "Download the model",
-    { hint: `The submitter can pull the ${checkpoint} checkpoint, which is verified against the chain.` },
+    { hint: `${owner} can pull the ${checkpoint} checkpoint, which is verified against the chain.` },
     copyable(job.pull_command, "the command that downloads the model"),
   );
 }
@@ -256,7 +261,7 @@ const throughputCard = (job) =>
 
 const settingsCard = (job) => job.settings.length > 0 && card("Training", {}, descriptionList(job.settings));
 
-const termsCard = (job) =>
+export const termsCard = (job) =>
   card(
     "Terms",
     {},

@@ -1,4 +1,4 @@
-// The market: what this is, how to join, the jobs, the leaderboard, and who is online.
+// The market: the open runs, what this is, how to join, the jobs, the leaderboard, and who is online.
 
 import { totalsCard } from "./audits.js";
 import { element } from "./dom.js";
@@ -7,7 +7,7 @@ import {
   accountLink,
   badge,
   card,
-  copyable,
+  commandItem,
   descriptionList,
   keyFigures,
   note,
@@ -17,11 +17,13 @@ import {
   twoLines,
 } from "./components.js";
 import { jobCell, jobsTable } from "./jobs.js";
+import { runsSection } from "./runs.js";
 
-export function renderMarket([market, commands], choices) {
+export function renderMarket([market, commands, runs], choices) {
   return {
     title: "Market",
     content: [
+      runsSection(runs),
       element("div", { class: "hero" }, introduction(market), joinCard(market, commands, choices)),
       keyFigures(
         ["Workers online", formatCount(market.num_workers), `${formatCount(market.num_free_workers)} idle`],
@@ -60,6 +62,7 @@ function introduction(market) {
   );
 }
 
+const INSTALL_HELP = "Python 3.11 or newer, on Linux or WSL2. The hash pins the wheel.";
 const ROLES = {
   earn: { label: "Earn", action: "Join as a worker", help: "It shows the stake at risk, and asks before it bonds." },
   tune: { label: "Train", action: "Submit a job", help: "It quotes a price, and asks before it pays." },
@@ -67,8 +70,6 @@ const ROLES = {
 };
 
 function joinCard(market, commands, { role = "earn" }) {
-  const step = (title, command, help) =>
-    element("li", {}, element("h3", {}, title), copyable(command, title), note(help));
   const labels = Object.entries(ROLES).map(([value, { label }]) => [value, label]);
   return card(
     "Get started",
@@ -76,8 +77,8 @@ function joinCard(market, commands, { role = "earn" }) {
     element(
       "ol",
       { class: "commands" },
-      step("Install the client", commands.install, "Python 3.11 or newer, on Linux or WSL2. The hash pins the wheel."),
-      step(ROLES[role].action, commands[role], ROLES[role].help),
+      commandItem("Install the client", commands.install, INSTALL_HELP),
+      commandItem(ROLES[role].action, commands[role], ROLES[role].help),
     ),
     note(
       market.has_faucet && `This is a testnet: joining gives you free ${market.symbol}, which has no value. `,

@@ -39,6 +39,7 @@ from tests.integration.coordinator.support import Parties, PostedJob, Server, ge
 from tests.support.coordinator import RunningCoordinator
 from tests.support.jobs_on_chain import encode_calldata
 from tests.support.localnet import Party, new_key
+from tests.support.open_runs import open_pool
 from tests.unit.coordinator.support import DATA, make_listing
 
 pytestmark = pytest.mark.chain
@@ -105,6 +106,8 @@ ROUTES = {
     ("GET", "/api/jobs"): RouteSpec(Audience.ANYBODY),
     ("GET", "/api/join"): RouteSpec(Audience.ANYBODY),
     ("GET", "/api/jobs/{number}"): RouteSpec(Audience.ANYBODY),
+    ("GET", "/api/runs"): RouteSpec(Audience.ANYBODY),
+    ("GET", "/api/runs/{pool}"): RouteSpec(Audience.ANYBODY),
 }
 QUERY = {"after": "0", "wait": "0", "page": "1", "origin": "https://a.example"}
 """Valid query parameters, including all that a route requires."""
@@ -173,6 +176,7 @@ def prepared(parties: Parties, tmp_path_factory: pytest.TempPathFactory) -> Iter
         "address": worker.account,
         "case_id": f"{job.read().number}-1",
         "number": str(job.read().number),
+        "pool": str(open_pool(parties.net, parties.outsider, parties.verifiers)),
     }
     bodies = {
         "/jobs/{job}/blobs/{digest}": DATA,

@@ -36,6 +36,18 @@ const actions = {
     }
   },
 
+  async assertNoText(text) {
+    assert.ok(!(await page.innerText("body")).includes(text), `"${text}" is on the page`);
+  },
+
+  /** Check that no stranger's text has become a link, a command to copy, a control character or a tall box. */
+  async assertHarmless() {
+    assert.equal(await page.locator("main a:not([href^='#/']), code:has-text('evil')").count(), 0);
+    assert.doesNotMatch((await page.title()) + (await page.innerText("body")), /\p{Bidi_Control}|\x1b|\p{M}{5}/u);
+    const heights = await page.locator(".run, blockquote").evaluateAll((all) => all.map((box) => box.offsetHeight));
+    assert.ok(Math.max(...heights) < 400, `the heights are ${heights}`);
+  },
+
   async clickLink(name) {
     await page.getByRole("link", { name }).first().click();
   },

@@ -24,8 +24,9 @@ from sentinel_market.coordinator.page.views.rounds import (
 from sentinel_market.coordinator.services.audits import JobAudits
 from sentinel_market.protocol.history import Event, Round
 from sentinel_market.protocol.job import JobSpec
-from sentinel_market.protocol.market import Job, RoundRecord
+from sentinel_market.protocol.market import Job, RoundRecord, Terms
 from sentinel_market.protocol.messages import VoteMessage
+from sentinel_market.protocol.pool import Pool
 from sentinel_market.protocol.status import Status
 from sentinel_market.protocol.waits import Wait
 from sentinel_market.train.config.objectives import OBJECTIVES
@@ -96,6 +97,8 @@ class JobDetailView:
     """The page of a job.
 
     Attributes:
+        submitter: The account that has paid. In an open run, that is the contract of the pool.
+        pool: The number and the organizer of that pool.
         threshold: The number of verifiers that must sign a round record.
         waits_for: The reason for a wait, a stall or an early end, or "".
         skip_reasons: Why workers leave slots vacant while the job trains, or "".
@@ -119,6 +122,7 @@ class JobDetailView:
 
     summary: JobSummary
     submitter: str
+    pool: tuple[int, str] | None
     verifiers: tuple[str, ...]
     threshold: int
     waits_for: str
@@ -201,8 +205,10 @@ def summarize_job(job: Job, spec: JobSpec | None, wait: Wait, *, fee_bps: int) -
     )
 
 
-def build_job_view(job: Job, spec: JobSpec | None, progress: FeedProgress, *, fee_bps: int) -> JobDetailView:
-    """Return the view of a job."""
+def build_job_view(
+    job: Job, spec: JobSpec | None, progress: FeedProgress, *, pool: Pool | None, fee_bps: int
+) -> JobDetailView:
+    """Return the view of a job. `pool` has paid for it."""
     summary = summarize_job(job, spec, progress.wait, fee_bps=fee_bps)
     voted = match_votes(progress.rounds, progress.votes)
     throughput, tokens_per_second = ([], None) if spec is None else measure_throughput(spec, progress.rounds)
@@ -221,6 +227,7 @@ def build_job_view(job: Job, spec: JobSpec | None, progress: FeedProgress, *, fe
     return JobDetailView(
         summary=summary,
         submitter=job.submitter,
+        pool=(pool.number, pool.organizer) if pool else None,
         verifiers=job.terms.verifiers,
         threshold=job.terms.threshold,
         waits_for=progress.wait.text or "",
@@ -232,8 +239,8 @@ def build_job_view(job: Job, spec: JobSpec | None, progress: FeedProgress, *, fe
         seconds_left=seconds_left,
         money_left=show_amount(job.budget - job.spent(fee_bps)),
         is_refunded=job.refunded,
-        settings=[] if spec is None else _list_training_settings(spec),
-        terms=_list_terms(job),
+        settings=[] if spec is None else list_training_settings(spec),
+        terms=list_terms(job.terms),
         grid=_build_grid(job, progress),
         slot_times=progress.slot_times,
         metric=progress.metric,
@@ -276,7 +283,8 @@ def _get_state(job: Job, wait: Wait) -> str:
     return "waiting" if wait.text else "training"
 
 
-def _list_training_settings(spec: JobSpec) -> list[tuple[str, str]]:
+def list_training_settings(spec: JobSpec) -> list[tuple[str, str]]:
+    """Return a job's recipe, as pairs of a title and a value."""
     model = spec.model
     training = spec.training
     return [
@@ -293,8 +301,8 @@ def _list_training_settings(spec: JobSpec) -> list[tuple[str, str]]:
     ]
 
 
-def _list_terms(job: Job) -> list[tuple[str, str]]:
-    terms = job.terms
+def list_terms(terms: Terms) -> list[tuple[str, str]]:
+    """Return a job's terms, as pairs of a title and a value."""
     return [
         ("Workers", f"{len(terms.allowed_workers)} invited" if terms.allowed_workers else "Permissionless"),
         ("Stake per slot", show_amount(terms.stake)),

@@ -92,8 +92,13 @@ class LeaderView:
 
 @dataclass(frozen=True, kw_only=True)
 class JoinView:
-    """The shell commands with which a newcomer installs the client, and then takes one of the three roles."""
+    """The shell commands with which a newcomer installs the client, and then takes one of the three roles.
 
+    Attributes:
+        line: The join line, quoted for a shell.
+    """
+
+    line: str
     install: str
     earn: str
     verify: str
@@ -146,6 +151,7 @@ def build_join_view(network: Network, release: Release, origin: str) -> JoinView
     if "[" in line:  # A shell reads the brackets of an IPv6 address as a pattern.
         line = shlex.quote(line)
     return JoinView(
+        line=line,
         install=release.install_line(origin),
         earn=f"sentinel join {line}",
         verify=f"sentinel join {line} --as verifier",
@@ -192,10 +198,7 @@ def build_market_view(
         num_jobs=recent_jobs[0].number if recent_jobs else 0,
         recent_jobs=recent_jobs,
         classes=_count_classes(listings),
-        leaderboard=[
-            LeaderView(account=leader.account, steps=leader.steps, earned=show_amount(leader.earned))
-            for leader in leaders
-        ],
+        leaderboard=build_leaderboard(leaders),
         names=names | {listing.account: listing.name for listing in shown if listing.name},
         open_jobs=[
             _build_open_job_view(job, spec, summary)
@@ -203,6 +206,13 @@ def build_market_view(
             if spec is not None and any(slot.vacant for slot in job.slots)
         ],
     )
+
+
+def build_leaderboard(leaders: Sequence[Leader]) -> list[LeaderView]:
+    """Return the views of the workers, in the same order."""
+    return [
+        LeaderView(account=leader.account, steps=leader.steps, earned=show_amount(leader.earned)) for leader in leaders
+    ]
 
 
 def _count_classes(listings: Sequence[Listing]) -> list[ClassView]:

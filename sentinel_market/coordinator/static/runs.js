@@ -1,0 +1,68 @@
+// The open runs on the front page, and the figures that a run's own page shares with them.
+
+import { element } from "./dom.js";
+import { formatCompact, formatCount, formatTime, plural } from "./format.js";
+import { badge, keyFigures, note, runLink } from "./components.js";
+import { formatMetric } from "./job.js";
+
+/** Return the organizer's title, unless it has nothing to read. */
+export const runTitle = ({ number, plan }) =>
+  /[\p{L}\p{N}]/u.test(plan?.proposal.title ?? "") ? plan.proposal.title : `Pool ${number}`;
+
+/** Return the state of a run. Once a job is posted, its state says more than the pool's. */
+export const runBadge = ({ state, job }) => badge(state === "running" || state === "ended" ? job.state : state);
+
+export const fundingBar = (run) =>
+  element("progress", { value: run.percent, max: 100, "aria-label": `Funding of pool ${run.number}` });
+
+export function tokensFigure({ plan, job }) {
+  const format = (steps) => formatCompact(steps * plan.step_tokens);
+  return ["Tokens", format(job?.recorded_steps ?? 0), `of ${format(plan.steps)}`];
+}
+
+export function workersFigure({ state, plan, job, num_workers: numWorkers }) {
+  const fewest = plan.min_replicas * plan.stages;
+  const slots = plural(plan.replicas * plan.stages, "slot");
+  if (state === "ended") return ["Workers", "–", slots];
+  if (state !== "running") return ["Workers", "–", `${fewest} to ${slots}`];
+  const isShort = numWorkers < fewest && job.state !== "finished" && job.state !== "closing";
+  return ["Workers", formatCount(numWorkers), isShort ? `${fewest - numWorkers} more needed` : `of ${slots}`];
+}
+
+function runCard(run) {
+  const title = element("h3", { dir: "auto" }, runLink(run.number, runTitle(run)));
+  const about = element("p", { class: "excerpt", dir: "auto" }, run.plan.proposal.about.slice(0, 400));
+  const funding = `${run.pledged} of ${run.target}, from ${plural(run.num_backers, "backer")}`;
+  const closing = run.state === "funding" && `Closes ${formatTime(run.closes_at)}`;
+  const action = { funding: "Pledge", ended: "Get the model" }[run.state] ?? "Join as a worker";
+  const loss = ["Validation loss", run.loss === null ? "–" : formatMetric(run.loss)];
+  return element(
+    "article",
+    { class: "card run", "data-key": run.number },
+    element("div", {}, element("div", { class: "run-head" }, title, runBadge(run)), about),
+    element(
+      "div",
+      { class: "stack" },
+      element("div", {}, funding, fundingBar(run)),
+      keyFigures(tokensFigure(run), loss, workersFigure(run)),
+      element(
+        "div",
+        { class: "card-head" },
+        note(`Pool ${run.number}`, closing && ` · ${closing}`),
+        element("a", { class: "button", href: `#/run/${run.number}` }, action),
+      ),
+    ),
+  );
+}
+
+export function runsSection(runs) {
+  if (!runs.length) return null;
+  const hint = "Many pay, anybody trains, and every backer gets the model. Nobody checks what organizers write.";
+  const endedLast = [...runs].sort((a, b) => (a.state === "ended") - (b.state === "ended"));
+  return element(
+    "section",
+    { class: "stack", "aria-label": "Open runs", "data-key": "runs" },
+    element("div", {}, element("h2", {}, "Open runs"), note(hint)),
+    element("div", { class: "runs" }, endedLast.map(runCard)),
+  );
+}

@@ -1,0 +1,146 @@
+"""The JSON of the public page for open runs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from sentinel_market.coordinator.page import runs
+from sentinel_market.network.chain.pools import Pools
+from sentinel_market.protocol.pool import BACKER_LIMITS, POSTING_SECONDS
+from sentinel_market.utils.amounts import show_amount
+from sentinel_market.utils.version import PROTOCOL_VERSION
+from tests.integration.coordinator.support import Parties, PostedJob, Server, wait_until
+from tests.integration.coordinator.test_page import fetch, get_json
+from tests.support.coordinator import RunningCoordinator
+from tests.support.localnet import UNIT, LocalNet
+from tests.support.open_runs import FUNDING_SECONDS, TOKENIZER, open_pool
+from tests.unit.coordinator.support import make_listing, make_spec
+
+pytestmark = pytest.mark.chain
+
+SPEC = replace(make_spec(), tokenizer=TOKENIZER)
+
+
+@pytest.fixture
+def parties(localnet: LocalNet) -> Parties:
+    """Each test has its own contracts, because the list has the pools of all organizers."""
+    net = localnet.deploy(acceptance_period=3600)
+    worker, organizer, verifier = net.party(10 * UNIT), net.party(), net.verifier()
+    return Parties(
+        net=net, submitter=organizer, verifiers=(verifier,), judge=verifier, workers=(worker,) * 3, outsider=worker
+    )
+
+
+@pytest.fixture
+def server(parties: Parties, tmp_path: Path) -> Iterator[Server]:
+    """A coordinator that builds each view anew."""
+    server = Server(parties, RunningCoordinator(parties.net.network, tmp_path))
+    page = server.running.app.state.page
+    page.market_cache._max_age = page.run_cache._max_age = 0
+    yield server
+    server.close()
+
+
+def open_run(parties: Parties, pledge: int = 0, **options: Any) -> int:
+    number = open_pool(parties.net, parties.submitter, parties.verifiers, **options)
+    if pledge:
+        parties.outsider.cold_chain.pools.pledge(number, pledge)
+    return number
+
+
+def list_numbers(server: Server) -> list[int]:
+    return [run["number"] for run in get_json(server, "runs")]
+
+
+def test_a_run_is_shown_from_its_funding_to_its_model(parties: Parties, server: Server) -> None:
+    number, worker = open_run(parties, UNIT), parties.workers[0]
+    (run,) = get_json(server, "runs")
+    assert (run["state"], run["pledged"], run["target"], run["percent"]) == ("funding", "1.00 TEST", "2.24 TEST", 44)
+    assert (run["plan"]["proposal"]["title"], run["num_backers"], run["job"]) == ("A small model", 1, None)
+
+    parties.outsider.cold_chain.pools.pledge(number, 10 * UNIT)
+    job = PostedJob(parties, parties.submitter.cold_chain.pools.post_job(number), SPEC)
+    job.accept()
+    roster = [job.claim(worker, 0)]
+    job.close_round(cursor=8, roster=roster)
+    server.post(parties.verifiers[0], job.validation(steps=8, loss=2_500_000))
+    other = parties.post_job()
+    other.close_round(cursor=3, roster=[other.claim(worker, 0)])
+    view = get_json(server, f"runs/{number}")
+    assert get_json(server, "runs") == [view["summary"]]
+    assert [view["summary"][name] for name in ("state", "loss", "num_workers")] == ["running", 2.5, 1]
+    assert view["workers"] == [{"account": worker.account, "steps": 8, "earned": "0.80 TEST"}]
+    assert view["job"]["pool"] == [number, parties.submitter.account]
+    assert get_json(server, f"jobs/{other.read().number}")["pool"] is None
+
+    job.close_round(cursor=20, roster=roster, checkpoint="ab" * 32, last=True)
+    view = get_json(server, f"runs/{number}")
+    assert (view["summary"]["state"], view["checkpoint"]) == ("ended", "ab" * 32)
+    assert list_numbers(server) == [number]
+    parties.net.advance_time(8 * 86_400)
+    assert list_numbers(server) == []
+    assert fetch(server, "runs/2").status_code == fetch(server, f"runs/{2**70}").status_code == 404
+
+
+def test_prices_stand_beside_the_networks(parties: Parties, server: Server) -> None:
+    verifier = parties.verifiers[0]
+    number = open_run(parties, storage_fee=5 * UNIT, opening_price=10**6, highest_price=10**6)
+    assert get_json(server, f"runs/{number}")["prices"] == []
+    server.client(verifier).put_listing(make_listing(verifier.account, "verifier"))
+    wait_until(lambda: get_json(server, f"runs/{number}")["prices"])
+    view = get_json(server, f"runs/{number}")
+    prices = {price.pop("name"): price for price in view["prices"]}
+    usual = show_amount(0)
+    assert prices["storage fee"] == {"offered": "5.00 TEST", "usual": usual, "is_high": True, "is_refundable": False}
+    assert (prices["workers"]["is_high"], prices["workers"]["is_refundable"]) == (False, True)
+    assert view["limits"] == list(BACKER_LIMITS)
+
+
+def test_a_pool_that_nobody_should_fund_is_not_listed_and_says_why(parties: Parties, server: Server) -> None:
+    problems = {
+        open_run(parties, UNIT, spec=make_spec()): "tokenizer",
+        open_run(parties, UNIT, job_file="11" * 32): "another job file",
+        open_run(parties, UNIT, spec=replace(SPEC, version=PROTOCOL_VERSION - 1)): f"version {PROTOCOL_VERSION - 1}",
+    }
+    sound = open_run(parties)
+    assert list_numbers(server) == [sound]
+    for number, problem in problems.items():
+        assert problem in get_json(server, f"runs/{number}")["summary"]["problem"]
+    parties.net.advance_time(FUNDING_SECONDS + POSTING_SECONDS)
+    assert list_numbers(server) == []
+
+
+def test_spam_neither_hides_a_funded_run_nor_adds_reads(
+    parties: Parties, server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(runs, "MAX_LISTED", 2)
+    monkeypatch.setattr(runs, "SWEEP_POOLS", 3)
+    small, large = open_run(parties, UNIT // 2), open_run(parties, UNIT)
+    for _ in range(7):
+        open_run(parties)
+    read_pools, read_proposals = [], []
+    get_pool, read_proposal = Pools.get_pool, Pools.read_proposal
+
+    def count_pool(pools: Pools, number: int) -> Any:
+        read_pools.append(number)
+        return get_pool(pools, number)
+
+    def count_proposal(pools: Pools, pool: Any) -> Any:
+        read_proposals.append(pool.number)
+        return read_proposal(pools, pool)
+
+    monkeypatch.setattr(Pools, "get_pool", count_pool)
+    monkeypatch.setattr(Pools, "read_proposal", count_proposal)
+    lists = []
+    for _ in range(6):
+        open_run(parties)
+        read_pools.clear()
+        lists.append(list_numbers(server))
+        assert len(read_pools) <= 2 + 3
+    assert lists[3:] == [[large, small]] * 3
+    assert len(read_proposals) == len(set(read_proposals))
