@@ -33,10 +33,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from packaging.requirements import Requirement
+from packaging.version import Version
 
 from lab.bench.namespaces import ADDRESSES, Command, three_machines, write_sums
 from sentinel_market.coordinator.wheel import build_wheel
-from sentinel_market.utils.version import PROTOCOL_VERSION
+from sentinel_market.utils.version import NUMERICS_VERSION, PROTOCOL_VERSION, __version__
 
 ROOT: Final = Path(__file__).parents[2]
 HOST: Final = ADDRESSES["operator"]
@@ -81,14 +82,25 @@ def make_environment(folder: Path) -> int:
     return len(packages)
 
 
-def make_next_release(folder: Path, head: str) -> None:
-    """Copy this checkout, raise its protocol version, and add a revision after `head` to its database."""
+def copy_release(folder: Path, *, is_compatible: bool) -> Path:
+    """Copy this checkout as the next release. If it is not compatible, it has the next protocol and numerics too."""
     for package in ("sentinel_market", "worker", "verifier"):
         shutil.copytree(ROOT / package, folder / package)
     (folder / "node_modules").symlink_to(ROOT / "node_modules")
+    major, minor, patch = Version(__version__).release
+    changes = {__version__: f"{major}.{minor}.{patch + 1}" if is_compatible else f"{major}.{minor + 1}.0"}
+    if not is_compatible:
+        for name, number in (("PROTOCOL", PROTOCOL_VERSION), ("NUMERICS", NUMERICS_VERSION)):
+            changes[f"{name}_VERSION: Final = {number}"] = f"{name}_VERSION: Final = {number + 1}"
     versions = folder / "sentinel_market" / "utils" / "version.py"
-    assignment = "PROTOCOL_VERSION: Final = {}".format
-    versions.write_text(versions.read_text().replace(assignment(PROTOCOL_VERSION), assignment(PROTOCOL_VERSION + 1)))
+    for old, new in changes.items():
+        versions.write_text(versions.read_text().replace(old, new))
+    return folder
+
+
+def make_next_release(folder: Path, head: str) -> None:
+    """Copy this checkout as a release that is not compatible, and add a revision after `head` to its database."""
+    copy_release(folder, is_compatible=False)
     revision = folder / "sentinel_market/coordinator/database/migrations/versions/next.py"
     revision.write_text(_REVISION.format(head=head))
 
@@ -132,9 +144,9 @@ class Scenario:
             raise SystemExit(f"`{line}` has ended with exit code {command.process.returncode}:\n{command.output}")
         return command.output
 
-    def start_network(self, checkout: Path) -> tuple[Command, dict[str, str]]:
+    def start_network(self, checkout: Path, *flags: str) -> tuple[Command, dict[str, str]]:
         """Run the network from a checkout, and return the operator's command and the lines of the page."""
-        line = shlex.join([sys.executable, "-P", "-m", "sentinel_market", "network", "up", "--share", HOST])
+        line = shlex.join([sys.executable, "-P", "-m", "sentinel_market", "network", "up", "--share", HOST, *flags])
         operator = self.start("operator", line, PYTHONPATH=str(checkout))
         printed = operator.wait_for(r"pip install .*")
         lines = read_page(f"/api/join?origin=https://{HOST}:{PORT}")
@@ -186,7 +198,7 @@ class Scenario:
         submitter.wait_for(r"[Ss]tep [1-9][0-9]*/")
         operator.stop()
         make_next_release(self._folder / "next", schema)
-        _, new_lines = self.start_network(self._folder / "next")
+        _, new_lines = self.start_network(self._folder / "next", "--interrupt-jobs")
         report(f"The schema went from {schema} to {self.read_schema()}.", self.read_schema() != schema)
         report("The join line is the same.", new_lines["earn"] == lines["earn"])
         advice = worker.wait_for(r"(?s)Error: .*pip install .*\n").strip()

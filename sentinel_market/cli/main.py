@@ -14,7 +14,7 @@ from sentinel_market.cli.errors import EXIT_CODES, run_and_exit
 from sentinel_market.utils.interrupts import repeat_lost_interrupts
 from sentinel_market.utils.settings import SETTINGS, hide_password
 from sentinel_market.utils.startup import speed_up_imports, with_deterministic_settings
-from sentinel_market.utils.version import __version__
+from sentinel_market.utils.version import VERSION_TEXT
 
 CommandTable = dict[str, tuple[str, str]]
 """Each command's name, with its `module:attribute` and one line of help."""
@@ -96,7 +96,7 @@ class LazyGroup(click.Group):
 
 
 @click.group("sentinel", cls=LazyGroup, sections=SECTIONS)
-@click.version_option(__version__, prog_name="sentinel")
+@click.version_option(VERSION_TEXT, prog_name="sentinel")
 def cli() -> None:
     """Train language models on untrusted GPUs, with audits that replay training steps bit for bit."""
 

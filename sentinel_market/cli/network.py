@@ -46,6 +46,11 @@ for _command in (verifiers, *OWNER_COMMANDS):
 @click.option("--detach", is_flag=True, help="Run in the background until `sentinel network down`.")
 @click.option("--service", is_flag=True, help="Write a systemd user unit instead of running now.")
 @click.option(
+    "--interrupt-jobs",
+    is_flag=True,
+    help="Start although a new protocol or new numerics stop the running jobs. Not with --service.",
+)
+@click.option(
     "--verifier",
     multiple=True,
     metavar="NAME|ADDRESS",

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from sentinel_market.network.transport.release import Release
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.utils.version import __version__
+from sentinel_market.utils.version import COMPATIBILITY_TAG, __version__
 
 _ROOT: Final = Path(__file__).parents[2]
 _PACKAGES: Final = ("sentinel_market", "worker", "verifier")
@@ -41,8 +41,7 @@ def build_wheel(root: Path = _ROOT) -> Wheel:
     """Return the wheel of the packages in a folder, by default of the running code. Raises ConfigError or OSError."""
     settings = tomllib.loads((root / _PROJECT_FOLDER / "project.toml").read_text(encoding="utf-8"))
     files = _read_sources(root, settings["tool"]["setuptools"]["package-data"]["sentinel_market"])
-    # pip would drop the leading zeros of a label that has only digits.
-    build = "h" + hashlib.sha256(_format_record(files).encode()).hexdigest()[:8]
+    build = f"{COMPATIBILITY_TAG}h" + hashlib.sha256(_format_record(files).encode()).hexdigest()[:8]
 
     project = settings["project"]
     info = f"sentinel_market-{__version__}+{build}.dist-info"

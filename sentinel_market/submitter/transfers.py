@@ -6,6 +6,7 @@ import logging
 import time
 from collections import deque
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
@@ -26,7 +27,7 @@ from sentinel_market.train.engine.inputs import list_remaining_shards, list_shar
 from sentinel_market.train.output.adapter import Adapter
 from sentinel_market.train.output.blobs import decode_checkpoints
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError
+from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, MalformedError
 from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.version import PROTOCOL_VERSION
 
@@ -133,8 +134,9 @@ def fetch_start(history: JobHistory) -> tuple[StartSection, tuple[Blob, ...]]:
     if trained and stored is not trained[0]:
         fits = spec.data.size + checkpoint_bytes(spec) <= history.coordinator.get_caps().max_unaccepted_job_bytes
         if fits and (spec.version == PROTOCOL_VERSION or stored is None):
-            blobs = tuple(download_checkpoint(history, history.checkpoint_records[-1]))
-            return spec.checkpoint_after(trained[0].cursors, trained[0].checkpoint), blobs
+            with suppress(MalformedError):  # With other numerics, the updates may not give the recorded checkpoint.
+                blobs = tuple(download_checkpoint(history, history.checkpoint_records[-1]))
+                return spec.checkpoint_after(trained[0].cursors, trained[0].checkpoint), blobs
         log.warning(
             "Job %d has %d steps, and its newest stored checkpoint has %d. The new job starts from that checkpoint. "
             "Verifiers store the last one when a job has ended.",

@@ -1,11 +1,18 @@
-"""The package's version, which is built from the protocol version and the numerics version."""
+"""The three version numbers. Programs with the same protocol and numerics work together, whatever their own version."""
 
 from __future__ import annotations
 
 from typing import Final
 
+__version__ = "0.28.0"
+"""The program's version. Every release raises it."""
 PROTOCOL_VERSION: Final = 27
 """Raise this whenever a signed message, the job file, the form of evidence or the coordinator's API changes."""
 NUMERICS_VERSION: Final = 12
-"""Raise this whenever a change of our own code changes a bit of any step. Every compute class then gets a new id."""
-__version__ = f"0.{PROTOCOL_VERSION}.{NUMERICS_VERSION}"
+"""Raise this whenever a bit of any step can change, or the pin of torch, transformers, peft or tokenizers does.
+
+Every compute class then gets a new id.
+"""
+COMPATIBILITY_TAG: Final = f"p{PROTOCOL_VERSION}n{NUMERICS_VERSION}"
+"""All programs of a network must have the same tag."""
+VERSION_TEXT: Final = f"{__version__} (protocol {PROTOCOL_VERSION}, numerics {NUMERICS_VERSION})"

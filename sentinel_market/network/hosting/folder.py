@@ -49,6 +49,11 @@ class NetworkFolder:
         return self.path / "join-line.txt"
 
     @property
+    def compatibility_file(self) -> Path:
+        """The `COMPATIBILITY_TAG` of the last start."""
+        return self.path / "compatibility.txt"
+
+    @property
     def tls_file(self) -> Path:
         """The coordinator's private key and its certificates."""
         return self.path / "tls.pem"

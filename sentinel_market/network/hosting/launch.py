@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any, Final, NoReturn
 from urllib.parse import urlsplit
 
+from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.chain.plan import TransactionPlan
 from sentinel_market.network.hosting.bootstrap import OPERATOR, Bootstrapper
 from sentinel_market.network.hosting.certificate import leaf_certificate, make_certificate
@@ -40,6 +41,7 @@ from sentinel_market.utils.logs import rotate_logs
 from sentinel_market.utils.ports import port_error, require_free_port
 from sentinel_market.utils.settings import PasswordSource, Settings
 from sentinel_market.utils.supervisor import Program, Supervisor, read_tail
+from sentinel_market.utils.version import COMPATIBILITY_TAG, VERSION_TEXT
 
 log = logging.getLogger(__name__)
 
@@ -87,8 +89,10 @@ def run_network(settings: Settings, host: str | None, given: dict[str, Any]) -> 
 
     Args:
         host: The public host name or address, or None to listen on loopback only.
-        given: The fields of `ShareOptions` that the operator has passed this time.
+        given: The fields of `ShareOptions` that the operator has passed this time, and `interrupt_jobs`.
     """
+    given = dict(given)
+    may_interrupt_jobs = given.pop("interrupt_jobs", False)
     folder = NetworkFolder.in_home(settings)
     log_dir = settings.home / "logs"
     with ExitStack() as stack:
@@ -112,6 +116,9 @@ def run_network(settings: Settings, host: str | None, given: dict[str, Any]) -> 
         if anvil is not None:
             anvil.set_balance(bootstrapper.identities[OPERATOR].account, _TEST_CHAIN_WEI)
         network = replace(_deploy_once(folder, options, bootstrapper, pin=certificate), rpc=rpc)
+        if not may_interrupt_jobs:
+            _require_compatible_jobs(folder, network)
+        write_atomically(folder.compatibility_file, COMPATIBILITY_TAG)
         verifiers = bootstrapper.fund_verifiers(network)
         stack.enter_context(_refilling_gas(bootstrapper, network))
         gas_price, storage_price = options.parse_prices(network.currency)
@@ -328,6 +335,20 @@ def _require_replaceable(settings: Settings) -> None:
     file = settings.network_file
     if file.exists() and not NetworkFolder.in_home(settings).holds(load_network(file)):
         raise ConfigError(f"{file} is of another network; choose another SENTINEL_HOME for yours")
+
+
+def _require_compatible_jobs(folder: NetworkFolder, network: Network) -> None:
+    """Raise ConfigError if this start would change the protocol or the numerics under running jobs."""
+    file = folder.compatibility_file
+    if file.exists() and file.read_text(encoding="utf-8") == COMPATIBILITY_TAG:
+        return
+    with closing(ChainClient.connect(network)) as chain:
+        running = sorted(job.number for job in chain.market.iter_jobs() if not job.is_over)
+    if running:
+        raise ConfigError(
+            f"version {VERSION_TEXT} would stop the running jobs {running}, because it changes the protocol or the "
+            "numerics; run the earlier version until they have ended, or add --interrupt-jobs"
+        )
 
 
 def _replace_symlink(link: Path, target: Path) -> None:

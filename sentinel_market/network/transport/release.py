@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 from sentinel_market.network.transport.proxy import host_and_port
 from sentinel_market.utils.errors import ProtocolMismatchError
 from sentinel_market.utils.settings import is_loopback
-from sentinel_market.utils.version import __version__
+from sentinel_market.utils.version import COMPATIBILITY_TAG, VERSION_TEXT, __version__
 
 RELEASE_HEADER: Final = "Sentinel-Release"
 """Every answer of the coordinator has this header. Its value is `VERSION+BUILD SHA256`."""
@@ -26,8 +26,9 @@ class Release:
     """A wheel of this package.
 
     Attributes:
-        version: `0.PROTOCOL.NUMERICS`. All programs of a network must have the same version.
-        build: A digest of the source files. pip skips a wheel whose version is installed, so a fix must change this.
+        version: The program's version.
+        build: The `COMPATIBILITY_TAG`, `h`, and a digest of the source files, as in `p27n12h1a2b3c4d`. pip skips a
+            wheel whose version is installed, so the digest lets it install a change that has no new version.
         sha256: The digest of the wheel, in hex.
     """
 
@@ -68,17 +69,18 @@ def parse_release(header: bytes) -> Release | None:
     return Release(version=version, build=build, sha256=sha256)
 
 
-def require_same_version(url: str, headers: list[tuple[bytes, bytes]]) -> None:
-    """Compare the release header of an authenticated coordinator's response with this program's version.
+def require_compatible(url: str, headers: list[tuple[bytes, bytes]]) -> None:
+    """Compare the release header of an authenticated coordinator's response with this program's protocol and numerics.
 
     Raises:
-        ProtocolMismatchError: The network runs another version. Over TLS, the message ends with its pip line.
+        ProtocolMismatchError: They differ. Over TLS, the message ends with the network's pip line.
     """
     values = {key.lower(): value for key, value in headers}
     release = parse_release(values.get(RELEASE_HEADER.lower().encode(), b""))
-    if release is None or release.version == __version__:  # A proxy's own error page names no release.
+    # A proxy's own error page names no release.
+    if release is None or release.build.startswith(f"{COMPATIBILITY_TAG}h"):
         return
-    mismatch = f"the network at {url} runs version {release.version}, and this program is {__version__}"
+    mismatch = f"the network at {url} runs version {release.version}, which does not work with this {VERSION_TEXT}"
     parts = urlsplit(url)
     if parts.scheme != "https" and not is_loopback(parts.hostname or ""):  # Anybody on the path could choose the hash.
         raise ProtocolMismatchError(f"{mismatch}; ask its operator for the line that installs it")

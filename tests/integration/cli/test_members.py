@@ -297,6 +297,7 @@ def test_a_wrong_line_gets_a_sentence(
     for own_version in ("0.1.0", "0.1000.0"):
         with monkeypatch.context() as patch:
             patch.setattr("sentinel_market.network.transport.release.__version__", own_version)
+            patch.setattr("sentinel_market.network.transport.release.COMPATIBILITY_TAG", "p1n1")
             assert build_wheel().release.install_line(url) in member("join", market.line(), code=4).output
             # A server that has not shown the network's certificate cannot name a program to install.
             assert "pip install" not in member("join", impostor.line(), code=2).output

@@ -6,17 +6,25 @@ import shlex
 import shutil
 import subprocess
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from lab.harness.local_chain import LocalChain
 from lab.harness.ports import find_free_port
+from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.hosting.folder import NetworkFolder
 from sentinel_market.network.hosting.home import running_pid, stop_network
 from sentinel_market.network.join import join_network
+from sentinel_market.network.manifest import load_network
 from sentinel_market.network.transport.health import find_coordinator_problem
 from sentinel_market.utils.settings import load_settings
+from sentinel_market.utils.version import COMPATIBILITY_TAG, NUMERICS_VERSION, PROTOCOL_VERSION
 from tests.support.command_line import CommandLine
+from tests.support.localnet import new_key
 from tests.support.shared_network import COORDINATOR_ONLY
+from tests.unit.coordinator.support import make_spec, make_terms
 
 pytestmark = pytest.mark.chain
 STRANGER = "0x" + "3" * 40
@@ -79,6 +87,32 @@ def test_a_network_on_loopback_is_administered_and_can_be_shared_later(sentinel:
     assert f"https://127.0.0.1:9#{digest}" in output
     assert f"forward port 9 to {port}" in output
     assert sentinel.json("status", "alice")[0]["stake"] == str(10**18)
+
+
+def test_a_new_protocol_or_new_numerics_wait_for_the_running_jobs(sentinel: CommandLine) -> None:
+    verifier, submitter = new_key(), new_key()
+    command = ("network", "up", "--detach", "--port", find_free_port(), "--verifier", verifier.address)
+    sentinel(*command)
+    folder = NetworkFolder(sentinel.home / "network")
+    network = load_network(folder.coordinator_file)
+    LocalChain(network.rpc).fund(network, gas=[submitter.address], amounts={submitter.address: 10**24})
+    with closing(ChainClient.connect(network, key=submitter, journal_dir=sentinel.home / "journal")) as chain:
+        deployment = chain.deployment
+        limits = {
+            "deadline": chain.head_time() + 3600,
+            "stake": deployment.min_stake,
+            "deposit": deployment.min_deposit,
+        }
+        chain.market.post_job(make_terms(make_spec(), verifiers=(verifier.address,), **limits), bytes(32))
+    sentinel("network", "down")
+    assert folder.compatibility_file.read_text() == COMPATIBILITY_TAG
+    folder.compatibility_file.write_text(f"p{PROTOCOL_VERSION}n{NUMERICS_VERSION - 1}")
+
+    for _ in range(2):
+        assert "running jobs [1]" in sentinel(*command, code=2).output
+    sentinel(*command, "--interrupt-jobs")
+    sentinel("network", "down")
+    sentinel(*command)
 
 
 def test_a_network_overwrites_no_other_network_file(sentinel: CommandLine, tmp_path: Path) -> None:

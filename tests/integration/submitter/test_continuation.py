@@ -16,7 +16,7 @@ from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.stage import StageLayout
 from sentinel_market.train.models.layout import get_parameter_specs
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError
+from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, MalformedError
 from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.version import PROTOCOL_VERSION
 from tests.integration.submitter.test_client import Submitter
@@ -90,7 +90,7 @@ def test_a_job_whose_checkpoint_has_gone_since_the_quote_is_refunded(sam: Submit
     assert sam.wallet() >= wallet
 
 
-@pytest.mark.parametrize("cause", ["earlier protocol", "too large to upload"])
+@pytest.mark.parametrize("cause", ["earlier protocol", "other numerics", "too large to upload"])
 def test_a_checkpoint_that_cannot_be_rebuilt_gives_way_to_the_newest_stored_one(
     sam: Submitter, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, cause: str
 ) -> None:
@@ -98,6 +98,8 @@ def test_a_checkpoint_that_cannot_be_rebuilt_gives_way_to_the_newest_stored_one(
     first.record(1)
     blobs = first.record(3)
     first.record(2, is_stored=False)
+    if cause == "other numerics":
+        monkeypatch.setattr(transfers, "download_checkpoint", Mock(side_effect=MalformedError("it does not follow")))
     if cause == "too large to upload":
         caps = StorageCaps(max_unaccepted_job_bytes=first.spec.data.size)
         monkeypatch.setattr(CoordinatorClient, "get_caps", lambda _: caps)

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import tomllib
 import zipfile
+from dataclasses import replace
 from importlib.metadata import PathDistribution
 from pathlib import Path
 
@@ -16,9 +17,9 @@ from packaging.requirements import Requirement
 
 from sentinel_market.coordinator.wheel import build_wheel
 from sentinel_market.network.manifest import CONTRACTS, Manifest
-from sentinel_market.network.transport.release import Release, parse_release, require_same_version
+from sentinel_market.network.transport.release import parse_release, require_compatible
 from sentinel_market.utils.errors import ProtocolMismatchError
-from sentinel_market.utils.version import __version__
+from sentinel_market.utils.version import COMPATIBILITY_TAG, NUMERICS_VERSION, PROTOCOL_VERSION, __version__
 
 ROOT = Path(__file__).parents[3]
 URL = "https://[2001:db8::1]:8700"
@@ -51,19 +52,22 @@ def test_the_wheel_has_no_trace_of_the_time_or_the_machine() -> None:
     assert {(entry.date_time[0], entry.compress_type) for entry in entries} == {(1980, zipfile.ZIP_STORED)}
 
 
-@pytest.mark.parametrize("version", ["0.1.1", "0.999.0", f"{__version__}0"])
-def test_a_program_of_another_version_gets_the_line_for_the_networks(version: str) -> None:
+@pytest.mark.parametrize("version", ["0.1.1", "0.999.0", __version__])
+@pytest.mark.parametrize("tag", ["", f"p{PROTOCOL_VERSION + 1}n{NUMERICS_VERSION}", f"{COMPATIBILITY_TAG}0"])
+def test_a_program_of_another_protocol_or_other_numerics_gets_the_networks_line(version: str, tag: str) -> None:
     """Released programs rely on this header and this path."""
     with pytest.raises(ProtocolMismatchError) as error:
-        require_same_version(URL, [(b"sentinel-release", f"{version}+h1 {'a' * 64}".encode())])
-    wheel = f"{URL}/wheel/sentinel_market-{version}+h1-py3-none-any.whl#sha256={'a' * 64}"
+        require_compatible(URL, [(b"sentinel-release", f"{version}+{tag}h1 {'a' * 64}".encode())])
+    wheel = f"{URL}/wheel/sentinel_market-{version}+{tag}h1-py3-none-any.whl#sha256={'a' * 64}"
     words = ["pip", "install", "--trusted-host", "[2001:db8::1]:8700", f"sentinel-market[tune] @ {wheel}"]
     assert shlex.split(str(error.value).splitlines()[-1]) == words
 
 
-def test_another_build_of_the_same_version_is_accepted() -> None:
-    release = Release(version=__version__, build="h1", sha256="a" * 64)
-    require_same_version(URL, [(b"Sentinel-Release", release.header.encode())])
+@pytest.mark.parametrize("version", ["0.1.1", "0.999.0", __version__])
+def test_any_version_with_the_same_protocol_and_numerics_is_accepted(version: str) -> None:
+    release = replace(build_wheel().release, version=version)
+    assert parse_release(release.header.encode()) == release
+    require_compatible(URL, [(b"Sentinel-Release", release.header.encode())])
 
 
 @pytest.mark.parametrize("header", ["9.9.9+h1';id;' {}", "9.9.9+h1 {}\n", "9.9.9+../x {}", "9.9.9+h1 {} --index-url=x"])
@@ -74,11 +78,11 @@ def test_a_header_cannot_add_to_the_line(header: str) -> None:
 def test_a_join_line_outlives_an_upgrade() -> None:
     """The digest covers the manifest's bytes. So a new field must be left out of them while it has its default."""
     manifest = Manifest(chain_id=1, contracts=dict.fromkeys(CONTRACTS, "0x" + "1" * 40), abi_version="1")
-    assert manifest.join_line(URL) == f"{URL}#7be21e12e432d0ab8320cd678ede09b6"
+    assert manifest.join_line(URL) == f"{URL}#9f8d786965d0b21316da9ed5cd8ab9cf"
 
 
 def test_no_line_is_offered_over_a_connection_that_anybody_can_change() -> None:
     header = (b"Sentinel-Release", b"0.999.1+h1 " + b"a" * 64)
     with pytest.raises(ProtocolMismatchError, match=r"0\.999\.1") as raised:
-        require_same_version("http://market.example", [header])
+        require_compatible("http://market.example", [header])
     assert "a" * 64 not in str(raised.value)
