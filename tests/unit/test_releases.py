@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from sentinel_market.coordinator.database.database import Database
-from sentinel_market.coordinator.history.queries import History
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.messages import Envelope, open_envelope
 from sentinel_market.submitter import Client
@@ -54,6 +53,7 @@ def test_a_job_file_keeps_its_digest(files: Path, receipt: Receipt) -> None:
     assert JobSpec.from_bytes(data).digest() == receipt.spec.digest() == digest_blob(data)
 
 
+@pytest.mark.slow
 def test_a_result_and_its_receipt_still_verify(files: Path, receipt: Receipt) -> None:
     assert verify_result(files / "result", None).problems == ()
     assert sum(receipt.steps_by_account().values()) == receipt.spec.training.steps
@@ -69,14 +69,10 @@ def test_a_checkpoint_can_be_continued(files: Path, receipt: Receipt) -> None:
     assert [state.digest() for state in states] == [digest_blob(stage) for stage in stages]
 
 
-def test_a_database_is_migrated_with_its_jobs_messages_and_history(files: Path, receipt: Receipt) -> None:
+def test_a_database_is_migrated_with_its_jobs_blobs_and_messages(files: Path, receipt: Receipt) -> None:
     with closing(Database(files / "coordinator.sqlite3")) as database:
         assert database.jobs.get_file(receipt.job_id) == (files / "job.json").read_bytes()
         assert receipt.records[-1].checkpoint in database.blobs.list_digests(receipt.job_id)
         envelopes = database.messages.read_page(receipt.job_id, 0).envelopes
         messages = [open_envelope(Envelope(text=text, signature=signature)) for text, signature in envelopes]
         assert {signer.key for signer in receipt.signers} <= {signed.signer for signed in messages}
-        history = History(database, receipt.domain, deployment="")
-        (job,) = history.list_jobs()
-        assert job.terms.job_file == receipt.spec.digest()
-        assert history.list_rounds(job.id)

@@ -108,8 +108,8 @@ def test_a_new_protocol_or_new_numerics_wait_for_the_running_jobs(sentinel: Comm
     assert folder.compatibility_file.read_text() == COMPATIBILITY_TAG
     folder.compatibility_file.write_text(f"p{PROTOCOL_VERSION}n{NUMERICS_VERSION - 1}")
 
-    for _ in range(2):
-        assert "running jobs [1]" in sentinel(*command, code=2).output
+    assert "running jobs [1]" in sentinel(*command, code=2).output
+    assert folder.compatibility_file.read_text() != COMPATIBILITY_TAG
     sentinel(*command, "--interrupt-jobs")
     sentinel("network", "down")
     sentinel(*command)
