@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 from sentinel_market.network.transport.proxy import host_and_port
 from sentinel_market.utils.errors import ProtocolMismatchError
 from sentinel_market.utils.settings import is_loopback
-from sentinel_market.utils.version import COMPATIBILITY_TAG, VERSION_TEXT, __version__
+from sentinel_market.utils.version import COMPATIBILITY_TAG, VERSION_TEXT
 
 RELEASE_HEADER: Final = "Sentinel-Release"
 """Every answer of the coordinator has this header. Its value is `VERSION+BUILD SHA256`."""
@@ -84,12 +84,6 @@ def require_compatible(url: str, headers: list[tuple[bytes, bytes]]) -> None:
     parts = urlsplit(url)
     if parts.scheme != "https" and not is_loopback(parts.hostname or ""):  # Anybody on the path could choose the hash.
         raise ProtocolMismatchError(f"{mismatch}; ask its operator for the line that installs it")
-    if _version_numbers(release.version) > _version_numbers(__version__):
-        advice = "upgrade with this line, and run your command again"
-    else:
-        advice = "ask its operator to upgrade, or install the network's version with this line"
-    raise ProtocolMismatchError(f"{mismatch}; {advice}:\n  {release.install_line(url)}")
-
-
-def _version_numbers(version: str) -> list[int]:
-    return [int(part) for part in version.split(".")]
+    raise ProtocolMismatchError(
+        f"{mismatch}; install it with this line, and run your command again:\n  {release.install_line(url)}"
+    )

@@ -294,10 +294,9 @@ def test_a_wrong_line_gets_a_sentence(
     ):
         (output,) = member("join", line, code=code).output.splitlines()
         assert sentence in output
-    for own_version in ("0.1.0", "0.1000.0"):
+    for own_tag in ("p1n1", "p1000n1"):
         with monkeypatch.context() as patch:
-            patch.setattr("sentinel_market.network.transport.release.__version__", own_version)
-            patch.setattr("sentinel_market.network.transport.release.COMPATIBILITY_TAG", "p1n1")
+            patch.setattr("sentinel_market.network.transport.release.COMPATIBILITY_TAG", own_tag)
             assert build_wheel().release.install_line(url) in member("join", market.line(), code=4).output
             # A server that has not shown the network's certificate cannot name a program to install.
             assert "pip install" not in member("join", impostor.line(), code=2).output
