@@ -203,6 +203,7 @@ def _require_acceptable(request: JobRequest, plan: JobPlan) -> None:
     obstacle = find_storage_excess(spec, len(plan.verifiers), market.caps, uploads_start=request.uploads_start)
     if obstacle:
         raise ConfigError("; ".join(obstacle))
+    require_deterrence(spec, market.describe_court(spec), pricing.plan_terms(plan, request.options, market))
     duration, max_duration = pricing.default_duration(plan), market.bounds.max_duration
     if spec.training.local_steps > 1 and request.options.deadline_hours is None and duration > max_duration:
         raise ConfigError(
@@ -210,7 +211,6 @@ def _require_acceptable(request: JobRequest, plan: JobPlan) -> None:
             f"{format_duration(duration)}, and this network allows {format_duration(max_duration)}; use more "
             "--replicas or fewer --tokens, or set --deadline-hours if you can count on more workers"
         )
-    require_deterrence(spec, market.describe_court(spec), pricing.plan_terms(plan, request.options, market))
 
 
 def _make_workload(request: JobRequest, compute_class: ComputeClass, machine: Machine) -> JobWorkload:
