@@ -20,6 +20,7 @@ nav:
       - Train a model: train.md
       - Train on a network: network.md
       - Pretrain with a swarm: swarm.md
+      - Open runs: open-runs.md
       - Dataset formats: data.md
       - GRPO: grpo.md
       - Agents and tools: agents.md

@@ -7,6 +7,7 @@ that runs until Ctrl-C stays in the background once it has printed its sign of l
     <!-- save as: FILE -->     The next block is the content of a file.
     <!-- run: COMMAND -->      Somebody else, such as a network's operator, runs this now.
     <!-- press: Ctrl-C -->     The reader stops the newest command in the background.
+    <!-- wait for: WORDS -->   The command in the background that has these words ends by itself.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from typing import Literal
 from lab.harness.ports import find_free_port
 
 _COMMENT_OR_BLOCK = re.compile(
-    r"^<!-- (?P<instruction>not run|save as|run|press): (?P<argument>[^\n]+) -->$"
+    r"^<!-- (?P<instruction>not run|save as|run|press|wait for): (?P<argument>[^\n]+) -->$"
     r"|^```(?P<language>\w*)\n(?P<code>.*?)^```$",
     re.MULTILINE | re.DOTALL,
 )
@@ -34,9 +35,10 @@ _SIGNS_OF_LIFE = {
     r"sentinel network up(?!.*--detach)": "The network is up",
     r"sentinel (join .*--as|run) verifier(?!.*--service)": "Waiting for admission",
     r"sentinel (join|run worker)(?!.*--service)|torchrun": "Waiting for a job as",
+    r"sentinel tune .*--crowdfund": "is open",
     r"sentinel run coordinator": "listens",
 }
-"""The commands that run until Ctrl-C, and what each prints when it is ready."""
+"""The commands that run until Ctrl-C or wait for others, and what each prints when it is ready."""
 _JOIN_LINE = re.compile(r"https?://\S+#[0-9a-f]{32}")
 _COMMAND_SECONDS = 600
 
@@ -45,7 +47,7 @@ _COMMAND_SECONDS = 600
 class Step:
     """One thing that a page asks for. `argument` is a file's name, or the reason why a command is not run."""
 
-    kind: Literal["shell", "not run", "save as", "run", "press"]
+    kind: Literal["shell", "not run", "save as", "run", "press", "wait for"]
     text: str
     argument: str = ""
 
@@ -58,6 +60,8 @@ def read_steps(page: str) -> Iterator[Step]:
             yield Step("run", match["argument"])
         elif match["instruction"] == "press":
             yield Step("press", match["argument"])
+        elif match["instruction"] == "wait for":
+            yield Step("wait for", match["argument"])
         elif match["instruction"]:
             instruction, argument = match["instruction"], match["argument"]
         else:
@@ -146,6 +150,10 @@ class Terminal:
             (self._folder / step.argument).write_text(step.text)
         elif step.kind == "press":
             self._background.pop().interrupt()
+        elif step.kind == "wait for":
+            (process,) = (process for process in self._background if step.text in process.command)
+            self._background.remove(process)
+            process.require_success()
 
     def stop_background(self) -> None:
         """Press Ctrl-C in all commands that still run, the newest first."""

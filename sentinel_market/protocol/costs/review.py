@@ -14,15 +14,15 @@ from typing import Final
 
 from sentinel_market.protocol.costs import fees
 from sentinel_market.protocol.costs.rates import step_price
-from sentinel_market.protocol.costs.storage import checkpoint_bytes, sharded_bytes
+from sentinel_market.protocol.costs.storage import checkpoint_bytes
 from sentinel_market.protocol.job import JobSpec
 from sentinel_market.protocol.listing import Listing, Machine
 from sentinel_market.protocol.market import Terms, coordinator_fee
 from sentinel_market.protocol.pool import MAX_BACKERS, Pool
 from sentinel_market.train.estimates.workload import Workload
 
-HIGH_RATIO: Final = 3
-"""An honest job also pays for waiting and for slower cards. A price is high from this many times the usual one."""
+HIGH_RATIO: Final = 4
+"""A price is high above this many times the usual one. Default swarms pay up to three times, for their waits."""
 _NEGLIGIBLE_PARTS: Final = 50
 """An excess of less than one in this many parts of the target is not called high."""
 _MIN_STEP_SECONDS: Final = 0.25
@@ -112,8 +112,11 @@ def _compute_seconds(spec: JobSpec, machine: Machine) -> float:
 
 
 def choose_min_pledge(spec: JobSpec, terms: Terms, *, target: int, fee_bps: int, storage_price: int) -> int:
-    """Return the smallest pledge of which the coordinator's share pays for one download of the data and the model."""
-    num_bytes = spec.data.size + sharded_bytes(spec) + checkpoint_bytes(spec)
+    """Return the smallest pledge of which the coordinator's share pays for one download of the model and the data.
+
+    The shards of a large corpus are left out. Few backers read them all, and their price would shut out the others.
+    """
+    num_bytes = spec.data.size + spec.tokenizer_bytes + checkpoint_bytes(spec)
     download_cost = fees.storage_cost(num_bytes * _DOWNLOAD_SECONDS, storage_price)
     income = terms.storage_fee + coordinator_fee(terms.highest_price * terms.steps * terms.stages, fee_bps)
     paying_pledge = fees.divide_up(download_cost * target, max(1, income))

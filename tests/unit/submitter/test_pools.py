@@ -10,6 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from lab.bench.swarm_price import make_scaling_request
 from sentinel_market.protocol.costs.fees import storage_cost
 from sentinel_market.protocol.costs.review import PriceComparison, compare_prices
 from sentinel_market.protocol.costs.storage import KEEP_RESULT_SECONDS, checkpoint_bytes
@@ -18,6 +19,8 @@ from sentinel_market.protocol.market import coordinator_fee
 from sentinel_market.protocol.pool import MAX_ABOUT_LENGTH, POSTING_SECONDS, find_unfundable
 from sentinel_market.submitter import Options, Quote
 from sentinel_market.submitter.quoting.opening import require_lasting_checkpoint
+from sentinel_market.submitter.quoting.planner import plan_job
+from sentinel_market.submitter.quoting.pricing import plan_terms, total_cost
 from sentinel_market.submitter.tokenizer import fetch_sources
 from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.utils.errors import ConfigError, MalformedError
@@ -101,6 +104,17 @@ def test_default_prices_are_not_called_high(opened: Quote) -> None:
     prices = compare(opened)
     assert not any(price.is_high for price in prices.values())
     assert {name for name, price in prices.items() if not price.is_refundable} == {"start fees", "storage fee"}
+
+
+@pytest.mark.slow
+def test_the_default_quote_of_a_large_mixed_swarm_is_not_called_high() -> None:
+    request = make_scaling_request(64, compute_class=None)
+    plan, market = plan_job(request), request.market
+    terms = plan_terms(plan, request.options, market)
+    pool = Mock(terms=terms, target=total_cost(terms, terms.highest_price, market.fee_bps))
+    rates = {"gas_price": market.gas_price, "storage_price": market.storage_price}
+    prices = compare_prices(pool, plan.spec, market.online, **rates)
+    assert [price.is_high for price in prices] == [False] * 4
 
 
 @pytest.mark.parametrize(
