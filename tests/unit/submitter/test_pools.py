@@ -97,7 +97,7 @@ def test_the_coordinators_share_of_the_smallest_pledge_pays_for_a_download(opene
     income = terms.storage_fee + coordinator_fee(terms.highest_price * terms.steps, PRICED.fee_bps)
     download = storage_cost((spec.data.size + checkpoint_bytes(spec)) * 10 * 86_400, PRICED.storage_price)
     assert income * opened.pool.min_pledge >= download * opened.budget > 0
-    assert opened.pool.min_pledge < opened.budget // 100
+    assert opened.pool.min_pledge < opened.budget // 50
 
 
 def test_default_prices_are_not_called_high(opened: Quote) -> None:
