@@ -92,7 +92,7 @@ def test_home_links_keep_most_of_the_speed_of_a_4b_job() -> None:
     plan = plan_job(request)
 
     assert resident_seconds(plan) / plan.seconds >= 0.6
-    # The workers' default price alone is 1.25 times the rent. The verifier and all fees add about a ninth to that.
+    # Workers ask 1.25 times the rent, and are paid a quarter more. The verifier and all fees add about a sixth.
     assert estimate_job(request, plan).price <= 1.85 * cards_rent(plan)
     assert find_storage_excess(plan.spec, 1, StorageCaps(max_job_bytes=10**13)) is None
 
