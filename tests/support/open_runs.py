@@ -35,3 +35,8 @@ def open_pool(
     target = chain.reader.call(chain.market.functions.budgetOf(encode_terms(terms)))
     closes_at = chain.head_time() + FUNDING_SECONDS
     return chain.pools.open(terms, spec, proposal, closes_at=closes_at, min_pledge=target // 100)
+
+
+def pledge(backer: Party, number: int, amount: int) -> None:
+    pools = backer.cold_chain.pools
+    pools.pledge(pools.get_pool(number), amount)

@@ -18,7 +18,7 @@ from tests.integration.coordinator.support import Parties, PostedJob, Server, wa
 from tests.integration.coordinator.test_page import fetch, get_json
 from tests.support.coordinator import RunningCoordinator
 from tests.support.localnet import UNIT, LocalNet
-from tests.support.open_runs import FUNDING_SECONDS, TOKENIZER, open_pool
+from tests.support.open_runs import FUNDING_SECONDS, TOKENIZER, open_pool, pledge
 from tests.unit.coordinator.support import make_listing, make_spec
 
 pytestmark = pytest.mark.chain
@@ -46,10 +46,10 @@ def server(parties: Parties, tmp_path: Path) -> Iterator[Server]:
     server.close()
 
 
-def open_run(parties: Parties, pledge: int = 0, **options: Any) -> int:
+def open_run(parties: Parties, amount: int = 0, **options: Any) -> int:
     number = open_pool(parties.net, parties.submitter, parties.verifiers, **options)
-    if pledge:
-        parties.outsider.cold_chain.pools.pledge(number, pledge)
+    if amount:
+        pledge(parties.outsider, number, amount)
     return number
 
 
@@ -63,7 +63,7 @@ def test_a_run_is_shown_from_its_funding_to_its_model(parties: Parties, server: 
     assert (run["state"], run["pledged"], run["target"], run["percent"]) == ("funding", "1.00 TEST", "2.24 TEST", 44)
     assert (run["plan"]["proposal"]["title"], run["num_backers"], run["job"]) == ("A small model", 1, None)
 
-    parties.outsider.cold_chain.pools.pledge(number, 10 * UNIT)
+    pledge(parties.outsider, number, 10 * UNIT)
     job = PostedJob(parties, parties.submitter.cold_chain.pools.post_job(number), SPEC)
     job.accept()
     roster = [job.claim(worker, 0)]

@@ -44,7 +44,7 @@ from tests.support.jobs_on_chain import accept_job, make_report, send_record, sl
 from tests.support.localnet import UNIT, Party, run_localnet
 from tests.support.market import STAKE, Market, make_spec, run_market
 from tests.support.models import load_test_model, write_model
-from tests.support.open_runs import TOKENIZER, open_pool
+from tests.support.open_runs import TOKENIZER, open_pool, pledge
 from tests.unit.coordinator.support import make_update
 
 pytestmark = [pytest.mark.browser, pytest.mark.timeout(900)]
@@ -402,7 +402,7 @@ def test_an_open_run_is_shown_from_its_funding_to_its_model(market: Market, brow
         proposal = Proposal(title=title, about=about, sources=("fineweb-edu (0.7)", "wikipedia (0.3)"))
         number = open_pool(market.net, organizer, [verifier], spec=spec, proposal=proposal, **RUN_PRICES)
         for backer, amount in zip(workers, pledges, strict=False):
-            backer.cold_chain.pools.pledge(number, amount * UNIT)
+            pledge(backer, number, amount * UNIT)
 
     about = "A 1B model from scratch, on educational text. The weights are for everybody, under Apache 2.0."
     open_run("Commons 1B: a small open model for schools", about, 50, 25, 40, 10, 30, 60)
@@ -414,7 +414,7 @@ def test_an_open_run_is_shown_from_its_funding_to_its_model(market: Market, brow
     browser.run("copy", "Join as a worker", f"sentinel join {line}")
     browser.run("copy", "Get a refund", "sentinel job refund 1")
 
-    workers[-1].cold_chain.pools.pledge(1, 1000 * UNIT)
+    pledge(workers[-1], 1, 1000 * UNIT)
     job_id = organizer.cold_chain.pools.post_job(1)
     with CoordinatorClient(
         url, market.chain.domain, organizer.cold_key, account=market.job(job_id).submitter
