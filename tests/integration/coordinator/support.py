@@ -15,7 +15,7 @@ import httpx
 from sentinel_market.network.transport.api import sign_access_token
 from sentinel_market.network.transport.client import CoordinatorClient, RequestRefusedError
 from sentinel_market.protocol.causes import Trigger
-from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.job import JobSpec, TokenizerSection
 from sentinel_market.protocol.market import GAP, Job, LeaseId, Report, RoundRecord, Work, pad_address
 from sentinel_market.protocol.messages import (
     ClaimDigests,
@@ -64,10 +64,11 @@ class Parties:
         accept: bool = True,
         terms: Mapping[str, int] | None = None,
         start: str = "",
+        tokenizer: TokenizerSection | None = None,
         **shape: Any,
     ) -> PostedJob:
         """Post a job that all its verifiers must sign, and accept it. Nothing is uploaded yet."""
-        spec = replace(make_spec(**shape), start=StartSection(checkpoint=start))
+        spec = replace(make_spec(**shape), start=StartSection(checkpoint=start), tokenizer=tokenizer)
         reader = self.net.reader
         default_terms = make_terms(
             spec,

@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy import select
 
 from sentinel_market.coordinator.database.tables import BLOBS
-from sentinel_market.protocol.job import RoundsSection
+from sentinel_market.protocol.job import RoundsSection, TokenizerSection
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.utils.blobs import digest_blob
 from tests.integration.coordinator.support import Parties, Server, get_status, tensor_file, wait_until
@@ -185,10 +185,11 @@ def test_a_job_that_ends_without_its_last_checkpoint_keeps_the_updates(parties: 
 
 
 def test_the_life_of_a_job_after_its_end(parties: Parties, server: Server) -> None:
-    job, verifier, worker = parties.post_job(), parties.verifiers[0], parties.workers[0]
+    job = parties.post_job(tokenizer=TokenizerSection(digest=digest_blob(b"tokenizer"), size=9))
+    verifier, worker = parties.verifiers[0], parties.workers[0]
     lease = job.claim(worker, 0)
     client = server.client(parties.submitter)
-    data = client.put_blob(job.id, DATA)
+    data, tokenizer = client.put_blob(job.id, DATA), client.put_blob(job.id, b"tokenizer")
     client.put_job_file(job.id, job.spec.to_bytes())
     update = server.client(worker).put_blob(job.id, b"update")
     server.post(worker, job.update(lease, update))
@@ -221,7 +222,7 @@ def test_the_life_of_a_job_after_its_end(parties: Parties, server: Server) -> No
 
     restart_after(2)
     wait_until(lambda: not client.has_blob(job.id, data))
-    assert all(client.has_blob(job.id, blob) for blob in (*best, *last))
+    assert all(client.has_blob(job.id, blob) for blob in (*best, *last, tokenizer))
     assert len(client.read_feed(job.id).messages) == 10
 
     restart_after(23)
