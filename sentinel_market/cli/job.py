@@ -23,7 +23,7 @@ from sentinel_market.network.chain.submitter import (
     get_job,
     get_job_state,
     list_newest_jobs,
-    require_manager,
+    require_poster,
 )
 from sentinel_market.network.identity import choose_submitter
 from sentinel_market.network.stalls import BlockClock
@@ -208,16 +208,14 @@ def close(context: CommandContext, number: int, key: str) -> None:
     identity = context.keystore.get(key or choose_submitter(context.keystore))
     pool = context.reader.pools.find_pool(job)
     if pool is None:
-        require_manager(context.reader, job, identity)
-    sender = context.cold_client(identity.name)
-    if pool is None:
-        text = describe_refund(close_and_refund(sender, job))
+        require_poster(context.reader, job, identity)
+        text = describe_refund(close_and_refund(context.cold_client(identity.name), job))
     elif pool.organizer == identity.account:
-        close_and_refund(sender, job)
-        text = describe_pool(sender.pools.get_pool(pool.number))
+        close_and_refund(context.cold_client(identity.name), job)
+        text = describe_pool(context.reader.pools.get_pool(pool.number))
     else:
-        text = describe_pool(pool) if job.is_closed else close_if_stalled(sender, pool)
-    job = sender.market.get_job(job.id)
+        text = describe_pool(pool) if job.is_closed else close_if_stalled(context.cold_client(identity.name), pool)
+    job = get_job(context.reader, number)
     context.print_result(_job_json(job, get_job_state(job)), text)
 
 

@@ -226,5 +226,5 @@ def network_in_use(settings: Settings) -> Network:
         rpc=settings.rpc or network.rpc,
         coordinator=settings.coordinator or network.coordinator,
         confirmations=network.confirmations if settings.confirmations is None else settings.confirmations,
-        max_gas_price=round(settings.max_gas_price * 10**9),
+        max_gas_price=settings.max_gas_wei,
     )

@@ -51,6 +51,7 @@ from sentinel_market.submitter.progress import (
     read_progress,
 )
 from sentinel_market.submitter.pull import download_checkpoint, pull_result
+from sentinel_market.submitter.quoting.opening import require_lasting_checkpoint
 from sentinel_market.submitter.quoting.pricing import terms_to_post
 from sentinel_market.submitter.quoting.quote import EarlierJob, Quote, make_quote, quote_continuation
 from sentinel_market.submitter.quoting.request import MarketState
@@ -132,7 +133,7 @@ class Client:
         self._start_blobs: dict[str, tuple[Blob, ...]] = {}
         self._shard_uploads: dict[int, transfers.ShardUpload] = {}
         self._awaiting_refund: set[str] = set()
-        self._managers: dict[str, str] = {}
+        self._posters: dict[str, str] = {}
         self._cleanup = ExitStack()
 
     def __enter__(self) -> Self:
@@ -289,6 +290,7 @@ class Client:
             blobs=blobs,
             job=job,
             allowed_workers=job.terms.allowed_workers,
+            poster=submitter.find_poster(self.chain, job),
             absent=absent,
         )
 
@@ -355,7 +357,8 @@ class Client:
             The number of the pool. Backers need it for `pledge`.
 
         Raises:
-            ConfigError: The quote has no pool, or the pool of the same request has paid for its job already.
+            ConfigError: The quote has no pool, the pool of the same request has paid for its job already, or the
+                checkpoint of the earlier job would expire before the pool does.
         """
         _require_whole_quote(quote)
         if quote.pool is None:
@@ -368,13 +371,17 @@ class Client:
             )
         if pool:
             return pool.number
-        self._store.save_blob(quote.pool.tokenizer)
-        self._store.save_job(quote.spec, quote.source, quote.data, fingerprint=quote.fingerprint)
+        closes_at = self.chain.head_time() + quote.pool.seconds
+        if quote.earlier_job:
+            require_lasting_checkpoint(quote.earlier_job, closes_at)
+        self._store.save_job(
+            quote.spec, quote.source, quote.data, fingerprint=quote.fingerprint, tokenizer=quote.pool.tokenizer
+        )
         return self._sender.pools.open(
             terms_to_post(quote.terms, job_file=quote.spec.digest(), now=0),
             quote.spec,
             quote.pool.proposal,
-            closes_at=self.chain.head_time() + quote.pool.seconds,
+            closes_at=closes_at,
             min_pledge=quote.pool.min_pledge,
         )
 
@@ -485,7 +492,8 @@ class Client:
                 spec, quote.source, quote.data, fingerprint=quote.fingerprint, reward_data=quote.reward_data
             )
             job = self._post(quote, spec)
-        # The earlier job may have a newer checkpoint than the one that was paid for.
+        # A quote has blobs only if the coordinator lacks its checkpoint. They are useless if the job was paid with an
+        # older checkpoint, before the earlier job went on. Without blobs, the coordinator copies the job's checkpoint.
         start_blobs = quote.start_blobs if spec.start == quote.spec.start else ()
         start_from = quote.earlier_job.id if quote.earlier_job and not start_blobs else ""
         self._start_blobs[job.id] = start_blobs
@@ -707,7 +715,7 @@ class Client:
             ConfigError: There is no such job, or another account has posted it.
         """
         job = submitter.get_job(self.chain, number)
-        submitter.require_manager(self.chain, job, self.identity)
+        submitter.require_poster(self.chain, job, self.identity)
         return submitter.close_and_refund(self._sender, job)
 
     @cached_property
@@ -741,9 +749,9 @@ class Client:
 
     def _is_own(self, job: Job) -> bool:
         """Return whether this client has the wallet that has posted a job, as its submitter or as an organizer."""
-        if job.id not in self._managers:
-            self._managers[job.id] = submitter.find_manager(self.chain, job)
-        return self._moved_folder is None and self._managers[job.id] == self.identity.account
+        if job.id not in self._posters:
+            self._posters[job.id] = submitter.find_poster(self.chain, job)
+        return self._moved_folder is None and self._posters[job.id] == self.identity.account
 
     def _may_have_paid(self, quote: Quote) -> bool:
         """Return whether to skip the balance check, because the job may be paid already, or a refund may be due."""
@@ -783,17 +791,15 @@ class Client:
 
     def _post_from_pool(self, quote: Quote) -> tuple[Job, JobSpec]:
         """Wait until a quote's pool is full, and return its job with the job file. The job is posted if need be."""
-        for pool in self.follow_pool(self.open_pool(quote)):
-            if pool.missing:
-                continue
-            spec, _ = self.chain.pools.read_proposal(pool)
-            job_id = self._sender.pools.post_job(pool.number) if pool.job is None or pool.job.is_over else pool.job.id
+        pool = next(pool for pool in self.follow_pool(self.open_pool(quote)) if not pool.missing)
+        spec, _ = self.chain.pools.read_proposal(pool)
+        job_id = self._sender.pools.post_job(pool.number) if pool.job is None or pool.job.is_over else pool.job.id
         return self.chain.market.get_job(job_id), spec
 
     def _close_earlier_job(self, quote: Quote) -> None:
         """Close the job that a quote continues, if it is this identity's. Its refund is collected when it is due."""
         earlier = quote.earlier_job
-        if earlier is None or earlier.submitter != self.identity.account:
+        if earlier is None or not self._is_own(earlier):
             return
         if not self.close_job(earlier.number).refunded:
             self._awaiting_refund.add(earlier.id)

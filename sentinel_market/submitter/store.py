@@ -22,16 +22,21 @@ class JobStore(RunStore):
     """
 
     def save_job(
-        self, spec: JobSpec, source: RunSources, data: bytes, *, fingerprint: str, reward_data: bytes = b""
+        self,
+        spec: JobSpec,
+        source: RunSources,
+        data: bytes,
+        *,
+        fingerprint: str,
+        reward_data: bytes = b"",
+        tokenizer: bytes = b"",
     ) -> None:
         """Keep a job that is about to be posted."""
         self.save(spec.train_spec, source, data, reward_data=reward_data)
+        if tokenizer:
+            write_atomically(self.folder / digest_blob(tokenizer), tokenizer)
         write_atomically(self.folder / spec.digest(), spec.to_bytes())
         write_atomically(self.folder / f"{fingerprint}.{spec.digest()}.request", b"")
-
-    def save_blob(self, blob: bytes) -> None:
-        """Keep a further blob of a job, which `read` finds by its digest."""
-        write_atomically(self.folder / digest_blob(blob), blob)
 
     def rollouts_folder(self, job_id: str) -> Path:
         """Return the folder of a job's saved rollouts, which may not exist."""

@@ -5,6 +5,7 @@ Workers train on token ids, so no other blob has the tokenizer. Without it, a ba
 
 from __future__ import annotations
 
+import logging
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -17,9 +18,11 @@ from sentinel_market.train.data.tokenization.chat_template import TemplateSource
 from sentinel_market.train.models.hub import TOKENIZER_FILES
 from sentinel_market.train.output.record import RunSources
 from sentinel_market.utils.blobs import JsonModel
-from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.errors import ConfigError, MalformedError
 from sentinel_market.utils.files import write_atomically
 from sentinel_market.utils.text import format_gigabytes
+
+log = logging.getLogger(__name__)
 
 _PATTERNS: Final = ("config.json", "generation_config.json", *TOKENIZER_FILES)
 _FileName = Annotated[
@@ -59,16 +62,19 @@ def pack_tokenizer(model: ModelSection, source: RunSources) -> bytes:
 def fetch_sources(history: JobHistory, store_folder: Path) -> RunSources:
     """Download a job's tokenizer into a subfolder of the store, and return sources that name that folder.
 
-    The sources are empty if the job shares no tokenizer, or if the coordinator lacks it.
-
-    Raises:
-        MalformedError: The organizer has uploaded something else.
+    The sources are empty if the job shares no tokenizer. If the organizer has uploaded none or something else, they
+    are empty too, with a warning, so that a backer still gets the weights with a tokenizer of its own.
     """
     section = history.spec.tokenizer
-    blob = section and history.coordinator.get_blob(history.job.id, section.digest, max_bytes=section.size)
-    if not section or not blob:
+    if section is None:
         return RunSources()
-    shared, folder = SharedTokenizer.from_bytes(blob), store_folder / f"{section.digest}.tokenizer"
+    try:
+        blob = history.coordinator.get_blob(history.job.id, section.digest, max_bytes=section.size)
+        shared = SharedTokenizer.from_bytes(blob or b"")
+    except MalformedError:
+        log.warning("The tokenizer and chat format of job %d are missing. Ask its organizer.", history.job.number)
+        return RunSources()
+    folder = store_folder / f"{section.digest}.tokenizer"
     if history.spec.model.is_on_hub:  # The organizer must not replace the files of a public model.
         return RunSources(chat=shared.chat, saved_template=shared.saved_template)
     for name, content in shared.files.items():

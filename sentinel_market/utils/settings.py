@@ -123,6 +123,11 @@ class Settings:
     debug: bool = False
 
     @property
+    def max_gas_wei(self) -> int:
+        """`max_gas_price` in wei."""
+        return round(self.max_gas_price * 10**9)
+
+    @property
     def data_dir(self) -> Path:
         """The folder with copies of tokenized data and of job files."""
         return self.home / "jobs"

@@ -99,6 +99,7 @@ async def _is_released(coordinator: Coordinator, access: JobAccess, digest: str)
     if await _is_shard(coordinator, access, digest):
         paid.digests.add(digest)  # The content cannot change, so later downloads need not read it again.
         return True
+    # The refresh also reads the list of shards, which may have been unknown so far.
     return await _is_newly_paid(coordinator, access, digest) or await _is_shard(coordinator, access, digest)
 
 

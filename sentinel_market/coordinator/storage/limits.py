@@ -59,11 +59,13 @@ class UnacceptedLimits:
     """The shared quotas of unaccepted jobs, in bytes: per submitter, and in total.
 
     Attributes:
+        job_bytes: A job counts towards the total with at most this much, so a copied checkpoint blocks nobody else.
         has_plan: Whether the party's limit follows from a job file. Otherwise it holds only until that file arrives.
     """
 
     submitter_bytes: int
     total_bytes: int
+    job_bytes: int
     has_plan: bool
 
 
@@ -130,6 +132,7 @@ def compute_storage_limits(
             unaccepted = UnacceptedLimits(
                 submitter_bytes=settings.max_unaccepted_account_bytes + copied_bytes,
                 total_bytes=settings.max_unaccepted_bytes + copied_bytes,
+                job_bytes=settings.max_unaccepted_job_bytes,
                 has_plan=spec is not None,
             )
     else:

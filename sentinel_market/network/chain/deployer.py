@@ -109,6 +109,7 @@ def deploy_contracts(
     confirmations: int = 0,
     journal_dir: Path | None = None,
     plan: TransactionPlan | None = None,
+    max_gas_price: int = 2**256,
 ) -> Network:
     """Deploy the contracts, and return their network.
 
@@ -124,7 +125,15 @@ def deploy_contracts(
     journal = None
     if journal_dir is not None:
         journal = Journal.open(journal_dir, chain_id=chain_id, genesis=reader.block_hash(0), sender=key.address)
-    transactor = Transactor(reader, chain_id=chain_id, confirmations=confirmations, key=key, journal=journal, plan=plan)
+    transactor = Transactor(
+        reader,
+        chain_id=chain_id,
+        confirmations=confirmations,
+        key=key,
+        journal=journal,
+        plan=plan,
+        max_gas_price=max_gas_price,
+    )
 
     token = parameters.token
     if token is None:

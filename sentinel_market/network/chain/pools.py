@@ -34,7 +34,7 @@ class Pools(ContractClient):
     def get_pool(self, number: int) -> Pool:
         """Return a pool with its job. Raises ConfigError if there is none."""
         if not 0 < number <= self.pool_count():
-            raise ConfigError(f"there is no pool {number} on this chain; see `sentinel job list`")
+            raise ConfigError(f"there is no pool {number} on this chain; see `sentinel job list --pools`")
         block = self._reader.block_number()
         result = self._reader.call(self.functions.getPool(number), block=block)
         job_id = result["pool"]["job"]

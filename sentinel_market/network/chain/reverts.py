@@ -72,7 +72,7 @@ SENTENCES: Final[Mapping[str, str]] = {
     "TooFewSignatures": "only {valid} of the {threshold} required signatures are valid; each must be of another "
     "admitted verifier, by its account or its registered hot key",
     # Pools.
-    "UnknownPool": "there is no pool {number} on this chain; see `sentinel job list`",
+    "UnknownPool": "there is no pool {number} on this chain; see `sentinel job list --pools`",
     "PoolIsClosed": "the pool was closed at {closedAt:time}",
     "PoolIsFull": "the pool is full, and needs no more",
     "PledgeTooSmall": "the smallest pledge is {least:amount}",

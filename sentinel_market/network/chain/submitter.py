@@ -55,17 +55,17 @@ def get_job_state(job: Job) -> JobState:
     return "running" if job.holders else "waiting"
 
 
-def find_manager(chain: ChainClient, job: Job) -> str:
+def find_poster(chain: ChainClient, job: Job) -> str:
     """Return the account that uploads a job's data and may close it: its submitter, or the organizer of its pool."""
     pool = chain.pools.find_pool(job)
     return pool.organizer if pool else job.submitter
 
 
-def require_manager(chain: ChainClient, job: Job, identity: Identity) -> None:
+def require_poster(chain: ChainClient, job: Job, identity: Identity) -> None:
     """Raise ConfigError unless this identity may close the job."""
-    manager = find_manager(chain, job)
-    if manager != identity.account:
-        raise ConfigError(f"only {manager}, who posted job {job.number}, can close it, and not {identity.name}")
+    poster = find_poster(chain, job)
+    if poster != identity.account:
+        raise ConfigError(f"only {poster}, who posted job {job.number}, can close it, and not {identity.name}")
 
 
 def close_and_refund(sender: ChainClient, job: Job) -> Job:

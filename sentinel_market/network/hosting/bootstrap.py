@@ -9,6 +9,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Mapping
 from contextlib import closing
+from dataclasses import replace
 from typing import Final
 
 from sentinel_market.network.chain.client import ChainClient
@@ -54,11 +55,14 @@ class Bootstrapper:
         password: The password of all keys in the folder.
     """
 
-    def __init__(self, folder: NetworkFolder, options: ShareOptions, *, rpc: tuple[str, ...], password: str) -> None:
+    def __init__(
+        self, folder: NetworkFolder, options: ShareOptions, *, rpc: tuple[str, ...], password: str, max_gas_price: int
+    ) -> None:
         self._folder = folder
         self._options = options
         self._rpc = rpc
         self._password = password
+        self._max_gas_price = max_gas_price
         self._keystore = folder.keystore
         self.identities = {name: self._ensure_identity(name) for name in (OPERATOR, *list_own_verifiers(options))}
 
@@ -81,6 +85,7 @@ class Bootstrapper:
             confirmations=options.confirmations,
             journal_dir=self._folder.journal_dir,
             plan=plan,
+            max_gas_price=self._max_gas_price,
         )
         own_accounts = [self.identities[name].account for name in list_own_verifiers(options)]
         with closing(self._connect(network, OPERATOR)) as chain:
@@ -151,6 +156,7 @@ class Bootstrapper:
 
     def _connect(self, network: Network, name: str) -> ChainClient:
         key = self._keystore.open_cold(name, self._password)
+        network = replace(network, max_gas_price=self._max_gas_price)
         return ChainClient.connect(network, key=key, journal_dir=self._folder.journal_dir)
 
     def _require_gas(self) -> None:

@@ -112,7 +112,9 @@ def run_network(settings: Settings, host: str | None, given: dict[str, Any]) -> 
             stack.callback(anvil.stop)
             anvil.start()
         rpc = options.rpc if anvil is None else (anvil.url,)
-        bootstrapper = Bootstrapper(folder, options, rpc=rpc, password=password.read() or "")
+        bootstrapper = Bootstrapper(
+            folder, options, rpc=rpc, password=password.read() or "", max_gas_price=settings.max_gas_wei
+        )
         if anvil is not None:
             anvil.set_balance(bootstrapper.identities[OPERATOR].account, _TEST_CHAIN_WEI)
         network = replace(_deploy_once(folder, options, bootstrapper, pin=certificate), rpc=rpc)

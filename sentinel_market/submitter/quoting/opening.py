@@ -71,13 +71,17 @@ def plan_pool(request: JobRequest, spec: JobSpec, terms: Terms, *, source: RunSo
     )
 
 
-def require_lasting_checkpoint(earlier: Job, closes_at: int) -> None:
-    """Raise ConfigError unless the coordinator keeps a job's last checkpoint for as long as a pool can post its job."""
+def require_ended(earlier: Job) -> None:
+    """Raise ConfigError unless a job has its last checkpoint, from which a pool's job can start weeks later."""
     if not earlier.is_over:
         raise ConfigError(
             f"job {earlier.number} has not ended, so its present checkpoint would be deleted before a pool is full; "
             f"wait for its end, or stop it with `sentinel job close {earlier.number}`"
         )
+
+
+def require_lasting_checkpoint(earlier: Job, closes_at: int) -> None:
+    """Raise ConfigError unless the coordinator keeps a job's last checkpoint for as long as a pool can post its job."""
     excess = closes_at + POSTING_SECONDS - (earlier.ends_at + KEEP_RESULT_SECONDS)
     if excess > 0:
         raise ConfigError(

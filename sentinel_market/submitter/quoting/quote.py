@@ -14,7 +14,7 @@ from sentinel_market.protocol.market import Job, Terms
 from sentinel_market.submitter.cost import Cost
 from sentinel_market.submitter.options import Options
 from sentinel_market.submitter.quoting.defaults import NEGLIGIBLE_SECONDS
-from sentinel_market.submitter.quoting.opening import PoolPlan, plan_pool, require_lasting_checkpoint
+from sentinel_market.submitter.quoting.opening import PoolPlan, plan_pool, require_ended
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import estimate_cost, plan_terms, total_cost
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest, MarketState
@@ -102,11 +102,13 @@ class EarlierJob(EarlierRun):
         job: The job on the network, or None if the checkpoint is from a result folder.
         blobs: The checkpoint. It is empty if the coordinator stores the checkpoint, and will copy it.
         allowed_workers: The only accounts that could read its data. It is empty if any worker could.
+        poster: The account that may close the job: its submitter, or the organizer of its pool.
         absent: Its verifiers that are out of contact, or have refused it.
     """
 
     job: Job | None = field(default=None, repr=False)
     allowed_workers: tuple[str, ...] = ()
+    poster: str | None = None
     absent: tuple[str, ...] = ()
 
 
@@ -148,8 +150,8 @@ def make_quote(
     warnings = [*_check_model(request, restriction), *_check_periods(plan, terms, market)]
     job = earlier.job if earlier else None
     if pool and job:
-        require_lasting_checkpoint(job, closes_at=job.time + pool.seconds)
-    if job and job.submitter == market.submitter and not job.is_closed:
+        require_ended(job)
+    if earlier and job and earlier.poster == market.submitter and not job.is_closed:
         warnings.append(f"If you start, job {job.number} is closed, and the rest of its budget is refunded.")
     run = replace(run, request=request, warnings=(*run.warnings, *warnings, *check_precision(plan.workload)))
     completed = complete_plan(run, plan.spec)
@@ -219,7 +221,7 @@ def _check_periods(plan: JobPlan, terms: Terms, market: MarketState) -> list[str
     if num_online < terms.stages * terms.replicas:
         warnings.append(
             f"Too few suitable workers are online to fill the swarm: {num_online} now. "
-            "It is slower until more come, and closes after a day without any worker."
+            f"It needs {plan.spec.min_replicas * terms.stages} to train, and closes after a day without any worker."
         )
     if plan.longest_seconds > terms.deadline:
         warnings.append(

@@ -117,6 +117,19 @@ def test_a_copy_may_exceed_the_quota_of_unaccepted_jobs_once(
     earlier.assert_refused(second, parties.submitter, 413)
 
 
+def test_a_large_copy_does_not_block_the_uploads_of_others(
+    parties: Parties, start_server: Callable[..., Server], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sentinel_market.coordinator.database.usage._SMALL_JOB_BYTES", 0)
+    server = start_server(max_unaccepted_job_bytes=STATE_BYTES // 4, max_unaccepted_bytes=STATE_BYTES // 2)
+    earlier = Earlier(parties, server, STATE_BYTES)
+    earlier.pay()
+    assert earlier.copy(earlier.post_next()) == 200
+
+    other = parties.net.party()
+    server.client(other).put_blob(parties.post_job(other, accept=False).id, DATA)
+
+
 def test_a_copy_must_fit_the_storage_that_the_job_pays_for(parties: Parties, server: Server) -> None:
     earlier = Earlier(parties, server, STATE_BYTES)
     earlier.pay()

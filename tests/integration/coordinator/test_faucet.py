@@ -108,7 +108,7 @@ class Operator:
         bootstrapper.fund_verifiers(self.network)
 
     def restart(self) -> Bootstrapper:
-        return Bootstrapper(self.folder, self.options, rpc=self.options.rpc, password="password")
+        return Bootstrapper(self.folder, self.options, rpc=self.options.rpc, password="password", max_gas_price=10**11)
 
 
 def test_strangers_cost_the_operator_at_most_the_cap_in_a_day_and_leave_gas_for_verifiers(

@@ -203,6 +203,17 @@ def test_anybody_closes_the_stalled_job_of_a_vanished_organizer(organizer: Submi
         organizer.post(quote)
 
 
+def test_an_organizer_who_continues_at_its_own_cost_closes_the_pools_job(organizer: Submitter) -> None:
+    quote = organizer.quote(Options(**OPEN))
+    fill(organizer, quote)
+    job = organizer.client.history(organizer.post(quote)).job
+    accept_job(job.id, [organizer.verifier])
+    second = organizer.client.quote_continuation(organizer.client.fetch_checkpoint(1))
+    assert "job 1 is closed" in words(str(second))
+    assert organizer.post(second) == 2
+    assert read_pool(organizer).state == "ended"
+
+
 def test_the_organizers_command_ends_when_the_pool_expires(organizer: Submitter) -> None:
     reports = organizer.client.follow_pool(organizer.client.open_pool(organizer.quote(Options(**OPEN))), interval=0)
     assert next(reports).state == "funding"
@@ -248,9 +259,13 @@ def test_a_backer_gets_the_model_without_the_organizer_and_funds_the_next_stage(
 
         with Client() as client:
             earlier = client.fetch_checkpoint(1)
+            too_long = client.quote_continuation(
+                earlier, steps=2, **OPEN | {"crowdfund": f"{KEEP_RESULT_SECONDS // DAY}d"}
+            )
             with pytest.raises(ConfigError, match="would be deleted"):
-                client.quote_continuation(earlier, steps=2, title="More", crowdfund=f"{KEEP_RESULT_SECONDS // DAY}d")
+                client.open_pool(too_long)
             second = client.quote_continuation(earlier, steps=2, **OPEN)
             assert client.pledge(client.open_pool(second), "5") == second.budget
+            assert client.open_pool(too_long) == 2  # A repeated command finds its pool, however late it is.
             list(client.follow(client.post(second), interval=0.5))
             assert client.result(2, "second").end.steps == 6

@@ -18,12 +18,12 @@ from sentinel_market.protocol.listing import Listing
 from sentinel_market.protocol.market import coordinator_fee
 from sentinel_market.protocol.pool import MAX_ABOUT_LENGTH, POSTING_SECONDS, find_unfundable
 from sentinel_market.submitter import Options, Quote
-from sentinel_market.submitter.quoting.opening import require_lasting_checkpoint
+from sentinel_market.submitter.quoting.opening import require_ended, require_lasting_checkpoint
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms, total_cost
 from sentinel_market.submitter.tokenizer import fetch_sources
 from sentinel_market.train.data.tokenizer import load_tokenizer
-from sentinel_market.utils.errors import ConfigError, MalformedError
+from sentinel_market.utils.errors import ConfigError
 from tests.support.localnet import UNIT
 from tests.unit.submitter.support import (
     NETWORK,
@@ -155,13 +155,13 @@ def test_a_pool_closes_a_day_before_its_start_checkpoint_expires() -> None:
     with pytest.raises(ConfigError, match="shorten --crowdfund"):
         require_lasting_checkpoint(ended, last + 1)
     with pytest.raises(ConfigError, match="job 3 has not ended"):
-        require_lasting_checkpoint(Mock(is_over=False, ends_at=last, number=3), 0)
+        require_ended(Mock(is_over=False, number=3))
 
 
 def serve(opened: Quote, blob: bytes) -> Mock:
     """Return the history of a job whose coordinator sends this blob."""
     history = Mock()
-    history.spec = opened.spec
+    history.spec, history.job.number = opened.spec, 1
     history.coordinator.get_blob.return_value = blob
     return history
 
@@ -177,6 +177,5 @@ def test_a_backer_gets_the_tokenizer_and_the_chat_format(opened: Quote, tmp_path
 @pytest.mark.parametrize("name", ["../escape.json", "/escape.json", "..json", "model.py", "a/b.json", "a.json\n"])
 def test_an_organizer_cannot_choose_where_its_files_are_written(opened: Quote, tmp_path: Path, name: str) -> None:
     history = serve(opened, json.dumps({"chat": False, "saved_template": "", "files": {name: "e30="}}).encode())
-    with pytest.raises(MalformedError):
-        fetch_sources(history, tmp_path / "store")
+    assert fetch_sources(history, tmp_path / "store").model == ""
     assert not any(tmp_path.iterdir())
