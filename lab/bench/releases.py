@@ -30,11 +30,13 @@ from urllib.request import ProxyHandler, build_opener
 from lab.bench.namespaces import write_sums
 from lab.bench.upgrade import ROOT, copy_release, report
 from lab.harness.ports import find_free_port
+from sentinel_market.network.keys import Keystore
 from sentinel_market.utils.settings import environment_without_settings
 
 _TIMEOUT_SECONDS: Final = 600
 _BLOB_UPLOAD: Final = re.compile(rb"PUT /jobs/\w+/blobs/.*?Content-Length: ([0-9]+)", re.DOTALL | re.IGNORECASE)
-_SWARM: Final = "--replicas 2 --local-steps 4 --batch-size 2 --checkpoint-steps 8 --compute-class native"
+_SWARM: Final = "--replicas 2 --local-steps 4 --batch-size 2 --checkpoint-steps 8"
+_JOB: Final = "--audit all --compute-class native --deadline-hours 2 --yes"
 _MEMBER: Final = "--yes --device cpu --min-pay 0 --private-for *"
 
 
@@ -133,21 +135,28 @@ class Scenario:
         report(f"{event}, with the coordinator of {self._release}. Paid steps: {steps}. Nobody else has stopped.")
 
     def join(self, build: Path, line: str, *names: str) -> None:
-        """Start members, and wait until all three are listed."""
+        """Start members."""
         for name in names:
             role = "verifier" if name == "verifier" else "worker"
             self.start(name, build, f"join {line} --as {role} --key {name} {_MEMBER}")
-        self.wait_until(lambda: len(self.read("/listings")["listings"]) == 3)
+
+    def await_listings(self, outdated: set[str]) -> set[str]:
+        """Wait until all three members are listed without any of these compute classes, and return their classes."""
+
+        def list_classes() -> list[set[str]]:
+            listings = self.read("/listings")["listings"]
+            return [set(re.findall("[0-9a-f]{64}", json.dumps(listing))) for listing in listings]
+
+        self.wait_until(lambda: sum(not classes & outdated for classes in list_classes()) == 3)
+        return set().union(*list_classes())
 
     def play(self) -> None:
         """Run the whole scenario."""
         fix = copy_release(self._folder / "fix", is_compatible=True)
         breaking = copy_release(self._folder / "breaking", is_compatible=False)
-        for build in (ROOT, fix, breaking):
-            report(self.run("operator", build, "--version").strip())
         names = ("verifier", "worker-1", "worker-2", "submitter")
         accounts = {
-            name: json.loads(self.run(name, ROOT, f"key new {name} --light --json"))["account"] for name in names
+            name: Keystore(self._folder / name / "keys").create(name, "lab", light=True).account for name in names
         }
         workers = {name: accounts[name] for name in ("worker-1", "worker-2")}
         up = f"network up --port {self._port} --verifier {accounts['verifier']} --contact-seconds 300"
@@ -156,10 +165,11 @@ class Scenario:
         self.wait_until(line_file.exists)
         line = line_file.read_text().strip()
         self.join(ROOT, line, "verifier", *workers)
+        classes = self.await_listings(set())
         relay = self._cleanup.enter_context(Relay(self._port))
         relayed_line = line.replace(f":{self._port}#", f":{relay.server_address[1]}#")
         tune = f"tune tiny {write_sums(self._folder)} --offline --steps 2000 {_SWARM}"
-        self.start("submitter", ROOT, f"{tune} --network {relayed_line} --yes --out first")
+        self.start("submitter", ROOT, f"{tune} --network {relayed_line} {_JOB} --out first")
         self.await_steps("The job trains", workers)
 
         self.stop("worker-1")
@@ -180,8 +190,9 @@ class Scenario:
         told = ["pip install" in (self._folder / f"{name}.log").read_text() for name in names]
         report(f"The old programs end with the line that upgrades them: {codes}", all(told))
         self.join(breaking, line, "verifier", *workers)
+        self.await_listings(classes)
         paid, first_uploads = sum(map(self.count_steps, workers.values())), relay.take_uploads()
-        self.run("submitter", breaking, "job continue 1 --steps 16 --compute-class native --yes --out second")
+        self.run("submitter", breaking, f"job continue 1 --steps 8 {_JOB} --out second")
         self.report_continuation(paid, first_uploads, relay.take_uploads())
         self.run("submitter", breaking, "model verify second --chain")
         report("The result of the continued job verifies against the chain.")
