@@ -172,7 +172,9 @@ class Scenario:
         self.start("submitter", ROOT, f"{tune} --network {relayed_line} {_JOB} --out first")
         self.await_steps("The job trains", workers)
 
-        self.stop("worker-1")
+        self._programs["worker-1"].terminate()
+        time.sleep(2)
+        self.stop("worker-1")  # After a second signal, a worker does not wait for the end of its slot's minimum hold.
         self.join(fix, line, "worker-1")
         self.await_steps("worker-1 runs the fix", workers)
         self.stop("operator")

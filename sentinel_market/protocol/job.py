@@ -422,5 +422,5 @@ def is_slashable(compute_class: ComputeClass, named_ids: Collection[str], *, tes
 def require_current_version(version: int) -> None:
     """Raise SpecError unless a job has this program's protocol version. No other job is trained or judged."""
     if version != PROTOCOL_VERSION:
-        advice = "update this program" if version > PROTOCOL_VERSION else "close the job, and post it again"
+        advice = "update this program" if version > PROTOCOL_VERSION else "resume it with `sentinel job continue`"
         raise SpecError([f"the job has protocol version {version}, not {PROTOCOL_VERSION}; {advice}"])
