@@ -28,7 +28,7 @@ VENDOR := sentinel_market/coordinator/static/vendor
 export PATH := $(CURDIR)/$(BIN):$(PATH)
 export HARDHAT_DISABLE_TELEMETRY := true
 
-.PHONY: help setup setup-dev contracts demo bench bench-programs bench-swarm bench-paper test test-slow test-all test-contracts test-python test-services wheel
+.PHONY: help setup setup-dev contracts demo demo-run bench bench-programs bench-swarm bench-paper test test-slow test-all test-contracts test-python test-services wheel
 .PHONY: docs test-docs test-kernels triton hooks reference
 .PHONY: coverage mutants gas slither soak check check-python check-tree check-contracts check-generated fmt abi clean
 
@@ -150,6 +150,10 @@ wheel: setup ## a wheel in dist/, from which a worker installs without Node and 
 demo: ## fine-tune a small public model on this machine while workers cheat; options in ARGS, e.g. ARGS='--offline'
 	@$(MAKE) --silent --jobs=2 IN_SETUP=1 $(RUNNABLE)
 	@env -u PYTHONDONTWRITEBYTECODE $(BIN)/sentinel-lab demo $(ARGS)
+
+demo-run: ## play an open run on this machine: backers fund a tiny model, and volunteers come and go
+	@$(MAKE) --silent --jobs=2 IN_SETUP=1 $(RUNNABLE)
+	@env -u PYTHONDONTWRITEBYTECODE $(BIN)/sentinel-lab demo-run $(ARGS)
 
 bench: setup ## demos over several seeds and their figures; options in ARGS, e.g. make bench ARGS='--seeds 0-9'
 	@$(BIN)/python -m lab.bench.seeds $(ARGS)

@@ -1,4 +1,4 @@
-"""`sentinel-lab demo`."""
+"""`sentinel-lab demo` and `sentinel-lab demo-run`."""
 
 from __future__ import annotations
 
@@ -15,6 +15,14 @@ sentinel-lab demo --offline --json
 sentinel-lab demo --figure docs/images/demo.svg
 """
 
+_out_option = click.option(
+    "--out",
+    type=click.Path(path_type=Path, file_okay=False),
+    default=Path("runs"),
+    show_default=True,
+    help="Each run makes a folder here.",
+)
+
 
 @subcommand(click.Group(), "demo", example=EXAMPLE)
 @click.option(
@@ -25,13 +33,7 @@ sentinel-lab demo --figure docs/images/demo.svg
     help="Seed of the data order, the step of an attack, and the choice of processes to kill.",
 )
 @click.option("--offline", is_flag=True, help="Download nothing, and train a tiny model from random weights.")
-@click.option(
-    "--out",
-    type=click.Path(path_type=Path, file_okay=False),
-    default=Path("runs"),
-    show_default=True,
-    help="Each run makes a folder here.",
-)
+@_out_option
 @click.option(
     "--figure",
     type=click.Path(path_type=Path, dir_okay=False),
@@ -47,3 +49,19 @@ def demo(context: CommandContext, *, seed: int, offline: bool, out: Path, figure
 
     with interruptible():
         run_demo(context, make_run_folder(out), seed=seed, offline=offline, figure_file=figure)
+
+
+@subcommand(click.Group(), "demo-run", example="sentinel-lab demo-run")
+@_out_option
+def demo_run(context: CommandContext, *, out: Path) -> None:
+    """Let five backers fund a tiny model, which volunteers train while they join, sleep, slow down, leave and cheat.
+
+    Nothing is downloaded. The exit code is 0 only if the honest workers come back, the cheat is slashed, a backer
+    gets the model without the organizer, and the money adds up on the chain.
+    """
+    from lab.demo.open_run.run import run_open_run
+    from lab.demo.run import make_run_folder
+    from sentinel_market.utils.interrupts import interruptible
+
+    with interruptible():
+        run_open_run(context, make_run_folder(out))

@@ -14,6 +14,7 @@ from sentinel_market.utils.version import __version__
 
 COMMANDS: Final[CommandTable] = {
     "demo": ("lab.cli.demo:demo", "Run the whole market on this machine: train, cheat, catch, pay."),
+    "demo-run": ("lab.cli.demo:demo_run", "Play an open run on this machine: pledge, train, pull, refund."),
     "worker": ("lab.cli.worker:worker", "Run a worker that cheats."),
 }
 

@@ -155,6 +155,14 @@ class LabNetwork:
         )
         self._parties.start(name, program)
 
+    def start_stranger(self, name: str, command: Sequence[str], *, num_peers: int = 1) -> None:
+        """Run `python -m COMMAND` with nothing but a home, so that it needs the join line and makes its own keys."""
+        environment = {"SENTINEL_HOME": str(self.get_settings(name).home)}
+        program = ModuleProgram(
+            command=command, environment=environment, log=self.get_log_file(name), num_peers=num_peers
+        )
+        self._parties.start(name, program)
+
     def wait_until_listed(self) -> None:
         """Wait until all parties that were started have measured the machine and are online, as a quote needs."""
         accounts = {self.identities[name].account for name in self._parties.pids()}
