@@ -15,7 +15,7 @@ from sentinel_market.train.config.options import LENGTH_OPTIONS, TrainOptions
 _TYPES: Final = {"integer": click.INT, "number": click.FLOAT}
 _MAIN_FLAGS: Final = """
 --objective --epochs --steps --batch-size --learning-rate --out --merge --config --dry-run --yes --network
---map --validation --seq-len --method --quantization --lora-rank --reward --device --budget --crowdfund --data --best
+--map --validation --seq-len --method --quantization --lora-rank --reward --device --budget --data --best
 """.split()  # noqa: SIM905 (a list would take 22 lines)
 """The flags that `--help` lists. Only `job continue` has the last two."""
 

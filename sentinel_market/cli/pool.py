@@ -42,11 +42,13 @@ def pledge(
         context.print_result(pool_json(review.pool) | facts, str(review))
         return
     wanted, name = context.parse_amount(amount), key or choose_submitter(context.keystore)
-    earlier = chain.pools.get_pledge(number, context.keystore.get(name).account) if context.keystore.has(name) else None
-    taken = review.check_pledge(wanted, earlier=earlier.amount if earlier else 0)
+    earlier = 0
+    if context.keystore.has(name):
+        earlier = chain.pools.get_pledge(number, context.keystore.get(name).account).amount
+    if earlier:
+        context.print_note(f"You have pledged {brief_amount(earlier)} already.")
+    taken = review.check_pledge(wanted, earlier=earlier)
     context.print_note(f"{review}\n")
-    if earlier and earlier.amount:
-        context.print_note(f"You have pledged {brief_amount(earlier.amount)} already.")
     if not yes and not confirm(f"Pledge {brief_amount(taken)}?", otherwise="nothing was pledged"):
         context.print_result({"amount": "0"}, "Nothing was pledged.")
         return

@@ -87,7 +87,7 @@ def _ask_to_start(context: CommandContext, client: Client, quote: Quote, run: Ru
         context.print_note(f"You have paid for this already. Job {paid_job} goes on with its own prices and limits.")
     pool = client.find_pool(quote)
     if pool:
-        context.print_note(f"Pool {pool.number} is open for this already, and goes on with its own title and prices.")
+        context.print_note(f"You have opened pool {pool.number} for this already. It keeps its own title and prices.")
     return run.yes or confirm("Start?", otherwise="nothing was started and nothing was paid")
 
 

@@ -28,6 +28,7 @@ sentinel tune HuggingFaceTB/SmolLM2-135M-Instruct chat.jsonl --config run.toml -
 sentinel tune HuggingFaceTB/SmolLM2-135M-Instruct sums.jsonl --objective grpo --reward number --max-tokens 16
 sentinel tune HuggingFaceTB/SmolLM2-135M-Instruct chat.jsonl --network https://market.example:8700#DIGEST --budget 5
 sentinel tune my-config "web/*.jsonl.zst" code.jsonl --data-weights 3,1 --tokens 10B --schedule wsd
+sentinel tune my-config "web/*.jsonl.zst" --tokens 10B --replicas 64 --crowdfund 14d --title "An open model"
 """,
     command_class=TrainCommand,
 )

@@ -118,7 +118,10 @@ def require_funds(chain: ChainClient, identity: Identity, *, money: int, needs_h
     hot_key = identity.hot if needs_hot_key else None
     shortfalls = find_shortfalls(chain, identity.account, money=money, hot_key=hot_key)
     if shortfalls and chain.network.faucet:
-        use_faucet(chain, identity)
+        try:
+            use_faucet(chain, identity)
+        except CoordinatorUnavailableError as error:
+            raise CoordinatorUnavailableError(f"{error}; or send {', and '.join(shortfalls)}") from None
         shortfalls = find_shortfalls(chain, identity.account, money=money, hot_key=hot_key)
     if shortfalls:
         reason = "the faucet gives too little for this" if chain.network.faucet else "this network has no faucet"

@@ -15,7 +15,7 @@ from sentinel_market.protocol.pool import BACKER_LIMITS, STALL_SECONDS, Pool, Pr
 from sentinel_market.submitter.books import acceptance_fees, describe_pool
 from sentinel_market.utils.amounts import brief_amount, exact_amount, show_amount
 from sentinel_market.utils.errors import ConfigError
-from sentinel_market.utils.text import escape_controls, format_duration, shorten
+from sentinel_market.utils.text import escape_controls, format_count, format_duration, shorten
 from sentinel_market.utils.version import PROTOCOL_VERSION
 
 _COLUMNS: Final = 80
@@ -59,8 +59,9 @@ class PoolReview:
         facts = [
             f"It trains {shorten(model.name, 60)!r} ({model.num_layers} layers of width {model.dim}, method "
             f"{model.method}) from {start}, with {training.optimizer}, for {training.steps:,} steps of "
-            f"{spec.step_size} sequences of up to {model.seq_len:,} tokens. It takes up to {pool.terms.replicas} "
-            f"replicas and {format_duration(pool.terms.deadline)}. Verifiers: {', '.join(pool.terms.verifiers)}.",
+            f"{format_count(spec.step_size, 'sequence')} of up to {model.seq_len:,} tokens. It takes up to "
+            f"{format_count(pool.terms.replicas, 'replica')} and {format_duration(pool.terms.deadline)}. "
+            f"Verifiers: {', '.join(pool.terms.verifiers)}.",
             describe_pool(pool),
         ]
         table = [f"{'':14}{'this job':>16}{'the network':>16}"] + [

@@ -24,7 +24,7 @@ from sentinel_market.utils.text import format_gigabytes
 
 log = logging.getLogger(__name__)
 
-_PATTERNS: Final = ("config.json", "generation_config.json", *TOKENIZER_FILES)
+_PATTERNS: Final = ("generation_config.json", *TOKENIZER_FILES)
 _FileName = Annotated[
     str, Field(pattern=r"^(additional_chat_templates/)?[\w-][\w.-]*\.(json|model|txt|jinja)$", max_length=100)
 ]
@@ -35,7 +35,7 @@ class SharedTokenizer(JsonModel):
 
     Attributes:
         chat, saved_template: See `RunSources`.
-        files: The configuration and the tokenizer of a model that is not on the Hub, by their names in its folder.
+        files: The tokenizer of a model that is not on the Hub, by their names in its folder.
     """
 
     model_config = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
@@ -62,10 +62,10 @@ def pack_tokenizer(model: ModelSection, source: RunSources) -> bytes:
 def fetch_sources(history: JobHistory, store_folder: Path) -> RunSources:
     """Download a job's tokenizer into a subfolder of the store, and return sources that name that folder.
 
-    The sources are empty if the job shares no tokenizer. If the organizer has uploaded none or something else, they
-    are empty too, with a warning, so that a backer still gets the weights with a tokenizer of its own.
+    The sources are empty if the job shares no tokenizer. If the organizer has uploaded none, the folder gets only the
+    model's configuration. Its files are never replaced, so a backer can put in a tokenizer of its own.
     """
-    section = history.spec.tokenizer
+    section, model = history.spec.tokenizer, history.spec.model
     if section is None:
         return RunSources()
     try:
@@ -73,10 +73,11 @@ def fetch_sources(history: JobHistory, store_folder: Path) -> RunSources:
         shared = SharedTokenizer.from_bytes(blob or b"")
     except MalformedError:
         log.warning("The tokenizer and chat format of job %d are missing. Ask its organizer.", history.job.number)
-        return RunSources()
-    folder = store_folder / f"{section.digest}.tokenizer"
-    if history.spec.model.is_on_hub:  # The organizer must not replace the files of a public model.
+        shared = SharedTokenizer(chat=False, saved_template="", files={})
+    if model.is_on_hub:  # The organizer must not replace the files of a public model.
         return RunSources(chat=shared.chat, saved_template=shared.saved_template)
-    for name, content in shared.files.items():
-        write_atomically(folder / name, content)
+    folder = store_folder / f"{history.spec.digest()}.tokenizer"
+    for name, content in (shared.files | {"config.json": model.architecture.encode()}).items():
+        if not (folder / name).exists():
+            write_atomically(folder / name, content)
     return RunSources(model=str(folder), chat=shared.chat, saved_template=shared.saved_template)

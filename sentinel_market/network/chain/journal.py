@@ -146,6 +146,12 @@ class Journal:
         with self._writing():
             self._db.execute("DELETE FROM unacknowledged WHERE hash = ?", (tx_hash,))
 
+    def acknowledge_calls(self, target: str, prefix: bytes) -> None:
+        """Acknowledge the mined transactions to a target whose calldata begins with a prefix."""
+        for entry in self._select("hash IN unacknowledged AND state = 'mined' AND target = ?", target):
+            if entry.data.startswith(prefix):
+                self.acknowledge(entry.hash)
+
     def list_versions(self, original: str) -> list[str]:
         """Return the hashes under which a transaction may be mined."""
         replacements = self._query("SELECT hash FROM replacement WHERE original = ?", original)

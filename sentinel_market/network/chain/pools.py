@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from sentinel_market.network.chain.abis import require_in_range
+from sentinel_market.network.chain.abis import encode_call, require_in_range
 from sentinel_market.network.chain.contract import ContractClient
 from sentinel_market.network.chain.market import Market
 from sentinel_market.network.chain.reader import ChainReader
@@ -116,6 +116,8 @@ class Pools(ContractClient):
     def refund(self, number: int) -> int:
         """Take back the sender's pledge, or its share of the unspent budget. Return the amount."""
         receipt = self._transactor.send(self.functions.refund(number), intent=f"get a refund from pool {number}")
+        # An interrupted pledge is refunded too, so it must not pass for a new one. Its amount is its last 32 bytes.
+        self._transactor.journal.acknowledge_calls(self.address, encode_call(self.functions.pledge(number, 0))[:-32])
         return int(receipt.get_event("PledgeRefunded").args["amount"])
 
     def _fetch_opening(self, pool: Pool) -> tuple[bytes, bytes]:

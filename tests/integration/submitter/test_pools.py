@@ -11,9 +11,12 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
+from sentinel_market.network.chain.plan import TransactionPlan
+from sentinel_market.network.funds import require_funds
 from sentinel_market.network.keys.keystore import Keystore
 from sentinel_market.network.transport.client import RequestRefusedError
 from sentinel_market.protocol.costs.storage import KEEP_RESULT_SECONDS
@@ -24,7 +27,7 @@ from sentinel_market.submitter.quoting.pricing import terms_to_post
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.amounts import format_amount
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.utils.errors import ConfigError, FatalError, TransactionRejectedError
+from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, FatalError, TransactionRejectedError
 from sentinel_market.utils.settings import load_settings
 from tests.integration.submitter.test_client import FUNDS, Submitter, sam, sentinel  # noqa: F401
 from tests.support.jobs_on_chain import accept_job, close_round
@@ -44,8 +47,8 @@ def organizer(sam: Submitter) -> Submitter:  # noqa: F811
 def as_backer(organizer: Submitter, name: str = "bea") -> Iterator[str]:
     """Within the block, commands run in the home of a funded backer. Yield its account."""
     network_file = load_settings().network_file
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("SENTINEL_HOME", str(Path(name).absolute()))
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        monkeypatch.setenv("SENTINEL_HOME", str(Path(name).absolute()))
         keystore = Keystore(load_settings().keys_dir)
         if not keystore.has(name):
             account, net = keystore.create(name, "secret", light=True).account, organizer.market.net
@@ -95,6 +98,30 @@ def test_a_pledge_is_reviewed_capped_and_can_be_taken_back_until_the_pool_is_ful
         with Client() as client:
             assert client.refund(1) == pool.target
     assert organizer.client.open_pool(quote) == 2  # The first one has expired.
+
+
+def test_an_interrupted_pledge_is_paid_once_and_can_be_made_again_after_its_refund(organizer: Submitter) -> None:
+    organizer.client.open_pool(organizer.quote(Options(**OPEN)))
+    half = read_pool(organizer).target // 2
+    command = ("job", "pledge", "1", format_amount(half), "--yes")
+    with as_backer(organizer):
+        with patch.object(TransactionPlan, "acknowledge"):  # As if each command were killed before it has printed.
+            sentinel(*command)
+            sentinel(*command)
+        assert read_pool(organizer).pledged == half
+        sentinel("job", "refund", "1")
+        sentinel(*command)
+    assert read_pool(organizer).pledged == half
+
+
+def test_a_pledge_beyond_the_wallet_names_what_is_missing(organizer: Submitter) -> None:
+    chain, identity = organizer.client.chain, organizer.client.identity
+    with (
+        patch.object(chain, "network", replace(chain.network, faucet=True)),
+        patch("sentinel_market.network.funds.use_faucet", side_effect=CoordinatorUnavailableError("come tomorrow")),
+        pytest.raises(CoordinatorUnavailableError, match=f"come tomorrow; or send 1 TEST to {identity.account}"),
+    ):
+        require_funds(chain, identity, money=FUNDS + UNIT, needs_hot_key=False)
 
 
 def test_a_pledge_that_cannot_succeed_sends_no_transaction(organizer: Submitter) -> None:

@@ -22,7 +22,9 @@ from sentinel_market.submitter.quoting.opening import require_ended, require_las
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.submitter.quoting.pricing import plan_terms, total_cost
 from sentinel_market.submitter.tokenizer import fetch_sources
+from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.tokenizer import load_tokenizer
+from sentinel_market.train.output.folder import prepare_base
 from sentinel_market.utils.errors import ConfigError
 from tests.support.localnet import UNIT
 from tests.unit.submitter.support import (
@@ -177,5 +179,13 @@ def test_a_backer_gets_the_tokenizer_and_the_chat_format(opened: Quote, tmp_path
 @pytest.mark.parametrize("name", ["../escape.json", "/escape.json", "..json", "model.py", "a/b.json", "a.json\n"])
 def test_an_organizer_cannot_choose_where_its_files_are_written(opened: Quote, tmp_path: Path, name: str) -> None:
     history = serve(opened, json.dumps({"chat": False, "saved_template": "", "files": {name: "e30="}}).encode())
-    assert fetch_sources(history, tmp_path / "store").model == ""
-    assert not any(tmp_path.iterdir())
+    folder = Path(fetch_sources(history, tmp_path / "store").model)
+    assert [path for path in tmp_path.rglob("*") if path.is_file()] == [folder / "config.json"]
+
+
+@pytest.mark.parametrize("files", [None, {"tokenizer.json": "e30="}], ids=["withheld", "garbled"])
+def test_a_backer_can_bring_its_own_tokenizer(opened: Quote, tmp_path: Path, files: dict[str, str] | None) -> None:
+    history = serve(opened, json.dumps({"chat": False, "saved_template": "", "files": files}).encode())
+    byte_tokenizer().save_pretrained(fetch_sources(history, tmp_path).model)
+    _, folder = prepare_base(opened.spec, fetch_sources(history, tmp_path), merge=False)
+    assert len(load_tokenizer(folder)) == len(byte_tokenizer())
