@@ -217,6 +217,7 @@ def test_no_route_gives_unpaid_work_to_any_role_but_its_author_and_the_verifier(
         "number": job.read().number,
         "address": pipeline.workers[2].account,
         "case_id": server.domain.report_digest(report.report),
+        "pool": 1,
         "filename": "none.whl",
     }
     paths = {
