@@ -348,7 +348,7 @@ def test_the_commands_for_a_job_that_nobody_takes(sam: Submitter, interrupted: C
     assert sam.post() == 2
     Keystore(load_settings().keys_dir).create("eve", "secret", light=True)
     assert "only the parties" in sentinel("job", "watch", "2", "--key", "eve", code=2)
-    assert "only its submitter" in sentinel("job", "close", "2", "--key", "eve", code=2)
+    assert "who posted job 2" in sentinel("job", "close", "2", "--key", "eve", code=2)
 
 
 def test_list_show_and_close_do_not_import_torch(sam: Submitter) -> None:
