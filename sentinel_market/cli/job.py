@@ -52,9 +52,9 @@ def job_group() -> None:
 def list_jobs(context: CommandContext, *, limit: int, pools: bool) -> None:
     """List jobs, newest first."""
     if pools:
-        found = list(context.reader.pools.iter_pools(limit))
+        newest = list(context.reader.pools.iter_pools(limit))
         context.print_result(
-            list(map(pool_json, found)), format_pools(context, found) if found else "There are no pools yet."
+            list(map(pool_json, newest)), format_pools(context, newest) if newest else "There are no pools yet."
         )
         return
     jobs = list_newest_jobs(context.reader, limit)

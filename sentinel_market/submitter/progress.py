@@ -27,7 +27,7 @@ from sentinel_market.utils.errors import MalformedError, RecoverableError
 from sentinel_market.utils.text import short_address
 
 _PACE_POLL_SECONDS: Final = 10
-_PATIENCE: Final = 0.01
+_SILENCE_SHARE: Final = 0.01
 """The advice to give up on a job's verifiers comes only once they are away for this share of its planned time."""
 _LAST_LOSS_SECONDS: Final = 120
 """The shortest timeout for the last validation loss, which is measured after the job has ended."""
@@ -121,8 +121,8 @@ def _add_advice(wait: str | None, history: JobHistory, statuses: Sequence[SeenSt
     job, contact_seconds = history.job, history.chain.network.contact_seconds
     is_running = job.is_accepted and not job.is_closed
     planned_seconds = job.terms.steps * planned_step_seconds(history.spec) / history.spec.parallelism.replicas
-    patience = max(CONTACT_PERIODS_TO_LEAVE * contact_seconds, _PATIENCE * planned_seconds)
-    if wait and is_running and verifier_silence(job, statuses) > patience:
+    max_silence = max(CONTACT_PERIODS_TO_LEAVE * contact_seconds, _SILENCE_SHARE * planned_seconds)
+    if wait and is_running and verifier_silence(job, statuses) > max_silence:
         if history.spec.tokenizer:  # Only a pool's job has one. A backer who continued it would pay alone.
             return f"{wait} To end the job and free the refunds, run `sentinel job close {job.number}`."
         return f"{wait} To change the verifier, run `sentinel job continue {job.number}`."

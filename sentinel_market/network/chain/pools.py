@@ -45,13 +45,9 @@ class Pools(ContractClient):
         """Yield up to `limit` pools, newest first."""
         return map(self.get_pool, range(self.pool_count(), 0, -1)[:limit])
 
-    def find_number(self, job: Job) -> int | None:
-        """Return the number of the pool that has paid for a job, or None if one account has paid."""
-        return int(self._reader.call(self.functions.poolOfAccount(job.submitter))) or None
-
     def find_pool(self, job: Job) -> Pool | None:
         """Return the pool that has paid for a job, or None if one account has paid."""
-        number = self.find_number(job)
+        number = self._reader.call(self.functions.poolOfAccount(job.submitter))
         return self.get_pool(number) if number else None
 
     def find_opened_pool(self, organizer: str, job_file: str) -> Pool | None:
