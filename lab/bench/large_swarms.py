@@ -183,8 +183,10 @@ def main() -> None:
         if name == "8B":  # A single replica of 8B needs 100 GB, so this baseline is better than a real card.
             card = card.model_copy(update={"gpu_bytes": 100 << 30, "host_bytes": 10**12})
         rented = estimate_rent(make_large_request(name), card, hourly_rent=_H100_RENT)
+        with_adamw = estimate_rent(make_large_request(name, local_steps=1), card, hourly_rent=_H100_RENT)
         drawn = {"1 rented H100, 80 GB": rented}
-        rows.append([name, "1 rented H100", "", "", "", "", f"{rented.hours / 24:.1f}", f"${rented.price:,.0f}", ""])
+        for cards, estimate in (("1 rented H100", rented), ("1 rented H100, AdamW", with_adamw)):
+            rows.append([name, cards, "", "", "", "", f"{estimate.hours / 24:.1f}", f"${estimate.price:,.0f}", ""])
         for compute_class, deadline in (("native", {}), ("portable", LONGEST_DEADLINE)):
             request = make_large_request(name, compute_class=compute_class, **deadline)
             plan = plan_job(request)

@@ -52,7 +52,7 @@ def job_group() -> None:
 def list_jobs(context: CommandContext, *, limit: int, pools: bool) -> None:
     """List jobs, newest first."""
     if pools:
-        newest = list(context.reader.pools.iter_pools(limit))
+        newest = context.reader.pools.list_newest_pools(limit)
         context.print_result(
             list(map(pool_json, newest)), format_pools(context, newest) if newest else "There are no pools yet."
         )
@@ -207,14 +207,12 @@ def close(context: CommandContext, number: int, key: str) -> None:
     job = get_job(context.reader, number)
     identity = context.keystore.get(key or choose_submitter(context.keystore))
     pool = context.reader.pools.find_pool(job)
-    if pool is None:
-        require_poster(context.reader, job, identity)
-        text = describe_refund(close_and_refund(context.cold_client(identity.name), job))
-    elif pool.organizer == identity.account:
-        close_and_refund(context.cold_client(identity.name), job)
-        text = describe_pool(context.reader.pools.get_pool(pool.number))
-    else:
+    if pool and pool.organizer != identity.account:
         text = describe_pool(pool) if job.is_closed else close_if_stalled(context.cold_client(identity.name), pool)
+    else:
+        require_poster(context.reader, job, identity)
+        closed = close_and_refund(context.cold_client(identity.name), job)
+        text = describe_pool(context.reader.pools.get_pool(pool.number)) if pool else describe_refund(closed)
     job = get_job(context.reader, number)
     context.print_result(_job_json(job, get_job_state(job)), text)
 

@@ -109,8 +109,9 @@ def close_if_stalled(sender: ChainClient, pool: Pool) -> str:
     Raises:
         TransactionRejectedError: The last note is under three days old.
     """
-    sender.pools.check_stall(pool.number)
-    pool = sender.pools.get_pool(pool.number)
+    if pool.job and not pool.job.is_closed:
+        sender.pools.check_stall(pool.number)
+        pool = sender.pools.get_pool(pool.number)
     if pool.job is None or pool.job.is_closed:
         return describe_pool(pool)
     return (

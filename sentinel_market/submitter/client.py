@@ -35,7 +35,7 @@ from sentinel_market.protocol.signing import SigningKey
 from sentinel_market.protocol.status import SeenStatus
 from sentinel_market.submitter import transfers
 from sentinel_market.submitter.answering_folder import AnsweringFolder
-from sentinel_market.submitter.backing import PoolReview, review_pool
+from sentinel_market.submitter.backing import PoolReview, close_if_stalled, review_pool
 from sentinel_market.submitter.books import describe_pool, describe_refund
 from sentinel_market.submitter.cost import Cost, read_cost
 from sentinel_market.submitter.history import JobHistory
@@ -166,7 +166,10 @@ class Client:
         keystore = Keystore(self._settings.keys_dir)
         name = self._key_name or choose_submitter(keystore)
         if not self._key_name and not keystore.has(name):
-            raise ConfigError("there is no key to pay with; create one with `sentinel key new NAME`, or use --local")
+            raise ConfigError(
+                f"there is no key in {self._settings.home}; set SENTINEL_HOME to the home with the job's key, or "
+                "create a key for a new job with `sentinel key new NAME`"
+            )
         return keystore.get(name)
 
     def use_password(self, password: str) -> None:
@@ -225,7 +228,10 @@ class Client:
         Raises:
             UserError: No steps remain, an option changes the model, or the job cannot run.
         """
-        return quote_continuation(earlier, changes, self._read_market(), dry_run=dry_run)
+        quote = quote_continuation(earlier, changes, self._read_market(), dry_run=dry_run)
+        if dry_run and quote.pool and earlier.job:  # In a real run, `open_pool` checks this.
+            require_lasting_checkpoint(earlier.job, earlier.job.time + quote.pool.seconds)
+        return quote
 
     def read_checkpoint(self, folder: str | Path, *, best: bool = False) -> EarlierJob:
         """Read the checkpoint of a result folder. This needs no network.
@@ -455,6 +461,23 @@ class Client:
         """
         return self._sender.pools.refund(self.chain.pools.get_pool(number).number)
 
+    def check_stall(self, number: int) -> str:
+        """Close a pool's job that has stalled, so that its backers get their refunds. Any identity may do that.
+
+        The first call notes the job's steps. A call three days later closes the job if it has gained under a thousandth
+        of its steps, and otherwise notes them again.
+
+        Args:
+            number: The number of the pool.
+
+        Returns:
+            Sentences that say what has happened, and what to do next.
+
+        Raises:
+            UserError: There is no such pool, or the last note is under three days old.
+        """
+        return close_if_stalled(self._sender, self.chain.pools.get_pool(number))
+
     def post(self, quote: Quote, *, wait: bool = True) -> int:
         """Pay the budget, upload the data, and wait until the verifiers have accepted the job.
 
@@ -578,10 +601,7 @@ class Client:
                     progress = replace(progress, wait=None)
                 is_loss_pending = job.recorded_steps > 0 and awaits_last_loss(job, progress, history.spec)
             except RecoverableError as error:
-                is_forbidden = isinstance(error, RequestRefusedError) and error.status == HTTPStatus.FORBIDDEN
-                if is_forbidden and not self._is_own(job):
-                    way_out = f"name one with --key, or see `sentinel job show {number}`"
-                    raise ConfigError(f"only the parties of job {number} can follow it; {way_out}") from None
+                self._raise_if_stranger(error, job)
                 wait = watch.explain(job, spec, f"Progress is unavailable: {error}")
                 progress = replace(progress, wait=wait.text, is_stalled=wait.is_stalled, seconds_left=None)
                 is_loss_pending = False
@@ -622,13 +642,18 @@ class Client:
             The job's history. Later calls refresh and return the same object.
 
         Raises:
-            ConfigError: There is no such job.
+            ConfigError: There is no such job, or the identity is not one of its parties.
         """
         if number not in self._histories:
             job = submitter.get_job(self.chain, number)
             self._histories[number] = JobHistory(self.chain, self.coordinator, job.id, self._read_spec(job))
-        self._histories[number].refresh()
-        return self._histories[number]
+        history = self._histories[number]
+        try:
+            history.refresh()
+        except RecoverableError as error:
+            self._raise_if_stranger(error, history.job)
+            raise
+        return history
 
     def download_start(self, number: int) -> Iterator[Blob]:
         """Yield the checkpoint from which a job starts: the blob of each stage, and then the manifest.
@@ -752,6 +777,15 @@ class Client:
         if job.id not in self._posters:
             self._posters[job.id] = submitter.find_poster(self.chain, job)
         return self._moved_folder is None and self._posters[job.id] == self.identity.account
+
+    def _raise_if_stranger(self, error: RecoverableError, job: Job) -> None:
+        """Raise ConfigError if the cause of an error is that this identity has no role in the job."""
+        is_forbidden = isinstance(error, RequestRefusedError) and error.status == HTTPStatus.FORBIDDEN
+        if is_forbidden and not self._is_own(job):
+            raise ConfigError(
+                f"only the parties of job {job.number}, such as its submitter or its backers, can read it; "
+                f"name one with --key, or see `sentinel job show {job.number}`"
+            ) from None
 
     def _may_have_paid(self, quote: Quote) -> bool:
         """Return whether to skip the balance check, because the job may be paid already, or a refund may be due."""

@@ -179,9 +179,10 @@ class Authorizer:
             return Party(Role.SUBMITTER, account)
         if key in await self.list_worker_keys(job):
             return Party(Role.WORKER, key)
-        if await self._chain.get_organizer(job) == account and await self._acts_for(key, account, max_age):
+        pool = await self._chain.get_pool(job)
+        if pool and pool.organizer == account and await self._acts_for(key, account, max_age):
             return Party(Role.SUBMITTER, job.submitter)
-        is_backer = Role.BACKER in roles and await self._chain.is_backer(job, account)
+        is_backer = pool and Role.BACKER in roles and await self._chain.is_backer(pool, account)
         if is_backer and await self._acts_for(key, account, max_age):
             return Party(Role.BACKER, account)
         if Role.JUDGE in roles and await self._is_verifier(token, max_age) and await self._is_reported(job):

@@ -136,15 +136,15 @@ class ChainCache:
             _RARELY_CHANGING_SECONDS,
         )
 
-    async def get_organizer(self, job: Job) -> str | None:
-        """Return the organizer of the pool that has paid for a job, or None if one account has paid."""
-        pool = await self._get_pool(job)
-        return pool.organizer if pool else None
+    async def get_pool(self, job: Job) -> Pool | None:
+        """Return the pool that has paid for a job, if any. Only its fixed fields are current."""
+        return await self._read_cached(
+            ("pool", job.submitter), lambda: self.client.pools.find_pool(job), _RARELY_CHANGING_SECONDS
+        )
 
-    async def is_backer(self, job: Job, account: str) -> bool:
-        """Return whether an account has pledged to a job's pool. That cannot change once the job is posted."""
-        pool = await self._get_pool(job)
-        return pool is not None and await self._read_cached(
+    async def is_backer(self, pool: Pool, account: str) -> bool:
+        """Return whether an account has pledged to a pool. That cannot change once the pool is full."""
+        return await self._read_cached(
             ("backer", pool.number, account),
             lambda: self.client.pools.get_pledge(pool.number, account).amount > 0,
             _RARELY_CHANGING_SECONDS,
@@ -171,12 +171,6 @@ class ChainCache:
             ("confirmed", job_id),
             lambda: self.client.market.find_job(job_id, block=self.client.confirmed_block()),
             None,
-        )
-
-    async def _get_pool(self, job: Job) -> Pool | None:
-        """Return a job's pool, of which only the fixed fields are current."""
-        return await self._read_cached(
-            ("pool", job.submitter), lambda: self.client.pools.find_pool(job), _RARELY_CHANGING_SECONDS
         )
 
     async def _read_cached(

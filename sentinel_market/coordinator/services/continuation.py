@@ -11,7 +11,7 @@ from fastapi import HTTPException
 from sentinel_market.coordinator.services.authorization import ALL_ROLES
 from sentinel_market.coordinator.services.blob_kinds import list_initial_inputs
 from sentinel_market.coordinator.services.coordinator import Coordinator
-from sentinel_market.coordinator.services.delivery import require_paid
+from sentinel_market.coordinator.services.delivery import require_paid_or_input
 from sentinel_market.coordinator.services.jobs import JobAccess
 from sentinel_market.protocol.costs.storage import MIN_BLOB_BYTES
 from sentinel_market.protocol.job import JobSpec
@@ -32,7 +32,7 @@ async def copy_start(coordinator: Coordinator, access: JobAccess, spec: JobSpec,
         size = await blobs.get_size(earlier_id, digest)
         if size is None:
             raise HTTPException(410, f"job {earlier.job.number} lacks this checkpoint; continue from its newest")
-        await require_paid(coordinator, earlier, digest)
+        await require_paid_or_input(coordinator, earlier, digest)
         sizes[digest] = max(size, MIN_BLOB_BYTES)
     limits = coordinator.jobs.get_limits(access, access.party, spec=spec, copied_bytes=sum(sizes.values()))
 

@@ -62,7 +62,7 @@ async def require_readable(coordinator: Coordinator, access: JobAccess, digest: 
     )
 
 
-async def require_paid(coordinator: Coordinator, access: JobAccess, digest: str) -> None:
+async def require_paid_or_input(coordinator: Coordinator, access: JobAccess, digest: str) -> None:
     """Raise HTTPException (403) unless the party may download this blob, and it is paid or an input of the job."""
     await require_readable(coordinator, access, digest)
     if digest not in access.state.paid.digests and not await _is_newly_paid(coordinator, access, digest):

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 from sentinel_market.network.chain.abis import encode_call, require_in_range
 from sentinel_market.network.chain.contract import ContractClient
 from sentinel_market.network.chain.market import Market
@@ -41,9 +39,9 @@ class Pools(ContractClient):
         job = self._market.get_job(job_id.hex(), block=block) if any(job_id) else None
         return decode_pool(result, number=number, job=job, time=self._reader.block_time(block))
 
-    def iter_pools(self, limit: int) -> Iterator[Pool]:
-        """Yield up to `limit` pools, newest first."""
-        return map(self.get_pool, range(self.pool_count(), 0, -1)[:limit])
+    def list_newest_pools(self, limit: int) -> list[Pool]:
+        """Return up to `limit` pools, newest first."""
+        return [self.get_pool(number) for number in range(self.pool_count(), 0, -1)[:limit]]
 
     def find_pool(self, job: Job) -> Pool | None:
         """Return the pool that has paid for a job, or None if one account has paid."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -171,7 +172,7 @@ def test_a_backer_is_warned_of_high_prices_and_fees(organizer: Submitter) -> Non
 
 def test_a_rejected_job_is_posted_again_and_its_backers_only_read(organizer: Submitter) -> None:
     market, quote = organizer.market, organizer.quote(Options(**OPEN))
-    backer = fill(organizer, quote)
+    backer, network_file = fill(organizer, quote), load_settings().network_file
     assert organizer.post(quote) == organizer.post(quote) == 1
     market.net.advance_time(market.chain.deployment.acceptance_period)
     with pytest.raises(JobRefusedError):
@@ -202,12 +203,18 @@ def test_a_rejected_job_is_posted_again_and_its_backers_only_read(organizer: Sub
         client.get_blob(job.id, quote.spec.data.digest, max_bytes=1 << 20)
     with as_backer(organizer), Client() as stranger, pytest.raises(ConfigError, match="who posted job 2"):
         stranger.close_job(2)
+    with as_backer(organizer):
+        for command in (("pull", "2", "model"), ("watch", "2", "--once"), ("continue", "2", "--dry-run")):
+            assert "or its backers, can read it" in words(sentinel("job", *command, code=2))
+    with patch.dict(os.environ, SENTINEL_HOME=str(Path("empty").absolute()), SENTINEL_NETWORK=str(network_file)):
+        assert "set SENTINEL_HOME" in words(sentinel("job", "watch", "2", code=2))
 
 
 def test_anybody_closes_the_stalled_job_of_a_vanished_organizer(organizer: Submitter) -> None:
     market, quote = organizer.market, organizer.quote(Options(**OPEN, deadline_hours=24 * 20))
     organizer.client.open_pool(quote)
-    with as_backer(organizer) as account:
+    with as_backer(organizer) as account, Client() as client:
+        assert "closes in" in client.check_stall(1)  # There is no job to check yet.
         sentinel("job", "pledge", "1", "5", "--yes")
     job = organizer.client.history(organizer.post(quote)).job
     accept_job(job.id, [organizer.verifier])
@@ -217,7 +224,8 @@ def test_anybody_closes_the_stalled_job_of_a_vanished_organizer(organizer: Submi
         assert "try again after" in words(sentinel("job", "close", "1", code=3))
         close_round(job.id, [organizer.verifier], LeaseId(0, 1), 1)
         market.net.advance_time(STALL_SECONDS)
-        assert "1 steps are noted" in words(sentinel("job", "close", "1"))
+        with Client() as client:
+            assert "1 steps are noted" in client.check_stall(1)
         market.net.advance_time(STALL_SECONDS)
         assert "sentinel job refund 1" in words(sentinel("job", "close", "1"))
         with Client() as client, pytest.raises(TransactionRejectedError, match="takes records until"):
@@ -286,9 +294,10 @@ def test_a_backer_gets_the_model_without_the_organizer_and_funds_the_next_stage(
 
         with Client() as client:
             earlier = client.fetch_checkpoint(1)
-            too_long = client.quote_continuation(
-                earlier, steps=2, **OPEN | {"crowdfund": f"{KEEP_RESULT_SECONDS // DAY}d"}
-            )
+            long_pool = OPEN | {"crowdfund": f"{KEEP_RESULT_SECONDS // DAY}d"}
+            with pytest.raises(ConfigError, match="would be deleted"):
+                client.quote_continuation(earlier, dry_run=True, steps=2, **long_pool)
+            too_long = client.quote_continuation(earlier, steps=2, **long_pool)
             with pytest.raises(ConfigError, match="would be deleted"):
                 client.open_pool(too_long)
             second = client.quote_continuation(earlier, steps=2, **OPEN)
