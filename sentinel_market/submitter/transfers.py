@@ -25,7 +25,6 @@ from sentinel_market.train.config.spec import StartSection
 from sentinel_market.train.data.shards import ShardError, has_local_shards, open_local_shards
 from sentinel_market.train.engine.inputs import list_remaining_shards, list_shards, read_corpus
 from sentinel_market.train.output.adapter import Adapter
-from sentinel_market.train.output.blobs import decode_checkpoints
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError, MalformedError
 from sentinel_market.utils.mapped import Blob
@@ -160,13 +159,10 @@ def fetch_adapter(history: JobHistory) -> Adapter:
     if not job.recorded_steps or not history.checkpoint_records:
         raise ConfigError(f"job {job.number} has no checkpoint yet; wait with `sentinel job watch {job.number}`")
     *blobs, _ = download_checkpoint(history, history.checkpoint_records[-1])
-    weights = [checkpoint.weights for checkpoint in decode_checkpoints(model, blobs)]
     warnings = history.describe_unaudited()
     if job.recorded_steps < job.terms.steps:
         warnings.append(f"Job {job.number} has completed only {job.recorded_steps} of its {job.terms.steps} steps.")
-    return replace(
-        Adapter.from_weights(f"job {job.number}", history.spec.train_spec, weights), warnings=tuple(warnings)
-    )
+    return replace(Adapter.from_blobs(f"job {job.number}", history.spec.train_spec, blobs), warnings=tuple(warnings))
 
 
 def is_final_refusal(error: CoordinatorUnavailableError) -> bool:

@@ -32,10 +32,10 @@ from sentinel_market.train.evaluation.samples import (
 )
 from sentinel_market.train.models.base_model import missing_disk_bytes, require_base_model, resolve_model
 from sentinel_market.train.models.initialization import make_initial_weights
-from sentinel_market.train.output.blobs import decode_checkpoints
+from sentinel_market.train.output.blobs import decode_trained
 from sentinel_market.train.output.folder import add_evaluation
 from sentinel_market.train.output.record import RunRecord, TaskMetric, read_record
-from sentinel_market.train.output.weights import flatten_tensors, trained_tensors
+from sentinel_market.train.output.weights import flatten_tensors
 from sentinel_market.train.rewards.environments import LoadedEnvironment
 from sentinel_market.train.rewards.grading import Grader, load_graders
 from sentinel_market.train.rewards.inputs import FIRST_STEP, Completion, Message, TrainerState
@@ -180,8 +180,7 @@ def _starting_model(trained: TextGenerator, record: RunRecord, start_blobs: Iter
     require_base_model(model)
     blobs = list(start_blobs)[:-1]  # The last blob is the manifest.
     if blobs:
-        stages = [checkpoint.weights for checkpoint in decode_checkpoints(model, blobs)]
-        weights = flatten_tensors(model, trained_tensors(model, stages))
+        weights = flatten_tensors(model, decode_trained(model, blobs))
     else:
         weights = make_initial_weights(model, 0, 1, record.spec.seed)
     return replace(trained, model=model, tokenizer=tokenizer, weights=weights)

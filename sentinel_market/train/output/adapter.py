@@ -28,6 +28,7 @@ from sentinel_market.train.data.tokenizer import read_chat_template
 from sentinel_market.train.models import hub
 from sentinel_market.train.models.architecture import normalize_architecture
 from sentinel_market.train.models.folder import read_json
+from sentinel_market.train.output.blobs import decode_trained
 from sentinel_market.train.output.folder import MERGED_ADAPTER
 from sentinel_market.train.output.record import RECORD_FILE, read_record
 from sentinel_market.train.output.weights import (
@@ -36,10 +37,10 @@ from sentinel_market.train.output.weights import (
     adapter_config,
     read_tensors,
     trained_shapes,
-    trained_tensors,
 )
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.files import expand_path
+from sentinel_market.utils.mapped import Blob
 from sentinel_market.utils.text import escape_controls
 
 # These `peft` settings can be ignored. Each either has no effect on a saved adapter, or shows in its tensor names.
@@ -90,10 +91,10 @@ class Adapter:
     warnings: tuple[str, ...] = ()
 
     @classmethod
-    def from_weights(cls, name: str, spec: TrainSpec, weights: Sequence[Tensor]) -> Adapter:
-        """Return the adapter in the flat vectors of a run's stages."""
+    def from_blobs(cls, name: str, spec: TrainSpec, blobs: Sequence[Blob]) -> Adapter:
+        """Return the adapter in the checkpoint blobs of a run's stages. Raises MalformedError."""
         config = AdapterConfig(**adapter_config(spec.model))
-        return cls(name=name, config=config, tensors=trained_tensors(spec.model, weights), spec=spec)
+        return cls(name=name, config=config, tensors=decode_trained(spec.model, blobs), spec=spec)
 
 
 def read_adapter(name: str) -> Adapter:

@@ -9,11 +9,15 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from torch import Tensor
+
 from sentinel_market.train.config.manifest import CheckpointManifest
 from sentinel_market.train.config.spec import ModelSection, TrainSpec
 from sentinel_market.train.engine.checkpoint import Checkpoint, checkpoint_file_bytes
 from sentinel_market.train.models.architecture import require_valid_architecture
 from sentinel_market.train.models.layout import flat_size
+from sentinel_market.train.output.record import RunRecord
+from sentinel_market.train.output.weights import trained_tensors
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.mapped import Blob, read_mapped
@@ -32,9 +36,14 @@ def read_checkpoint_blobs(folder: Path, spec: TrainSpec, manifest: str) -> list[
     return [*blobs, manifest_blob]
 
 
-def read_checkpoints(folder: Path, spec: TrainSpec, manifest: str) -> list[Checkpoint]:
-    """Return the state of each stage. `manifest` is the manifest's digest. Raises ConfigError, MalformedError."""
-    return decode_checkpoints(spec.model, read_checkpoint_blobs(folder, spec, manifest)[:-1])
+def read_trained(folder: Path, record: RunRecord) -> dict[str, Tensor]:
+    """Return the trained tensors in the checkpoint of a result. Raises ConfigError, MalformedError."""
+    return decode_trained(record.spec.model, read_checkpoint_blobs(folder, record.spec, record.checkpoint)[:-1])
+
+
+def decode_trained(model: ModelSection, blobs: Sequence[Blob]) -> dict[str, Tensor]:
+    """Return the trained tensors in the blobs of all stages, by their names in a file. Raises MalformedError."""
+    return trained_tensors(model, [checkpoint.weights for checkpoint in decode_checkpoints(model, blobs)])
 
 
 def decode_checkpoints(model: ModelSection, blobs: Sequence[Blob]) -> list[Checkpoint]:

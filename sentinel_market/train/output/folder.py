@@ -31,7 +31,7 @@ from sentinel_market.train.models.architecture import (
 )
 from sentinel_market.train.models.base_model import identify_weights, require_base_model, resolve_model
 from sentinel_market.train.models.layout import has_frozen_embedding
-from sentinel_market.train.output.blobs import read_checkpoints
+from sentinel_market.train.output.blobs import read_trained
 from sentinel_market.train.output.card import model_card
 from sentinel_market.train.output.curve import curve_csv, read_curves
 from sentinel_market.train.output.record import (
@@ -45,7 +45,7 @@ from sentinel_market.train.output.record import (
     list_result_files,
     read_record,
 )
-from sentinel_market.train.output.weights import trained_tensors, write_adapter, write_full_model, write_json
+from sentinel_market.train.output.weights import write_adapter, write_full_model, write_json
 from sentinel_market.utils.errors import ConfigError, UserError
 from sentinel_market.utils.version import __version__
 
@@ -156,8 +156,7 @@ def write_result(folder: Path, record: RunRecord, metrics: Mapping[int, StepMetr
     curves = read_curves(record.spec, metrics, record.validation)
     (folder / f"{name}.csv").write_text(curve_csv(curves), encoding="utf-8")
     write_tokenizer(folder, base_folder, chat=record.source.chat, chat_template=record.source.saved_template)
-    weights = [checkpoint.weights for checkpoint in read_checkpoints(folder, record.spec, record.checkpoint)]
-    write_model(folder, record, trained_tensors(record.spec.model, weights))
+    write_model(folder, record, read_trained(folder, record))
 
 
 def write_model(folder: Path, record: RunRecord, trained: Mapping[str, Tensor]) -> None:

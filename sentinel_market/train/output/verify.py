@@ -13,7 +13,7 @@ from torch import Tensor
 from sentinel_market.train.models.base_model import require_base_model
 from sentinel_market.train.models.layout import has_frozen_embedding
 from sentinel_market.train.output import weights
-from sentinel_market.train.output.blobs import BLOBS_FOLDER, read_checkpoints
+from sentinel_market.train.output.blobs import BLOBS_FOLDER, read_trained
 from sentinel_market.train.output.folder import MERGED_ADAPTER
 from sentinel_market.train.output.record import (
     BEST_FOLDER,
@@ -76,8 +76,7 @@ def _check_best_folder(folder: Path, record: RunRecord) -> Iterator[str]:
 def _compare_weights(folder: Path, record: RunRecord) -> Iterator[str]:
     """Yield each difference between the model's files and the recorded checkpoint."""
     model = record.model
-    checkpoints = read_checkpoints(folder, record.spec, record.checkpoint)
-    trained = weights.trained_tensors(model, [checkpoint.weights for checkpoint in checkpoints])
+    trained = read_trained(folder, record)
     checked: set[Path] = set()
     if model.is_lora:
         adapter = folder / MERGED_ADAPTER if record.merged else folder

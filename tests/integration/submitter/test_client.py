@@ -40,7 +40,7 @@ from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.inputs import read_corpus
 from sentinel_market.train.evaluation.progress import describe_changes
 from sentinel_market.train.loop import LocalRun
-from sentinel_market.train.output.blobs import read_checkpoint_blobs, read_checkpoints
+from sentinel_market.train.output.blobs import read_checkpoint_blobs
 from sentinel_market.train.output.folder import write_result
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.planning.local import LocalPlan
@@ -50,6 +50,7 @@ from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ChainUnavailableError, ConfigError, CoordinatorUnavailableError, FatalError
 from sentinel_market.utils.settings import load_settings
 from sentinel_market.utils.text import short_address
+from tests.support.checkpoints import read_checkpoints
 from tests.support.coordinator import RunningCoordinator
 from tests.support.jobs_on_chain import accept_job, send_record
 from tests.support.localnet import UNIT, LocalNet, Party

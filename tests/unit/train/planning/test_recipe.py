@@ -20,7 +20,6 @@ from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.train.evaluation.samples import choose_answered
 from sentinel_market.train.loop import LocalRun
-from sentinel_market.train.output.blobs import read_checkpoints
 from sentinel_market.train.output.record import read_record
 from sentinel_market.train.output.verify import find_changes
 from sentinel_market.train.planning.continuation import EarlierRun, prepare_continuation
@@ -31,6 +30,7 @@ from sentinel_market.train.terminal import Terminal
 from sentinel_market.train.tune import read_checkpoint
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.settings import load_settings
+from tests.support.checkpoints import read_checkpoints
 from tests.support.command_line import CommandLine
 from tests.support.variants import soak
 from tests.unit.submitter.support import chat_rows, plan, quote, sparse_model, summary_text, write_rows
