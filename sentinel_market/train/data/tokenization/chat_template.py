@@ -57,12 +57,8 @@ class RenderedChat:
     answers: list[range] = field(default_factory=list)
     question: str = ""
     """The message before the first learned answer."""
-    drops_earlier_reasoning: bool = False
-    """Whether the template leaves the reasoning of earlier answers out of a prompt."""
-    has_empty_reasoning: bool = False
-    """Whether a learned answer begins with an empty think block."""
-    has_other_prompt: bool = False
-    """Whether an answer's prompt differs from the prompt at inference, e.g. if it reasons while thinking is off."""
+    notes: set[str] = field(default_factory=set)
+    """Remarks on what the template does to reasoning. Each continues the sentence "In 3 rows, ..."."""
 
 
 class ChatTemplate:
@@ -139,9 +135,13 @@ class ChatTemplate:
             current.text = prompt + self.with_one_end_token(completion.rstrip(), self.end_of_answer)
             current.answers.append(range(len(prompt), len(current.text)))
             earlier_reasoning = [turn.reasoning or turn.split_inline_reasoning()[0] for turn in earlier.messages]
-            current.has_empty_reasoning |= bool(_EMPTY_REASONING.match(completion))
-            current.has_other_prompt |= prompt != inference_prompt
-            current.drops_earlier_reasoning |= not _contains_all(prompt, earlier_reasoning)
+            notes = current.notes
+            if not _contains_all(prompt, earlier_reasoning):
+                notes.add("the chat template drops the reasoning of earlier answers from the prompt, as at inference")
+            if _EMPTY_REASONING.match(completion):
+                notes.add("an answer has no reasoning, so the model learns to leave its <think> block empty")
+            if prompt != inference_prompt:  # For example, the answer reasons while thinking is off.
+                notes.add("an answer lacks the end of the generation prompt; check its reasoning and enable_thinking")
         return texts
 
     def with_one_end_token(self, text: str, end_token: str) -> str:

@@ -231,12 +231,8 @@ class Encoder:
         notes.update(f"the chat template does not read {name}" for name in self.template.unused_kwargs(chat))
 
         texts = self.template.render_answers(replace(chat, messages=messages))
-        if any(text.drops_earlier_reasoning for text in texts):
-            notes.add("the chat template drops the reasoning of earlier answers from the prompt, as at inference")
-        if any(text.has_empty_reasoning for text in texts):
-            notes.add("an answer has no reasoning, so the model learns to leave its <think> block empty")
-        if any(text.has_other_prompt for text in texts):
-            notes.add("an answer lacks the end of the generation prompt; check its reasoning and enable_thinking")
+        notes.update(*(text.notes for text in texts))
+
         system = messages[0].content if messages[0].role == "system" else ""
         answers = [index for index, message in enumerate(messages) if message.learned]
         documents = []
