@@ -11,7 +11,8 @@ import json
 import math
 import re
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from itertools import takewhile
 from typing import Any, Final
 
 from sentinel_market.train.data.errors import DropRowError
@@ -147,6 +148,12 @@ def by_lower_name(row: dict[str, Any]) -> dict[str, str]:
 def list_columns(row: dict[str, Any]) -> str:
     """Return the names of a row's first 20 columns, for an error message."""
     return ", ".join(column[:40] for column in list(row)[:20])
+
+
+def common_length(first: Iterable[object], second: Iterable[object]) -> int:
+    """Return the length of the common prefix of two texts, or of two lists of messages or tokens."""
+    pairs = zip(first, second, strict=False)
+    return sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], pairs))
 
 
 def get_role(raw_message: Any) -> str:

@@ -11,7 +11,7 @@ import re
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from itertools import compress, takewhile
+from itertools import compress
 from typing import Any, Final
 
 from sentinel_market.train.data.corpus import IGNORED
@@ -21,6 +21,7 @@ from sentinel_market.train.data.loading.sources import Split, infer_split
 from sentinel_market.train.data.parsing.cells import (
     LOSS_FLAGS,
     as_message_list,
+    common_length,
     is_boolean,
     is_empty,
     looks_like_messages,
@@ -289,8 +290,7 @@ class RowReader:
         rejected = MessageReader(self._column_map.ignored).read_messages(as_message_list(rejected_cell) or [])
         if not any(message.role == "user" for message in rejected):
             return last  # The rejected cell holds only an alternative to the last answer.
-        pairs = zip(messages[:last], rejected, strict=False)
-        return sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], pairs))
+        return common_length(messages[:last], rejected)
 
     def _read_answers(self, cell: Any) -> list[Message]:
         messages = self._messages.read_messages(cell)

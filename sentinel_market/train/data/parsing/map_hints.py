@@ -33,7 +33,7 @@ from sentinel_market.train.data.parsing.columns import (
     find_unseen_context,
     propose_prompt,
 )
-from sentinel_market.train.data.parsing.messages import ROLES
+from sentinel_market.train.data.parsing.messages import ROLES, last_role, list_roles
 
 _PROMPT_COLUMNS: Final = (
     *("messages", "conversations", "instruction", "prompt", "question", "query", "problem"),
@@ -72,7 +72,7 @@ def explain_ambiguous_row(row: Row, layout: Layout) -> str:
         return ""
     answer = _first_filled(row, _ANSWER_COLUMNS)
     if "messages" in fields:
-        if answer and _last_role(row[main]) in ("user", "tool"):
+        if answer and last_role(row[main]) in ("user", "tool"):
             proposal = _prompt_completion_map(row, answer)
             return f"has its last answer in the column {answer}, not in {main}; try {proposal}"
         return ""
@@ -124,7 +124,7 @@ def _propose_map(row: Row) -> str:
     chats = [column for column, cell in usable.items() if as_message_list(cell) and not isinstance(cell, dict)]
     answer = _first_filled(usable, _ANSWER_COLUMNS)
     if len(chats) == 1 and answer not in chats:
-        if _last_role(row[chats[0]]) == "user":
+        if last_role(row[chats[0]]) == "user":
             return _map(f"prompt={chats[0]},completion={answer or _PLACEHOLDER}")
         return _map(f"messages={chats[0]}")
     only_context = [column for column in CONTEXT_COLUMNS if column != "input"]  # "input" can also be a prompt.
@@ -143,11 +143,11 @@ def _propose_map(row: Row) -> str:
 
 def _preference_map(row: Row, chosen: str) -> str:
     """Return the `--map` that learns only the chosen answers of preference data."""
-    messages = as_message_list(row[chosen])
-    if messages and any(ROLES.get(get_role(message)) == "user" for message in messages):
+    roles = list_roles(row[chosen])
+    if "user" in roles:
         return _map(f"messages={chosen}")
     others = [column for column in row if column != chosen and column.lower() not in REJECTED_COLUMNS]
-    if not messages and not any(isinstance(row[column], str | list) for column in others):
+    if not roles and not any(isinstance(row[column], str | list) for column in others):
         return _map(f"text={chosen}")
     return _prompt_completion_map(row, chosen)
 
@@ -177,8 +177,3 @@ def _first_filled(row: Row, names: Iterable[str]) -> str:
         if not is_empty(cell) and (isinstance(cell, str | int | float) or as_message_list(cell)):
             return spelled[name]
     return ""
-
-
-def _last_role(cell: object) -> str | None:
-    messages = as_message_list(cell)
-    return ROLES.get(get_role(messages[-1])) if messages else None

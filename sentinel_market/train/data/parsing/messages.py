@@ -19,6 +19,7 @@ from sentinel_market.train.data.parsing.cells import (
     LOSS_FLAGS,
     MEDIA_KEYS,
     REASONING_KEYS,
+    as_message_list,
     get_role,
     is_empty,
     parse_stored,
@@ -242,6 +243,17 @@ def with_reasoning(answer: Message, reasoning: str, key: str) -> Message:
     if answer.split_inline_reasoning()[0].strip():
         raise DropRowError(f"an answer has reasoning both in {key} and in <think>")
     return replace(answer, reasoning=reasoning, reasoning_key=key)
+
+
+def list_roles(cell: Any) -> list[str]:
+    """Return the canonical role of each message in a cell, with "" for an unknown role."""
+    return [ROLES.get(get_role(message), "") for message in as_message_list(cell) or []]
+
+
+def last_role(cell: Any) -> str:
+    """Return the canonical role of a cell's last message, or ""."""
+    roles = list_roles(cell)
+    return roles[-1] if roles else ""
 
 
 def holds_tools(cell: Any) -> bool:

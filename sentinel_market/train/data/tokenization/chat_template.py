@@ -8,9 +8,8 @@ The first text is exactly the prompt at inference, and the rest of the second is
 from __future__ import annotations
 
 import json
-import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
@@ -18,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from jinja2 import TemplateSyntaxError
 
 from sentinel_market.train.data.errors import DropRowError, RefuseDataError, short_reason
+from sentinel_market.train.data.parsing.cells import common_length, leaves
 from sentinel_market.train.data.parsing.examples import ChatExample
 from sentinel_market.train.data.parsing.messages import Message
 from sentinel_market.train.data.tokenization.template_header import FIXED_DATE, reads_variable, without_lines
@@ -161,7 +161,7 @@ class ChatTemplate:
             return prompt, answered[len(prompt) :]
         if answered.startswith(self._render(earlier, add_generation_prompt=False).rstrip()):
             # The prompt ends with something that this answer lacks, such as "<think>".
-            start = _common_length(prompt, answered)
+            start = common_length(prompt, answered)
             return answered[:start], answered[start:]
         # The template writes the earlier turns differently once an answer follows. So render a dummy answer too: the
         # real answer starts after the last header in the common prefix of the two texts.
@@ -169,7 +169,7 @@ class ChatTemplate:
             _followed_by(earlier, Message("assistant", _PLACEHOLDER)), add_generation_prompt=False
         )
         header = prompt.rstrip()[-_HEADER_CHARACTERS:]
-        before, has_header, after_header = answered[: _common_length(answered, with_dummy)].rpartition(header)
+        before, has_header, after_header = answered[: common_length(answered, with_dummy)].rpartition(header)
         if not has_header or len(after_header) > _MAX_PREAMBLE_CHARACTERS:
             raise RefuseDataError(
                 "has an answer whose start cannot be found in the text of the model's chat template; pass another "
@@ -230,10 +230,6 @@ def _followed_by(chat: ChatExample, message: Message) -> ChatExample:
     return replace(chat, messages=(*chat.messages, message))
 
 
-def _common_length(first: str, second: str) -> int:
-    return len(os.path.commonprefix([first, second]))  # noqa: RUF071 (these are texts, not paths)
-
-
 def _template_message(message: Message) -> dict[str, Any]:
     """Return a message as a dict for the template. Templates test whether a key is there, so empty ones are omitted."""
     calls = [
@@ -286,17 +282,9 @@ def _require_prompt_kept(earlier: ChatExample, prompt: str) -> None:
 
 
 def _call_texts(message: Message) -> list[str]:
-    return [text for call in message.tool_calls for text in (call.name, *_strings_in(call.arguments))]
-
-
-def _strings_in(value: Any) -> Iterator[str]:
-    if isinstance(value, str):
-        yield value
-    elif isinstance(value, dict):
-        yield from _strings_in([*value, *value.values()])
-    elif isinstance(value, list):
-        for item in value:
-            yield from _strings_in(item)
+    """Return the names of a message's calls, and all keys and strings in their arguments."""
+    calls = [[call.name, call.arguments] for call in message.tool_calls]
+    return [value for value in leaves(calls, with_keys=True) if isinstance(value, str)]
 
 
 def _contains_all(rendered: str, texts: Sequence[str]) -> bool:

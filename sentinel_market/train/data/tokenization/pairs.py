@@ -6,17 +6,15 @@ row, so pairs support the same message formats and chat templates.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Collection, Sequence
 from dataclasses import replace
-from itertools import takewhile
 from typing import Any, Final
 
 import numpy as np
 
 from sentinel_market.train.data.errors import DropRowError, RefuseDataError
 from sentinel_market.train.data.loading.files import Row
-from sentinel_market.train.data.parsing.cells import as_message_list, by_lower_name, get_role, is_empty
+from sentinel_market.train.data.parsing.cells import as_message_list, by_lower_name, common_length, is_empty
 from sentinel_market.train.data.parsing.columns import (
     CHAT_COLUMNS,
     CHOSEN_COLUMNS,
@@ -26,7 +24,7 @@ from sentinel_market.train.data.parsing.columns import (
     Layout,
 )
 from sentinel_market.train.data.parsing.examples import ChatExample, RowReader, TextExample, as_context
-from sentinel_market.train.data.parsing.messages import ROLES
+from sentinel_market.train.data.parsing.messages import last_role, list_roles
 from sentinel_market.train.data.tokenization.documents import Document, EncodedExample
 from sentinel_market.train.data.tokenization.encoder import UNMASKED_CHAT, Encoder
 
@@ -40,7 +38,7 @@ def pair_layout(row: Row, column_map: ColumnMap) -> Layout:
         return {}
     # A chat that ends with an answer is not a prompt. In the data of ms-swift it is the chosen side.
     spelled = by_lower_name(row)
-    answered = [name for name in CHAT_COLUMNS if name in spelled and _roles(row[spelled[name]])[-1:] == ["assistant"]]
+    answered = [name for name in CHAT_COLUMNS if name in spelled and last_role(row[spelled[name]]) == "assistant"]
     usual_names: dict[Field, Sequence[str]] = {
         "rejected": REJECTED_COLUMNS,
         "chosen": (*CHOSEN_COLUMNS, *answered, "response"),
@@ -109,8 +107,7 @@ def _side_reader(row: Row, columns: dict[Field, str], side: Field, *, column_map
 
 def _encode_chats(chosen: ChatExample, rejected: ChatExample, encoder: Encoder) -> EncodedExample:
     """Encode a preference pair of two chats. Their common first messages are the prompt, which is not learned."""
-    turns = zip(as_context(chosen.messages), as_context(rejected.messages), strict=False)
-    shared = sum(1 for _ in takewhile(lambda turn: turn[0] == turn[1], turns))
+    shared = common_length(as_context(chosen.messages), as_context(rejected.messages))
     if shared == len(chosen.messages) == len(rejected.messages):
         raise DropRowError(_SAME_ANSWERS)
     documents: list[Document] = []
@@ -151,7 +148,7 @@ def _encode_texts(chosen: TextExample, rejected: TextExample, encoder: Encoder) 
     sides = [encoder.encode(text) for text in (chosen, rejected)]
     documents = list(encoder.tokenize_pending(side.documents[0] for side in sides))
     ids = [document.ids.tolist() for document in documents]
-    shared = len(os.path.commonprefix(ids))  # noqa: RUF071 (these are tokens, not paths)
+    shared = common_length(*ids)
     if shared == min(map(len, ids)):
         raise DropRowError(_SAME_ANSWERS)
     masked = [replace(document, learned=np.arange(len(document.ids)) >= shared) for document in documents]
@@ -160,8 +157,4 @@ def _encode_texts(chosen: TextExample, rejected: TextExample, encoder: Encoder) 
 
 
 def _begins_with_prompt(cell: Any) -> bool:
-    return _roles(cell)[:1] in (["system"], ["user"])
-
-
-def _roles(cell: Any) -> list[str]:
-    return [ROLES.get(get_role(message), "") for message in as_message_list(cell) or []]
+    return list_roles(cell)[:1] in (["system"], ["user"])
