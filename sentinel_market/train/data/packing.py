@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import bisect
 import random
-from typing import Final
+from collections.abc import Sequence
+from typing import Final, TypeVar
 
 import numpy as np
 import torch
@@ -20,6 +21,13 @@ from sentinel_market.train.data.tokenization.documents import Document, Document
 _USUAL_DOCUMENTS_PER_SEQUENCE: Final = 8
 # But its capacity is at least `seq_len` divided by this number, which limits the padding in the file.
 _MAX_PADDING_FACTOR: Final = 8
+
+_Item = TypeVar("_Item")
+
+
+def shuffled(items: Sequence[_Item], seed: int) -> list[_Item]:
+    """Return the items in a random order, which depends only on the seed and their number."""
+    return random.Random(seed).sample(items, len(items))
 
 
 def pack_documents(
@@ -44,7 +52,7 @@ def pack_documents(
     sequences: list[list[Document]] = []
     # This sorted list holds (free positions, index in `sequences`) for each sequence that is not full.
     open_sequences: list[tuple[int, int]] = []
-    for document in random.Random(seed).sample(documents, len(documents)):
+    for document in shuffled(documents, seed):
         position = bisect.bisect_left(open_sequences, (len(document), 0))
         if position < len(open_sequences):
             room, index = open_sequences.pop(position)
@@ -62,8 +70,7 @@ def pack_documents(
 def separate_documents(groups: list[DocumentGroup], seq_len: int, *, seed: int, padding_id: int) -> Sequences:
     """Shuffle the documents, and pad each to its own sequence, for models that cannot mask document boundaries."""
     documents = [document for group in groups for document in group.documents]
-    shuffled = random.Random(seed).sample(documents, len(documents))
-    return to_sequences([[document] for document in shuffled], seq_len, padding_id)
+    return to_sequences([[document] for document in shuffled(documents, seed)], seq_len, padding_id)
 
 
 def pack_pairs(groups: list[DocumentGroup], seq_len: int, *, seed: int, padding_id: int) -> Sequences:
@@ -71,8 +78,7 @@ def pack_pairs(groups: list[DocumentGroup], seq_len: int, *, seed: int, padding_
 
     The pairs are shuffled, because the validation loss is measured only on the first sequences.
     """
-    shuffled = random.Random(seed).sample(groups, len(groups))
-    return to_sequences([group.documents for group in shuffled], seq_len, padding_id)
+    return to_sequences([group.documents for group in shuffled(groups, seed)], seq_len, padding_id)
 
 
 def to_sequences(sequences: list[list[Document]], seq_len: int, padding_id: int) -> Sequences:

@@ -35,7 +35,7 @@ from sentinel_market.train.data.loading.sources import (
     require_no_validation_file,
 )
 from sentinel_market.train.data.mixing import Stream, interleave
-from sentinel_market.train.data.packing import pack_documents, pack_pairs, separate_documents
+from sentinel_market.train.data.packing import pack_documents, pack_pairs, separate_documents, shuffled
 from sentinel_market.train.data.parsing.columns import ColumnMap
 from sentinel_market.train.data.parsing.reward_rows import as_json
 from sentinel_market.train.data.prompts import PromptTask
@@ -425,7 +425,7 @@ def prepare(
     report.example, report.rejected_example = _make_preview(train[0], encoder, pairs=pairs)
     if task:
         report.example[-1] = Span(" | ".join(train[0].documents[0].row.references), learned=True)
-    samples = _untruncated(random.Random(seed).sample(validation_groups, len(validation_groups)), rows)
+    samples = _untruncated(shuffled(validation_groups, seed), rows)
     chats = [document for group in train for document in group.documents if document.is_chat]
     return PreparedData(
         corpus=corpus,

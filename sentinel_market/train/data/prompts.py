@@ -6,7 +6,6 @@ if a built-in reward must give all its completions 0.
 
 from __future__ import annotations
 
-import random
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
@@ -15,6 +14,7 @@ from typing import Final
 from sentinel_market.train.config.rewards import Reward
 from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.data.corpus import Sequences, pack_prompts
+from sentinel_market.train.data.packing import shuffled
 from sentinel_market.train.data.report import DataReport
 from sentinel_market.train.data.tokenization.documents import DocumentGroup
 from sentinel_market.train.data.tokenization.encoder import Encoder
@@ -73,7 +73,7 @@ class PromptTask:
         Args:
             columns: The columns of all rows. A row that lacks one gets None, so that each step has the same keywords.
         """
-        documents = [group.documents[0] for group in random.Random(seed).sample(groups, len(groups))]
+        documents = [group.documents[0] for group in shuffled(groups, seed)]
         rows = [self._trim_row(document.row.with_columns(columns)) for document in documents]
         return pack_prompts([document.ids[:-1].tolist() for document in documents], rows, seq_len)
 
