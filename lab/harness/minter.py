@@ -10,7 +10,7 @@ from web3 import Web3
 from web3.exceptions import TimeExhausted
 from web3.types import TxParams, Wei
 
-from sentinel_market.network.chain.abis import encode_call, load_contract, require_in_range
+from sentinel_market.network.chain.abis import bind_in_range, encode_call, load_contract
 from sentinel_market.network.chain.reverts import decode_revert
 from sentinel_market.network.chain.rpc import FallbackProvider, RevertError
 from sentinel_market.network.manifest import Network
@@ -43,8 +43,8 @@ class Minter:
             for address in gas:
                 self.give_gas(address)
             for account, amount in (amounts or {}).items():
-                require_in_range(token.functions.faucet.abi, account, amount)
-                self._send({"to": token.address, "data": encode_call(token.functions.faucet(account, amount))})
+                call = bind_in_range(token.functions.faucet, account, amount)
+                self._send({"to": token.address, "data": encode_call(call)})
         except RevertError as error:
             raise decode_revert(error.data, intent="use the faucet", fallback=str(error)) from None
 

@@ -105,6 +105,12 @@ def decode_values(parameters: Sequence[AbiEntry], data: bytes) -> dict[str, Any]
     return _name_values(parameters, decode(_list_types(parameters), data))
 
 
+def bind_in_range(function: ContractFunction, *args: Any) -> ContractFunction:
+    """Return the call of a function with a user's arguments. Raises ConfigError as `require_in_range` does."""
+    require_in_range(function.abi, *args)
+    return function(*args)
+
+
 def require_in_range(function: AbiEntry, *args: Any) -> None:
     """Check arguments that come from a user, because web3.py's own error is a page long and does not name the field.
 

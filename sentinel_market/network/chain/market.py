@@ -10,7 +10,7 @@ from dataclasses import asdict
 
 from eth_utils.abi import function_abi_to_4byte_selector
 
-from sentinel_market.network.chain.abis import require_in_range
+from sentinel_market.network.chain.abis import bind_in_range
 from sentinel_market.network.chain.contract import ContractClient
 from sentinel_market.network.chain.reader import ChainReader
 from sentinel_market.network.chain.rpc import ReorganizationError
@@ -115,9 +115,8 @@ class Market(ContractClient):
 
     def compute_budget(self, terms: Terms) -> int:
         """Return the cost of all steps at the highest price, with all fees."""
-        struct = encode_terms(terms)
-        require_in_range(self.functions.budgetOf.abi, struct)
-        return int(self._reader.call(self.functions.budgetOf(struct)))
+        call = bind_in_range(self.functions.budgetOf, encode_terms(terms))
+        return int(self._reader.call(call))
 
     def is_posting_job(self) -> bool:
         """Return whether this key has sent a job that is not in a block yet."""
@@ -133,9 +132,9 @@ class Market(ContractClient):
             salt: 32 bytes that distinguish jobs with equal terms.
         """
         struct = encode_terms(terms)
-        require_in_range(self.functions.postJob.abi, struct, salt)
+        call = bind_in_range(self.functions.postJob, struct, salt)
         job_id: str = self._reader.call(self.functions.jobIdOf(struct, self._transactor.address, salt)).hex()
-        call, intent = self.functions.postJob(struct, salt), f"post the job {job_id[:16]}"
+        intent = f"post the job {job_id[:16]}"
         token = Token(self._reader, self._transactor)
         token.approve_payment(self.compute_budget(terms), call=call, intent=intent)
         self._transactor.send(call, intent=intent, once=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from web3.contract.contract import ContractFunction
 
-from sentinel_market.network.chain.abis import require_in_range
+from sentinel_market.network.chain.abis import bind_in_range
 from sentinel_market.network.chain.contract import ContractClient
 from sentinel_market.network.chain.reverts import build_rejection
 from sentinel_market.network.chain.transactor import TransactionReceipt
@@ -22,9 +22,8 @@ class Token(ContractClient):
 
     def transfer(self, recipient: str, amount: int, *, once: bool = True) -> TransactionReceipt:
         """Send money from the sender's wallet. For `once`, see `Transactor.send`."""
-        require_in_range(self.functions.transfer.abi, recipient, amount)
-        intent = f"send {exact_amount(amount)} to {recipient}"
-        return self._transactor.send(self.functions.transfer(recipient, amount), intent=intent, once=once)
+        call = bind_in_range(self.functions.transfer, recipient, amount)
+        return self._transactor.send(call, intent=f"send {exact_amount(amount)} to {recipient}", once=once)
 
     def approve_payment(self, amount: int, *, call: ContractFunction, intent: str, spender: str = "StakeVault") -> bool:
         """Approve the amount that a contract takes in a later call, such as a deposit.

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from sentinel_market.network.chain.abis import ZERO_ADDRESS, require_in_range
+from sentinel_market.network.chain.abis import ZERO_ADDRESS, bind_in_range
 from sentinel_market.network.chain.contract import ContractClient
 from sentinel_market.network.chain.token import Token
 from sentinel_market.network.chain.transactor import TransactionReceipt
@@ -93,22 +93,18 @@ class StakeVault(ContractClient):
             Whether an earlier, interrupted command has already sent the deposit itself.
         """
         token = Token(self._reader, self._transactor)
-        require_in_range(self.functions.deposit.abi, amount)
-        return token.approve_payment(
-            amount, call=self.functions.deposit(amount), intent=f"deposit {exact_amount(amount)}"
-        )
+        call = bind_in_range(self.functions.deposit, amount)
+        return token.approve_payment(amount, call=call, intent=f"deposit {exact_amount(amount)}")
 
     def send_deposit(self, amount: int) -> TransactionReceipt:
         """Send the deposit that `approve_deposit` has allowed."""
-        require_in_range(self.functions.deposit.abi, amount)
-        intent = f"deposit {exact_amount(amount)}"
-        return self._transactor.send(self.functions.deposit(amount), intent=intent, once=True)
+        call = bind_in_range(self.functions.deposit, amount)
+        return self._transactor.send(call, intent=f"deposit {exact_amount(amount)}", once=True)
 
     def unbond(self, account: str, amount: int) -> TransactionReceipt:
         """Start to unbond free stake. This restarts the slashable period for all unbonding stake."""
-        require_in_range(self.functions.unbond.abi, account, amount)
-        intent = f"unbond {exact_amount(amount)}"
-        return self._transactor.send(self.functions.unbond(account, amount), intent=intent, once=True)
+        call = bind_in_range(self.functions.unbond, account, amount)
+        return self._transactor.send(call, intent=f"unbond {exact_amount(amount)}", once=True)
 
     def withdraw(self, account: str) -> TransactionReceipt:
         """Send the balance and the stake that has finished unbonding to the account, or to its recipient."""
@@ -116,9 +112,9 @@ class StakeVault(ContractClient):
 
     def set_hot_key(self, key: str | None, limit: int) -> TransactionReceipt:
         """Register a hot key for the sender, in place of any earlier one. None revokes the key."""
-        require_in_range(self.functions.setHotKey.abi, key, limit)
+        call = bind_in_range(self.functions.setHotKey, key or ZERO_ADDRESS, limit)
         intent = f"register the hot key {key} with a limit of {exact_amount(limit)}" if key else "revoke the hot key"
-        return self._transactor.send(self.functions.setHotKey(key or ZERO_ADDRESS, limit), intent=intent)
+        return self._transactor.send(call, intent=intent)
 
     def set_recipient(self, address: str | None) -> TransactionReceipt:
         """Set the recipient of the sender's withdrawals. None means the sender itself."""
