@@ -254,7 +254,7 @@ def keep_layers(spec: TrainSpec, plan: MemoryPlan, device_bytes: int) -> MemoryP
 def kept_pass_bytes(spec: TrainSpec, stage: int) -> int:
     """Return the size of the activations that a stage keeps between its forward and its backward pass."""
     if needs_activation_checkpointing(spec, stage):
-        return _waiting_bytes(spec, stage, 1)
+        return _waiting_bytes(spec, stage, 1)  # Only the input of each layer is kept.
     return _num_layers(spec, stage) * _layer_bytes(spec, spec.training.precision)
 
 
@@ -371,14 +371,12 @@ def _pass_bytes(spec: TrainSpec, stage: int, device_type: str, *, group: int = R
     """Return the peak of a forward and a backward pass on the device. One microbatch computes at a time."""
     model, precision = spec.model, spec.training.precision
     tokens = _microbatch_tokens(spec)
-    layers = _num_layers(spec, stage)
     portable = spec.compute_class.is_portable
-    activations = layers * _layer_bytes(spec, precision)
+    activations = kept_pass_bytes(spec, stage)
     if group != RESIDENT:
         activations = 2 * _layer_bytes(spec, precision) + _group_state_bytes(spec, group, _GROUP_STATE_COPIES)
     elif needs_activation_checkpointing(spec, stage):
-        # Only the input of each layer is kept. Two layers are counted in full for the recomputation.
-        activations = 2 * _layer_bytes(spec, precision) + _FLOAT_BYTES * layers * tokens * model.dim
+        activations += 2 * _layer_bytes(spec, precision)  # Two layers are counted in full for the recomputation.
     workspace = _workspace_bytes(spec, device_type)
     if spec.training.local_steps > 1:
         moments = _local_state_bytes(spec) - _vector_bytes(spec, 0)
