@@ -10,6 +10,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from pydantic import BaseModel
+
 from lab.demo.events import describe_events, find_slashes
 from lab.demo.figure import draw_figure, read_figure
 from lab.demo.outage import Outage
@@ -53,6 +55,16 @@ def make_run_folder(parent: Path) -> Path:
     except OSError as error:
         raise UserError(f"cannot write to {folder}: {error.strerror}; choose another --out") from None
     return folder
+
+
+def conclude(context: CommandContext, folder: Path, summary: BaseModel, *, failures: Sequence[str]) -> None:
+    """Print a run's result for `--json`. Raises FatalError if it has failed a check."""
+    if context.as_json:
+        context.print_result(
+            {"directory": str(folder), "failed": failures, "summary": summary.model_dump(mode="json")}, ""
+        )
+    if failures:
+        raise FatalError("; ".join(failures))
 
 
 def run_demo(context: CommandContext, folder: Path, *, seed: int, offline: bool, figure_file: Path | None) -> None:
@@ -117,13 +129,7 @@ def run_demo(context: CommandContext, folder: Path, *, seed: int, offline: bool,
             "rises until a worker takes it, and workers on a busy machine claim late and ask more."
         )
     terminal.print(f"The report, the summary, the evidence and the logs are in {folder}")
-    failures = find_failures(summary)
-    if context.as_json:
-        context.print_result(
-            {"directory": str(folder), "failed": failures, "summary": summary.model_dump(mode="json")}, ""
-        )
-    if failures:
-        raise FatalError("; ".join(failures))
+    conclude(context, folder, summary, failures=find_failures(summary))
     terminal.print("The chain confirms it: both cheats are slashed, nobody else, and all are paid.")
 
 

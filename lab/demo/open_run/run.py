@@ -14,6 +14,7 @@ from lab.demo.open_run.cast import BACKERS, JOB_OPTIONS, ORGANIZER, SLOTS, VOLUN
 from lab.demo.open_run.fates import play_fate
 from lab.demo.open_run.people import NUM_PEERS, People
 from lab.demo.open_run.summary import BackerSummary, describe_summary, find_failures, read_summary
+from lab.demo.run import conclude
 from lab.harness.network import LabNetwork
 from sentinel_market.cli.common import CommandContext
 from sentinel_market.cli.tuning import open_terminal
@@ -22,7 +23,6 @@ from sentinel_market.protocol.pool import Pool
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.train.planning.tiny_model import tiny_model
 from sentinel_market.utils.amounts import format_amount, show_amount
-from sentinel_market.utils.errors import FatalError
 from sentinel_market.utils.files import write_atomically
 
 _DATA: Final = Path(__file__).parents[3] / "docs" / "*.md"
@@ -62,13 +62,7 @@ def run_open_run(context: CommandContext, folder: Path) -> None:
 
     terminal.print(f"\n{describe_summary(summary)}\n\nThe model is in {model}")
     terminal.print(f"The summary, and the output of every command, are in {folder}")
-    failures = find_failures(summary)
-    if context.as_json:
-        context.print_result(
-            {"directory": str(folder), "failed": failures, "summary": summary.model_dump(mode="json")}, ""
-        )
-    if failures:
-        raise FatalError("; ".join(failures))
+    conclude(context, folder, summary, failures=find_failures(summary))
     terminal.print("The chain confirms it: pay, fees and refunds add up to the pledges.")
 
 
@@ -166,7 +160,7 @@ def _close_job(people: People, history: JobHistory, tell: Tell) -> None:
 def _pull_model(people: People, job: Job, tell: Tell) -> Path:
     backer = next(reversed(BACKERS))
     model = people.get_home(backer) / "model"
-    for words in (("job", "pull", job.number, model), ("model", "verify", model)):
+    for words in (("job", "pull", job.number, model), ("model", "verify", model, "--chain")):
         people.start(backer, *words)
         people.finish(backer)
     tell(f"{backer} pulls the model, and verifies it against the chain.")

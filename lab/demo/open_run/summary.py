@@ -115,6 +115,7 @@ def read_summary(people: People, history: JobHistory, backers: list[BackerSummar
 def find_failures(summary: Summary) -> list[str]:
     """Return a sentence for each claim of the demo that this run has not met."""
     workers = summary.workers
+    speeds = [worker.best_update for worker in workers]
     left = summary.pledges - summary.pay - summary.fees
     checks = {
         f"the job has {SLOTS} slots, and has started with two workers": (summary.slots, summary.first_workers)
@@ -122,7 +123,7 @@ def find_failures(summary: Summary) -> list[str]:
         "the loss has fallen": summary.losses[1] < summary.losses[0],
         "both compute classes have trained": {kind for worker in workers for kind in worker.classes}
         == {"native", "portable"},
-        "the workers have had unequal speeds": len({worker.best_update for worker in workers}) > 1,
+        "the fastest worker has been twice as fast as the slowest": max(speeds) >= 2 * min(speeds),
         "pay, fees and refunds add up to the pledges": summary.refunds == left and summary.remainder == 0,
     }
     for worker in workers:
