@@ -32,6 +32,7 @@ from lab.bench.upgrade import ROOT, copy_release, report
 from lab.harness.ports import find_free_port
 from sentinel_market.network.keys import Keystore
 from sentinel_market.utils.settings import environment_without_settings
+from sentinel_market.utils.version import __version__
 
 _TIMEOUT_SECONDS: Final = 600
 _BLOB_UPLOAD: Final = re.compile(rb"PUT /jobs/\w+/blobs/.*?Content-Length: ([0-9]+)", re.DOTALL | re.IGNORECASE)
@@ -82,8 +83,7 @@ class Scenario:
         environment |= {"PYTHONPATH": str(build), "SENTINEL_PASSWORD": "lab"}
         environment |= {"OMP_NUM_THREADS": "1", "TORCH_COMPILE_DISABLE": "1"}
         command = [sys.executable, "-P", "-u", "-m", "sentinel_market", *words.split()]
-        with (self._folder / f"{name}.log").open("ab") as log:
-            self._log_start = log.tell()
+        with self._get_log(name).open("ab") as log:
             program = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=self._folder, env=environment
             )
@@ -93,9 +93,11 @@ class Scenario:
 
     def run(self, name: str, build: Path, words: str, *, exit_code: int = 0) -> str:
         """Run a command to its end, and return its output."""
+        log = self._get_log(name)
+        earlier_bytes = log.stat().st_size if log.exists() else 0
         self.start(name, build, words)
         code = self._programs.pop(name).wait(_TIMEOUT_SECONDS)
-        output = (self._folder / f"{name}.log").read_bytes()[self._log_start :].decode()
+        output = log.read_bytes()[earlier_bytes:].decode()
         if code != exit_code:
             raise SystemExit(f"`{words}` has ended with exit code {code}:\n{output}")
         return output
@@ -114,14 +116,18 @@ class Scenario:
                     return
             for name, program in self._programs.items():
                 if program.poll() is not None or time.monotonic() > deadline:
-                    raise SystemExit(f"{name} has stopped or hangs:\n{(self._folder / f'{name}.log').read_text()}")
+                    raise SystemExit(f"{name} has stopped or hangs:\n{self._get_log(name).read_text()}")
             time.sleep(0.5)
 
     def read(self, path: str) -> Any:
         """Return an answer of the coordinator."""
-        with build_opener(ProxyHandler({})).open(f"http://127.0.0.1:{self._port}{path}", timeout=60) as response:
-            self._release = response.headers["Sentinel-Release"].split()[0]
+        with self._request(path) as response:
             return json.load(response)
+
+    def read_version(self) -> str:
+        """Return the version that the coordinator runs."""
+        with self._request("/caps") as response:
+            return str(response.headers["Sentinel-Release"].partition("+")[0])
 
     def count_steps(self, account: str) -> int:
         """Return the paid steps of a worker."""
@@ -132,7 +138,7 @@ class Scenario:
         before = {name: self.count_steps(account) for name, account in accounts.items()}
         self.wait_until(lambda: all(self.count_steps(accounts[name]) >= steps + 8 for name, steps in before.items()))
         steps = ", ".join(f"{name} {steps} to {self.count_steps(accounts[name])}" for name, steps in before.items())
-        report(f"{event}, with the coordinator of {self._release}. Paid steps: {steps}. Nobody else has stopped.")
+        report(f"{event}, with the coordinator of {self.read_version()}. Paid steps: {steps}. Nobody else has stopped.")
 
     def join(self, build: Path, line: str, *names: str) -> None:
         """Start members."""
@@ -179,17 +185,18 @@ class Scenario:
         self.await_steps("worker-1 runs the fix", workers)
         self.stop("operator")
         self.start("operator", fix, up)
-        self.wait_until(lambda: self.read("/caps"))
+        self.wait_until(self.read_version)
+        report("The coordinator has another version.", self.read_version() != __version__)
         self.await_steps("The operator runs the fix", workers)
         drops = [drop for account in workers.values() for drop in self.read(f"/api/accounts/{account}")["drops"]]
-        report(f"Drops: {drops}")
+        report(f"No worker was dropped: {drops}", not drops)
 
         self.stop("operator")
         refusal = self.run("operator", breaking, up, exit_code=2).strip().splitlines()[-1]
         report(refusal, "--interrupt-jobs" in refusal)
         self.start("operator", breaking, f"{up} --interrupt-jobs")
         codes = {name: self._programs.pop(name).wait(_TIMEOUT_SECONDS) for name in names}
-        told = ["pip install" in (self._folder / f"{name}.log").read_text() for name in names]
+        told = ["pip install" in self._get_log(name).read_text() for name in names]
         report(f"The old programs end with the line that upgrades them: {codes}", all(told))
         self.join(breaking, line, "verifier", *workers)
         self.await_listings(classes)
@@ -210,6 +217,12 @@ class Scenario:
             f"Its checkpoint has {size:,} bytes. Uploaded blobs: {uploads} bytes, and for job 1 {first_uploads}.",
             uploads == first_uploads == [receipt["spec"]["data"]["size"]],
         )
+
+    def _get_log(self, name: str) -> Path:
+        return self._folder / f"{name}.log"
+
+    def _request(self, path: str) -> Any:
+        return build_opener(ProxyHandler({})).open(f"http://127.0.0.1:{self._port}{path}", timeout=60)
 
 
 def main() -> None:

@@ -27,6 +27,7 @@ from sentinel_market.verification.draw import list_draws
 
 _SLOTS: Final = 64
 _NUM_NATIVE: Final = 20
+_NUM_CHEATS: Final = 200
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -53,7 +54,7 @@ def make_open_request(tokens: float, *, num_online: int = _SLOTS) -> JobRequest:
     return replace(request, market=replace(request.market, online=online))
 
 
-def measure(request: JobRequest, plan: JobPlan, num_staffed: int, *, num_cheats: int = 200) -> Soundness:
+def measure(request: JobRequest, plan: JobPlan, num_staffed: int) -> Soundness:
     """Play out a job with this many of its planned workers, which are spread evenly from the fastest to the slowest."""
     spec, market = plan.spec, request.market
     terms = plan_terms(plan, request.options, market)
@@ -65,7 +66,7 @@ def measure(request: JobRequest, plan: JobPlan, num_staffed: int, *, num_cheats:
     seconds = run.verifier_seconds + evaluating + VERIFIER_PRESENCE * run.seconds
     record_cost = fees.record_cost(spec, 1, market.gas_price, num_staffed=num_staffed)
     gas = (fees.UNPAID_RECORDS + run.num_rounds) * record_cost
-    skipped = fmean(_count_skipped_steps(spec, num_staffed, seed) for seed in range(num_cheats))
+    skipped = fmean(_count_skipped_steps(spec, num_staffed, seed) for seed in range(_NUM_CHEATS))
     return Soundness(
         slash=terms.stake / 2 / (skipped * terms.highest_price),
         verifier_pay=total_verifier_pay(terms) / (gas + rates.step_price(plan.verifiers[0].hourly_price, seconds)),
