@@ -22,7 +22,7 @@ from sentinel_market.network.manifest import Network
 from sentinel_market.network.testnet.faucet_key import DAY_SECONDS, FaucetKey
 from sentinel_market.network.transport.api import FaucetRequest
 from sentinel_market.network.transport.client import CoordinatorClient, RequestRefusedError
-from sentinel_market.utils.errors import ConfigError
+from sentinel_market.utils.errors import ConfigError, TransactionRejectedError
 from tests.integration.coordinator.support import Parties, Server
 from tests.support.coordinator import RunningCoordinator, create_faucet_key
 from tests.support.localnet import UNIT, LocalNet, new_key
@@ -104,11 +104,14 @@ class Operator:
         self.account = bootstrapper.identities[OPERATOR].account
         self.verifier = bootstrapper.identities["verifier-1"]
         localnet.chain.give_gas(self.account)
-        self.network: Network = bootstrapper.deploy(TransactionPlan(None))
+        plan = TransactionPlan(None)
+        self.network: Network = bootstrapper.deploy(plan)
+        plan.acknowledge()
         bootstrapper.fund_verifiers(self.network)
 
-    def restart(self) -> Bootstrapper:
-        return Bootstrapper(self.folder, self.options, rpc=self.options.rpc, password="password", max_gas_price=10**11)
+    def restart(self, max_gas_price: int = 10**11) -> Bootstrapper:
+        rpc = self.options.rpc
+        return Bootstrapper(self.folder, self.options, rpc=rpc, password="password", max_gas_price=max_gas_price)
 
 
 def test_strangers_cost_the_operator_at_most_the_cap_in_a_day_and_leave_gas_for_verifiers(
@@ -160,3 +163,18 @@ def test_without_a_faucet_the_operator_refills_its_own_verifiers(localnet: Local
         localnet.chain.rpc("hardhat_setBalance", address, "0x1")
     with pytest.raises(ConfigError, match=operator.account):
         operator.restart().refill_gas(operator.network)
+
+
+def test_the_operator_neither_deploys_nor_refills_above_its_highest_gas_price(
+    localnet: LocalNet, tmp_path: Path
+) -> None:
+    operator = Operator(localnet, tmp_path)
+    chain = ChainClient.connect(operator.network)
+    funds, thrifty = chain.gas_balance(operator.account), operator.restart(max_gas_price=1)
+    localnet.chain.rpc("hardhat_setBalance", operator.verifier.hot, "0x1")
+
+    with pytest.raises(TransactionRejectedError, match="SENTINEL_MAX_GAS_PRICE"):
+        thrifty.refill_gas(operator.network)
+    with pytest.raises(TransactionRejectedError, match=r"cannot deploy.*SENTINEL_MAX_GAS_PRICE"):
+        thrifty.deploy(TransactionPlan(None))
+    assert chain.gas_balance(operator.account) == funds
