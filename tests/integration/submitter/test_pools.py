@@ -115,7 +115,7 @@ def test_an_interrupted_pledge_is_paid_once_and_can_be_made_again_after_its_refu
     assert read_pool(organizer).pledged == half
 
 
-def test_a_pledge_beyond_the_wallet_names_what_is_missing(organizer: Submitter) -> None:
+def test_a_refusal_of_the_faucet_names_what_is_missing(organizer: Submitter) -> None:
     chain, identity = organizer.client.chain, organizer.client.identity
     with (
         patch.object(chain, "network", replace(chain.network, faucet=True)),
@@ -257,11 +257,12 @@ def test_the_organizers_command_ends_when_the_pool_expires(organizer: Submitter)
         list(reports)
 
 
-def test_the_commands_of_a_backer_do_not_import_torch(organizer: Submitter) -> None:
+def test_the_review_of_a_pool_does_not_import_torch(organizer: Submitter) -> None:
     organizer.client.open_pool(organizer.quote(Options(**OPEN)))
     script = (
-        "import sys; from sentinel_market.cli.main import cli; "
-        "cli(['job', 'pledge', '1'], standalone_mode=False); assert 'torch' not in sys.modules"
+        "import sys; from sentinel_market.cli.main import cli\n"
+        "try: cli(['job', 'pledge', '1'])\n"
+        "except SystemExit as end: sys.exit(end.code or 'torch' in sys.modules)"
     )
     subprocess.run([sys.executable, "-c", script], check=True, capture_output=True)
 

@@ -176,8 +176,9 @@ def test_a_backer_gets_the_tokenizer_and_the_chat_format(opened: Quote, tmp_path
     assert load_tokenizer(Path(source.model)).get_vocab() == load_tokenizer(Path(opened.source.model)).get_vocab()
 
 
-@pytest.mark.parametrize("name", ["../escape.json", "/escape.json", "..json", "model.py", "a/b.json", "a.json\n"])
+@pytest.mark.parametrize("name", ["../escape.json", "{}/escape.json", "..json", "model.py", "a/b.json", "a.json\n"])
 def test_an_organizer_cannot_choose_where_its_files_are_written(opened: Quote, tmp_path: Path, name: str) -> None:
+    name = name.format(tmp_path)
     history = serve(opened, json.dumps({"chat": False, "saved_template": "", "files": {name: "e30="}}).encode())
     folder = Path(fetch_sources(history, tmp_path / "store").model)
     assert [path for path in tmp_path.rglob("*") if path.is_file()] == [folder / "config.json"]
