@@ -75,4 +75,5 @@ def test_a_database_is_migrated_with_its_jobs_blobs_and_messages(files: Path, re
         assert receipt.records[-1].checkpoint in database.blobs.list_digests(receipt.job_id)
         envelopes = database.messages.read_page(receipt.job_id, 0).envelopes
         messages = [open_envelope(Envelope(text=text, signature=signature)) for text, signature in envelopes]
+        assert receipt.signers
         assert {signer.key for signer in receipt.signers} <= {signed.signer for signed in messages}

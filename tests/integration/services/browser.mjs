@@ -45,7 +45,7 @@ const actions = {
     assert.equal(await page.locator("main a:not([href^='#/']), code:has-text('evil')").count(), 0);
     assert.doesNotMatch((await page.title()) + (await page.innerText("body")), /\p{Bidi_Control}|\x1b|\p{M}{5}/u);
     const heights = await page.locator(".run, blockquote").evaluateAll((all) => all.map((box) => box.offsetHeight));
-    assert.ok(Math.max(...heights) < 400, `the heights are ${heights}`);
+    assert.ok(heights.length > 0 && Math.max(...heights) < 400, `the heights are ${heights}`);
   },
 
   async clickLink(name) {

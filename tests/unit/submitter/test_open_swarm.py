@@ -86,6 +86,7 @@ def test_a_swarm_that_is_quoted_before_its_workers_come_suits_cards_of_both_clas
 def test_the_summary_has_both_times_and_no_auction() -> None:
     quoted = quote(replicas=16, local_steps=10, steps=3200, audit="all")
     text = summary_text(quoted)
+    assert f"{format_duration(quoted.seconds)} after all have joined" in text
     assert f"{format_duration(quoted.plan.longest_seconds)} with only 2" in text
     assert "every worker gets" in text
     assert quoted.cost.total == quoted.budget
