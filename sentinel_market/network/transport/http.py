@@ -21,7 +21,7 @@ import httpcore
 
 from sentinel_market.network.transport.api import KEEP_ALIVE_SECONDS, MIN_BYTES_PER_SECOND
 from sentinel_market.network.transport.proxy import describe_route, find_proxy, host_and_port
-from sentinel_market.network.transport.release import require_compatible
+from sentinel_market.network.transport.release import RELEASE_HEADER, require_compatible
 from sentinel_market.network.transport.tls import client_context
 from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError
 from sentinel_market.utils.mapped import Blob, join_blob
@@ -223,7 +223,7 @@ class HttpClient:
         content = None if body is None else self._split_body(body, pause)
         with self._pool.stream(method, self.url + path, headers=[*all_headers.items()], content=content) as answer:
             if self._is_coordinator:
-                require_compatible(self.url, answer.headers)
+                require_compatible(self.url, _find_header(answer.headers, RELEASE_HEADER))
             limit = max_bytes if answer.status == 200 else _MAX_ERROR_BYTES
             if method != "HEAD" and _find_number(answer.headers, "Content-Length") > limit:
                 return Response(answer.status, None)  # This closes the connection, and downloads nothing.

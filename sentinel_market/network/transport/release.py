@@ -69,14 +69,13 @@ def parse_release(header: bytes) -> Release | None:
     return Release(version=version, build=build, sha256=sha256)
 
 
-def require_compatible(url: str, headers: list[tuple[bytes, bytes]]) -> None:
+def require_compatible(url: str, header: bytes) -> None:
     """Compare the release header of an authenticated coordinator's response with this program's protocol and numerics.
 
     Raises:
         ProtocolMismatchError: They differ. Over TLS, the message ends with the network's pip line.
     """
-    values = {key.lower(): value for key, value in headers}
-    release = parse_release(values.get(RELEASE_HEADER.lower().encode(), b""))
+    release = parse_release(header)
     # A proxy's own error page names no release.
     if release is None or release.build.startswith(f"{COMPATIBILITY_TAG}h"):
         return

@@ -17,7 +17,7 @@ from packaging.requirements import Requirement
 
 from sentinel_market.coordinator.wheel import build_wheel
 from sentinel_market.network.manifest import CONTRACTS, Manifest
-from sentinel_market.network.transport.release import parse_release, require_compatible
+from sentinel_market.network.transport.release import RELEASE_HEADER, parse_release, require_compatible
 from sentinel_market.utils.errors import ProtocolMismatchError
 from sentinel_market.utils.version import COMPATIBILITY_TAG, NUMERICS_VERSION, PROTOCOL_VERSION, __version__
 
@@ -56,8 +56,9 @@ def test_the_wheel_has_no_trace_of_the_time_or_the_machine() -> None:
 @pytest.mark.parametrize("tag", ["", f"p{PROTOCOL_VERSION + 1}n{NUMERICS_VERSION}", f"{COMPATIBILITY_TAG}0"])
 def test_a_program_of_another_protocol_or_other_numerics_gets_the_networks_line(version: str, tag: str) -> None:
     """Released programs rely on this header and this path."""
+    assert RELEASE_HEADER.lower() == "sentinel-release"
     with pytest.raises(ProtocolMismatchError) as error:
-        require_compatible(URL, [(b"sentinel-release", f"{version}+{tag}h1 {'a' * 64}".encode())])
+        require_compatible(URL, f"{version}+{tag}h1 {'a' * 64}".encode())
     wheel = f"{URL}/wheel/sentinel_market-{version}+{tag}h1-py3-none-any.whl#sha256={'a' * 64}"
     words = ["pip", "install", "--trusted-host", "[2001:db8::1]:8700", f"sentinel-market[tune] @ {wheel}"]
     assert shlex.split(str(error.value).splitlines()[-1]) == words
@@ -67,7 +68,7 @@ def test_a_program_of_another_protocol_or_other_numerics_gets_the_networks_line(
 def test_any_version_with_the_same_protocol_and_numerics_is_accepted(version: str) -> None:
     release = replace(build_wheel().release, version=version)
     assert parse_release(release.header.encode()) == release
-    require_compatible(URL, [(b"Sentinel-Release", release.header.encode())])
+    require_compatible(URL, release.header.encode())
 
 
 @pytest.mark.parametrize("header", ["9.9.9+h1';id;' {}", "9.9.9+h1 {}\n", "9.9.9+../x {}", "9.9.9+h1 {} --index-url=x"])
@@ -82,7 +83,7 @@ def test_a_join_line_outlives_an_upgrade() -> None:
 
 
 def test_no_line_is_offered_over_a_connection_that_anybody_can_change() -> None:
-    header = (b"Sentinel-Release", b"0.999.1+h1 " + b"a" * 64)
+    header = b"0.999.1+h1 " + b"a" * 64
     with pytest.raises(ProtocolMismatchError, match=r"0\.999\.1") as raised:
-        require_compatible("http://market.example", [header])
+        require_compatible("http://market.example", header)
     assert "a" * 64 not in str(raised.value)
