@@ -9,7 +9,7 @@ import statistics
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import accumulate
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 from sqlalchemy import ColumnElement, func, select
 
@@ -78,9 +78,9 @@ class ProgressRepository(Repository):
     def list_validation_points(self, job: Job, limit: int) -> list[ValidationPoint]:
         """Return the evaluations on which enough verifiers agree. At most `limit` messages per verifier are read."""
         reports = [
-            (verifier, ValidationLossMessage.model_validate_json(text))
+            (account, ValidationLossMessage.model_validate_json(row.text))
             for account in job.terms.verifiers
-            for verifier, text in self._list_messages(job.id, "validation_loss", limit, MESSAGES.c.party == account)
+            for row in self._list_messages(job.id, ["validation_loss"], limit, MESSAGES.c.party == account)
         ]
         return find_agreed_points(reports, job.terms.threshold)
 
@@ -105,21 +105,15 @@ class ProgressRepository(Repository):
 
     def list_findings(self, job_id: str, limit: int) -> list[tuple[str, FindingMessage]]:
         """Return the first findings of a job, each with the account of its verifier."""
-        rows = self._list_messages(job_id, "finding", limit)
-        return [(verifier, FindingMessage.model_validate_json(text)) for verifier, text in rows]
+        rows = self._list_messages(job_id, ["finding"], limit)
+        return [(row.party, FindingMessage.model_validate_json(row.text)) for row in rows]
 
     def list_case_messages(self, job_id: str, limit: int) -> list[Signed[Message]]:
         """Return the first reports and rulings of a job."""
-        query = (
-            select(MESSAGES.c.text, MESSAGES.c.signature)
-            .where(MESSAGES.c.job == job_id, MESSAGES.c.kind.in_(("report", "ruling")))
-            .order_by(MESSAGES.c.position + 0)
-            .limit(limit)
-        )
         messages = []
-        for text, signature in self._engine.fetch(query):
+        for row in self._list_messages(job_id, ["report", "ruling"], limit):
             with suppress(MalformedError):  # An earlier protocol version has stored it.
-                messages.append(open_envelope(Envelope(text=text, signature=signature)))
+                messages.append(open_envelope(Envelope(text=row.text, signature=row.signature)))
         return messages
 
     def list_reports(self) -> list[Report]:
@@ -153,12 +147,12 @@ class ProgressRepository(Repository):
         return times
 
     def _list_messages(
-        self, job_id: str, kind: str, limit: int, *conditions: ColumnElement[bool]
-    ) -> Sequence[tuple[str, str]]:
+        self, job_id: str, kinds: list[str], limit: int, *conditions: ColumnElement[bool]
+    ) -> Sequence[Any]:
         query = (
-            select(MESSAGES.c.party, MESSAGES.c.text)
-            .filter_by(job=job_id, kind=kind)
-            .where(*conditions)
+            select(MESSAGES)
+            .filter_by(job=job_id)
+            .where(MESSAGES.c.kind.in_(kinds), *conditions)
             # `+ 0` keeps SQLite from using the primary key for the order, which would scan the whole feed.
             .order_by(MESSAGES.c.position + 0)
             .limit(limit)
