@@ -7,13 +7,13 @@ import socket
 from sentinel_market.utils.errors import ConfigError
 
 
-def require_free_port(host: str, port: int, *, name: str, option: str) -> None:
-    """Raise ConfigError if the port is not free. The message names the program, and the `option` that sets its port."""
+def require_free_port(host: str, port: int) -> None:
+    """Raise ConfigError if the coordinator's port is not free."""
     reason = port_error(host, port)
     if reason:
         raise ConfigError(
-            f"{name} cannot listen on port {port} of {host}: {reason}; stop the other program (`sentinel network "
-            f"down`, if it is an earlier network), or choose another port with {option}"
+            f"the coordinator cannot listen on port {port} of {host}: {reason}; stop the other program "
+            "(`sentinel network down`, if it is an earlier network), or choose another port with --port"
         )
 
 

@@ -230,7 +230,7 @@ def _wait_for_port(address: str, port: int) -> None:
     deadline = time.monotonic() + _PORT_SECONDS
     while port_error(address, port) and time.monotonic() < deadline:
         time.sleep(_TICK_SECONDS)
-    require_free_port(address, port, name="the coordinator", option="--port")
+    require_free_port(address, port)
 
 
 def _prepare_certificate(folder: NetworkFolder, options: ShareOptions) -> str | None:

@@ -166,26 +166,23 @@ class Keystore:
         return _parse_address(self._read_encrypted(file, name), file)
 
     def _decrypt_file(self, file: Path, name: str, password: str) -> SigningKey:
-        return _decrypt_key(self._read_encrypted(file, name), file, password)
+        """Decrypt a key file. Raises a KeystoreError that names `file`."""
+        from eth_keyfile.keyfile import decode_keyfile_json
 
-
-def _decrypt_key(content: dict[str, Any], file: Path, password: str) -> SigningKey:
-    """Decrypt the content of a key file. Raises a KeystoreError that names `file`."""
-    from eth_keyfile.keyfile import decode_keyfile_json
-
-    try:
-        secret = bytes(decode_keyfile_json(content, password.encode("utf-8")))
-    except ValueError:  # The MAC does not match.
-        raise KeystoreError(f"wrong password for {file}; {_PASSWORD_FIX}") from None
-    except (KeyError, TypeError, NotImplementedError) as error:
-        raise KeystoreError(f"{file} is damaged ({error}); restore it from a backup") from None
-    try:
-        key = SigningKey(secret)
-    except ValueError:
-        raise KeystoreError(f"{file} holds no valid key; restore it from a backup") from None
-    if key.address != _parse_address(content, file):
-        raise KeystoreError(f"{file} holds a key that does not match its address; restore it from a backup")
-    return key
+        content = self._read_encrypted(file, name)
+        try:
+            secret = bytes(decode_keyfile_json(content, password.encode("utf-8")))
+        except ValueError:  # The MAC does not match.
+            raise KeystoreError(f"wrong password for {file}; {_PASSWORD_FIX}") from None
+        except (KeyError, TypeError, NotImplementedError) as error:
+            raise KeystoreError(f"{file} is damaged ({error}); restore it from a backup") from None
+        try:
+            key = SigningKey(secret)
+        except ValueError:
+            raise KeystoreError(f"{file} holds no valid key; restore it from a backup") from None
+        if key.address != _parse_address(content, file):
+            raise KeystoreError(f"{file} holds a key that does not match its address; restore it from a backup")
+        return key
 
 
 def _write_new_key(file: Path, password: str, *, light: bool) -> None:

@@ -47,9 +47,9 @@ class ServerProcess:
         except FatalError:  # Its fork server was killed.
             return False
 
-    def tail(self, lines: int = 5) -> str:
+    def tail(self) -> str:
         """Return the end of its output, for error messages."""
-        return "\n".join(read_tail(self.log_file, lines))
+        return "\n".join(read_tail(self.log_file, 5))
 
     def stop(self) -> None:
         """End the process and its process group, and wait until the process is gone."""
