@@ -122,7 +122,8 @@ def option(
         comma_separated: Whether the flag takes several items with commas between them, and may be repeated.
     """
     on_command_line = {"flag": flag, "metavar": metavar, "comma_separated": comma_separated}
-    metadata = {"option": {"description": description, "group": group, "inherit": inherit, **on_command_line}}
+    declaration = {"default": default, "description": description, "group": group, "inherit": inherit}
+    metadata = {"option": declaration | on_command_line}
     if isinstance(default, dict):
         return dataclasses.field(default_factory=default.copy, hash=False, metadata=metadata)
     return dataclasses.field(default=default, metadata=metadata)
@@ -191,9 +192,8 @@ def _collect_options(options_class: type) -> Mapping[str, Option]:
     for field in dataclasses.fields(options_class):
         declaration = dict(field.metadata["option"])
         declaration["flag"] = declaration["flag"] or "--" + field.name.replace("_", "-")
-        default = field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
         validator = TypeAdapter(hints[field.name], config=config)
-        options.append(Option(name=field.name, default=default, validator=validator, **declaration))
+        options.append(Option(name=field.name, validator=validator, **declaration))
     options.sort(key=lambda item: GROUPS.index(item.group) if item.group in GROUPS else len(GROUPS))
     return {item.name: item for item in options}
 
