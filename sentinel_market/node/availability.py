@@ -5,8 +5,9 @@ from __future__ import annotations
 import logging
 import math
 import threading
-from typing import Final, Self
+from typing import Final
 
+from sentinel_market.node.background_loop import BackgroundLoop
 from sentinel_market.node.discovery import ListingHeartbeat
 from sentinel_market.node.hours import WorkingHours, local_time
 from sentinel_market.node.participant import Participant
@@ -18,7 +19,7 @@ _POLL_SECONDS: Final = 0.25
 _MIN_SLEEP_SECONDS: Final = 15
 
 
-class Availability:
+class Availability(BackgroundLoop):
     """A context manager whose thread withdraws the listing during a pause, and outside the working hours.
 
     Attributes:
@@ -27,22 +28,15 @@ class Availability:
     """
 
     def __init__(self, participant: Participant, heartbeat: ListingHeartbeat, hours: WorkingHours) -> None:
+        super().__init__()
         self.reason: str | None = None
         self.interrupting = threading.Event()
         self._participant = participant
         self._heartbeat = heartbeat
         self._hours = hours
-        self._closed = threading.Event()
         self._sleep_after = math.inf  # A wall time, because monotonic time stands still in a suspension.
         self._stale_until = -math.inf
         self._update()
-
-    def __enter__(self) -> Self:
-        threading.Thread(target=self._update_until_closed, daemon=True).start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._closed.set()
 
     def lasts(self, seconds: float) -> bool:
         """Return whether the program may take new work, and its working hours last at least this much longer."""
@@ -70,7 +64,7 @@ class Availability:
         if self._participant.pause_switch is not None:
             self._participant.pause_switch.report(is_idle=is_idle)
 
-    def _update_until_closed(self) -> None:
+    def _run_until_closed(self) -> None:
         while not self._closed.wait(_POLL_SECONDS):
             self.watch_for_sleep()
             self._update()

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import logging
-import threading
 from contextlib import suppress
-from typing import Final, Self
+from typing import Final
 
 from sentinel_market.network.chain.vault import Account
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.network.transport.api import MAX_WAIT_SECONDS
+from sentinel_market.node.background_loop import BackgroundLoop
 from sentinel_market.node.participant import Participant
 from sentinel_market.node.policy import JobPolicy
 from sentinel_market.protocol.listing import LISTING_SECONDS, MAX_AMOUNT, ListedRole, Listing, Machine
@@ -24,7 +24,7 @@ _RETRY_SECONDS: Final = 10.0
 _CLOSE_SECONDS: Final = 3.0
 
 
-class ListingHeartbeat:
+class ListingHeartbeat(BackgroundLoop):
     """A thread that renews a participant's listing at the coordinator, so that quotes can count on it.
 
     Use it as a context manager. Without a measured machine it does nothing.
@@ -35,25 +35,14 @@ class ListingHeartbeat:
     """
 
     def __init__(self, participant: Participant, role: ListedRole, policy: JobPolicy) -> None:
+        super().__init__(_CLOSE_SECONDS)
         self._participant = participant
         self._role = role
         self.policy = policy
         self.skip_reason = ""
         self._is_busy = False
         self._is_listed = True
-        self._is_closed = False
         self._stake: int | None = None
-        self._wake = threading.Event()
-        self._thread = threading.Thread(target=self._renew_until_closed, daemon=True)
-
-    def __enter__(self) -> Self:
-        self._thread.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._is_closed = True
-        self._wake.set()
-        self._thread.join(_CLOSE_SECONDS)
 
     def set_busy(self, is_busy: bool) -> None:
         """Advertise whether the program is at capacity."""
@@ -70,13 +59,13 @@ class ListingHeartbeat:
         """Advertise this account's reservable stake from the next renewal on, without reading the chain again."""
         self._stake = account.reservable_stake
 
-    def _renew_until_closed(self) -> None:
+    def _run_until_closed(self) -> None:
         """Publish this machine's listing at regular intervals, and delete it at the end."""
         if self.policy.machine is None:
             return
         participant = self._participant
         warnings = WarningLog(log)
-        while not self._is_closed:
+        while not self._closed.is_set():
             pause = _RENEWAL_SECONDS
             try:
                 if self._is_listed:
@@ -118,24 +107,17 @@ class ListingHeartbeat:
         return stake if self.policy.max_stake is None else min(stake, self.policy.max_stake)
 
 
-class OpenJobsPoller:
+class OpenJobsPoller(BackgroundLoop):
     """A thread that long-polls the coordinator for jobs with a vacant slot. Use it as a context manager.
 
     With it, an idle worker hardly ever reads the chain.
     """
 
     def __init__(self, participant: Participant) -> None:
+        super().__init__()
         self._participant = participant
         self._job_ids: tuple[str, ...] = ()
         self._mismatch: ProtocolMismatchError | None = None
-        self._closed = threading.Event()
-
-    def __enter__(self) -> Self:
-        threading.Thread(target=self._poll_until_closed, daemon=True).start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._closed.set()
 
     def job_ids(self) -> tuple[str, ...]:
         """Return the open jobs from the last poll. Raises ProtocolMismatchError."""
@@ -143,7 +125,7 @@ class OpenJobsPoller:
             raise self._mismatch
         return self._job_ids
 
-    def _poll_until_closed(self) -> None:
+    def _run_until_closed(self) -> None:
         participant = self._participant
         version = ""
         warnings = WarningLog(log)

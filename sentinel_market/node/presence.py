@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import logging
 import math
-import threading
 from collections.abc import Sequence
-from typing import Final, Self
+from typing import Final
 
+from sentinel_market.node.background_loop import BackgroundLoop
 from sentinel_market.node.participant import Participant
 from sentinel_market.protocol.listing import ListedRole
 from sentinel_market.protocol.messages import to_printable
@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 _EXIT_SECONDS: Final = 5
 
 
-class Presence:
+class Presence(BackgroundLoop):
     """A context manager whose thread renews a status, and gets the statuses that its role needs each time.
 
     Nothing is sent before the first call of `set`. A change that is not sent yet is sent on exit.
@@ -29,6 +29,7 @@ class Presence:
     """
 
     def __init__(self, participant: Participant, job_id: str, role: ListedRole) -> None:
+        super().__init__(_EXIT_SECONDS)
         self.statuses: tuple[SeenStatus, ...] = ()
         self._participant = participant
         self._clock = participant.clock
@@ -38,18 +39,6 @@ class Presence:
         self._status: Status | None = None
         self._sent: Status | None = None
         self._renewed_at = -math.inf
-        self._is_closing = False
-        self._wake = threading.Event()
-        self._thread = threading.Thread(target=self._renew_until_closed, name="presence", daemon=True)
-
-    def __enter__(self) -> Self:
-        self._thread.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._is_closing = True
-        self._wake.set()
-        self._thread.join(_EXIT_SECONDS)
 
     @property
     def is_current(self) -> bool:
@@ -64,8 +53,8 @@ class Presence:
         if previous is None or (previous.state, previous.reason) != (status.state, status.reason):
             self._wake.set()
 
-    def _renew_until_closed(self) -> None:
-        while not self._is_closing:
+    def _run_until_closed(self) -> None:
+        while not self._closed.is_set():
             next_renewal = self._clock.now() + self._contact_seconds / RENEWALS_PER_CONTACT_PERIOD
             self.renew()
             self._wake.wait(max(0, next_renewal - self._clock.now()))
