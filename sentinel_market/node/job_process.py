@@ -75,6 +75,13 @@ class RemoteStage(Stage):
         if process.spec.compute_class.tensor_parallel == 1:
             self.parallel_microbatches = max(len(process.rank_devices), process.memory_plan.group)
 
+    def _compute(self, function: Callable[..., T], *args: object, num_passes: int = 1) -> list[T]:
+        """Call a function of `rank` for this stage, and add its time to `compute_seconds`."""
+        start = time.monotonic()
+        results = self.process.call(function, self.key, *args, num_passes=num_passes)
+        self.compute_seconds += time.monotonic() - start
+        return results
+
     def initial_weights(self, seed: int) -> Tensor:
         weights, *_ = self.process.call(rank.initial_weights, self.key, seed)
         assert weights is not None
@@ -90,21 +97,17 @@ class RemoteStage(Stage):
     def run_microbatches(
         self, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
     ) -> list[MicrobatchOutput]:
-        start = time.monotonic()
         num_passes = math.ceil(len(microbatches) / len(self.process.rank_devices))
         # Only a job that is alone keeps layers, because other jobs count on the memory that its plan leaves.
         kept_layers = self.process.memory_plan.kept_layers if len(_running) == 1 else 0
-        shares = self.process.call(
-            rank.run_microbatches, self.key, microbatches, config, num_targets, kept_layers, num_passes=num_passes
+        shares = self._compute(
+            rank.run_microbatches, microbatches, config, num_targets, kept_layers, num_passes=num_passes
         )
-        self.compute_seconds += time.monotonic() - start
         return [output for share in shares for output in share]
 
     def step_locally(self, lr: float, config: TrainingConfig) -> float:
         # A streamed stage runs the backward passes of all microbatches in this call.
-        start = time.monotonic()
-        [norm] = self.process.call(rank.step_locally, self.key, lr, config, num_passes=self.parallel_microbatches)
-        self.compute_seconds += time.monotonic() - start
+        [norm] = self._compute(rank.step_locally, lr, config, num_passes=self.parallel_microbatches)
         if norm is None:
             raise NonFiniteError("the norm of the gradient is NaN or Inf")
         return norm
@@ -134,9 +137,7 @@ class RemoteStage(Stage):
         live: LiveEpisodes | None = None,
         limits: Sequence[int] = (),
     ) -> tuple[Tensor, Tensor]:
-        start = time.monotonic()
-        [sampled] = self.process.call(rank.sample, self.key, prompts, config, index, claimed, live, limits)
-        self.compute_seconds += time.monotonic() - start
+        [sampled] = self._compute(rank.sample, prompts, config, index, claimed, live, limits)
         return sampled
 
     def accumulated_gradient(self) -> Tensor:
