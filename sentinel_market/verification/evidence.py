@@ -74,7 +74,10 @@ def decode_evidence(data: Blob, model: Stage, config: TrainingConfig) -> StepCla
         step_tokens = config.batch_size * model.section.seq_len
         local_steps = _decode_local_steps(pop_prefixed("batch.local_steps", tensors), step_tokens)
     step_losses = tensors.pop("losses.step_losses", None)
-    gradient = _decode_gradient(tensors, model.size, config.bits)
+    parts = pop_prefixed("gradient", tensors)
+    if tensors:
+        raise MalformedError("the evidence holds a tensor that is not part of a claim")
+    gradient = QuantizedGradient.from_tensors(parts, size=model.size, bits=config.bits) if parts else None
 
     batch = Batch(tuple(microbatches), int(num_targets), prompts, reference_adapter=reference, local_steps=local_steps)
     claim = StepClaim(weights, batch, Update(tuple(outputs), gradient, completions, step_losses=step_losses))
@@ -87,13 +90,3 @@ def _decode_local_steps(tensors: Mapping[str, Tensor], step_tokens: int) -> Loca
         raise MalformedError("the evidence lacks the rows of its local steps")
     position = require_tensor(tensors["position"], "the position", (), dtype=torch.int64)
     return LocalSteps(tensors["tokens"], tensors["targets"], int(position), tensors["tokens"].numel() // step_tokens)
-
-
-def _decode_gradient(tensors: Mapping[str, Tensor], size: int, bits: int) -> QuantizedGradient | None:
-    """Decode the gradient from the remaining tensors, and reject any other tensor."""
-    if not tensors:
-        return None
-    if not all(name.startswith("gradient.") for name in tensors):
-        raise MalformedError("the evidence holds a tensor that is not part of a claim")
-    parts = {name.removeprefix("gradient."): tensor for name, tensor in tensors.items()}
-    return QuantizedGradient.from_tensors(parts, size=size, bits=bits)
