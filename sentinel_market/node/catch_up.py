@@ -122,7 +122,7 @@ class CheckpointSource:
         state = Checkpoint.from_bytes(self._read(digest, checkpoint_file_bytes(model.size)), size=model.size)
         # A weight in the padding would show in an honest pseudo-gradient, and momentum there would move that weight.
         for spec in model.specs:
-            padding = slice(spec.offset + spec.size, spec.offset + spec.padded_size)
+            padding = slice(spec.offset + spec.size, spec.stop)
             if state.weights[padding].any() or state.first_moment[padding].any():
                 raise MalformedError(f"the checkpoint has a number in the padding after {spec.name}")
         return state if local_steps > 1 else state.clone()  # AdamW steps in place, and a map is read-only.

@@ -84,8 +84,8 @@ def find_broken_rule(model: Stage, claim: StepClaim, config: TrainingConfig) -> 
         return f"the gradient has the norm {gradient.norm:.3g}, and at most {limit:.3g} is possible"
     # In the flat vector, each parameter is padded to whole quantization blocks.
     for spec in model.specs:
-        stop, padding = spec.offset + spec.padded_size, spec.padded_size - spec.size
-        if padding and gradient.dequantize(slice(stop - BLOCK_SIZE, stop))[-padding:].any():
+        padding = spec.padded_size - spec.size
+        if padding and gradient.dequantize(slice(spec.stop - BLOCK_SIZE, spec.stop))[-padding:].any():
             return "the gradient is not zero between two parameters"
     return None
 

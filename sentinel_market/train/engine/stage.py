@@ -61,7 +61,7 @@ class StageLayout:
         self.is_first = stage == 0
         self.is_last = stage == num_stages - 1
         self.specs = tuple(specs)
-        self.size = specs[-1].offset + specs[-1].padded_size
+        self.size = specs[-1].stop
 
     @cached_property
     def decay_mask(self) -> Tensor:
@@ -74,7 +74,7 @@ class StageLayout:
     def layer_slice(self, layer: int) -> slice:
         """Return the part of a flat vector that a decoder layer occupies. It is empty if the layer is not trained."""
         specs = [spec for spec in self.specs if spec.layer == layer]
-        return slice(specs[0].offset, specs[-1].offset + specs[-1].padded_size) if specs else slice(0, 0)
+        return slice(specs[0].offset, specs[-1].stop) if specs else slice(0, 0)
 
     def initial_weights(self, seed: int) -> Tensor:
         """Return the weights before the first step: fp32, shape [N]. They have the same bits on every machine."""

@@ -57,6 +57,11 @@ class ParameterSpec(NamedTuple):
         """The number of elements up to the next parameter."""
         return self.size + -self.size % ALIGNMENT
 
+    @property
+    def stop(self) -> int:
+        """The end of its padding in the flat vector, where the next parameter starts."""
+        return self.offset + self.padded_size
+
     def view(self, flat: Tensor) -> Tensor:
         """Return the view of a flat vector [N] that holds this parameter, in the parameter's shape."""
         return flat[self.offset : self.offset + self.size].view(self.shape)
@@ -158,5 +163,4 @@ def get_parameter_specs(model: ModelSection, stage: int, num_stages: int) -> tup
 
 def flat_size(model: ModelSection, stage: int, num_stages: int) -> int:
     """Return N, the length of a stage's flat vector with its padding."""
-    last = get_parameter_specs(model, stage, num_stages)[-1]
-    return last.offset + last.padded_size
+    return get_parameter_specs(model, stage, num_stages)[-1].stop
