@@ -5,6 +5,8 @@ A benchmark's own program does the same with `rank.admit_job = admit_streamed`, 
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
 from sentinel_market.node import rank
@@ -27,3 +29,17 @@ def _admit_job(spec: JobSpec, policy: ModelPolicy | None, role: rank.Role, num_r
     """This runs in the child, whose `rank` is not patched."""
     plan = rank.admit_job(spec, policy, role, num_ranks)
     return plan._replace(group=2) if role == "verifier" else plan
+
+
+def record_loads(model: Any) -> list[int]:
+    """Return a list that gets the size in bytes of each layer that a `StreamedStage` loads from now on."""
+    sizes: list[int] = []
+    load_layer = model._load_layer
+
+    def load_and_record(index: int) -> Any:
+        values = load_layer(index)
+        sizes.append(sum(value.nbytes for value in values.values()))
+        return values
+
+    model._load_layer = load_and_record
+    return sizes

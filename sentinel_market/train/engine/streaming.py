@@ -67,9 +67,6 @@ class StreamedStage(StageModel):
 
     Args:
         group_size: The most microbatches that share one load of the layers. `StageModel` has the other arguments.
-
-    Attributes:
-        loaded_bytes: The size of all frozen layers that it has loaded so far.
     """
 
     def __init__(
@@ -88,7 +85,6 @@ class StreamedStage(StageModel):
             section, stage, num_stages, device=device, precision=precision, portable=portable, layer_runner=layer_runner
         )
         self.parallel_microbatches = group_size
-        self.loaded_bytes = 0
         self._precision = precision
         self._kept: list[Pass] = []
         self._copier = Copier(self.device)
@@ -117,7 +113,6 @@ class StreamedStage(StageModel):
             if parameter.requires_grad:
                 continue
             weight = super()._load_frozen(name, self._precision)
-            self.loaded_bytes += weight.nbytes
             populate_pages(weight.data_ptr(), weight.nbytes)  # This reads it from the disk.
             values[parameter] = weight if self.device.type == "cpu" else self._copier.to_device(weight)
         return values

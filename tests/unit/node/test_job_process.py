@@ -7,7 +7,7 @@ import subprocess
 import sys
 import threading
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 import psutil
@@ -32,7 +32,7 @@ from sentinel_market.utils.isolation import ChildProcess, call_all, run_isolated
 from sentinel_market.verification.claims import digest_update
 from tests.support import hostile_code
 from tests.support.models import chats, cpu_class, make_job_spec
-from tests.support.streaming import stream_as_verifier
+from tests.support.streaming import record_loads, stream_as_verifier
 
 pytestmark = pytest.mark.slow
 
@@ -57,17 +57,20 @@ def test_the_child_gives_the_bits_of_this_process(lora: ModelSection, precision:
     assert (remote == digest_step(StageModel(lora), spec)) != portable
 
 
-def count_streamed_bytes() -> int:
-    return getattr(rank._stages[0], "loaded_bytes", 0)
+@cache
+def streamed_loads() -> list[int]:
+    """In a child, return the sizes of the layers that its stage has loaded since the first call."""
+    return record_loads(rank._stages[0])
 
 
 def test_a_child_that_streams_gives_the_same_bits(lora: ModelSection, monkeypatch: pytest.MonkeyPatch) -> None:
     stream_as_verifier(monkeypatch)
     spec = make_job_spec(lora, batch_size=4, microbatch_size=2)
     with JobProcess(spec, [0], Devices()) as process:
+        process.call(streamed_loads)
         assert digest_step(process.stages[0], spec) == digest_step(StageModel(lora), spec)
-        (streamed,) = process.call(count_streamed_bytes)
-    assert streamed == streamed_bytes_per_step(spec)
+        (loads,) = process.call(streamed_loads)
+    assert sum(loads) == streamed_bytes_per_step(spec)
 
 
 def admit_with_kept_layers(*_: object) -> MemoryPlan:

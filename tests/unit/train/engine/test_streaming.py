@@ -21,6 +21,7 @@ from sentinel_market.train.engine.streaming import StreamedStage
 from sentinel_market.train.models.architecture import get_layers
 from sentinel_market.verification.claims import digest_update
 from tests.support.models import ALL_CONFIGS, load_test_model, pairs, write_model
+from tests.support.streaming import record_loads
 from tests.support.variants import soak, soak_except
 from tests.unit.support import corpus, make_config
 
@@ -136,6 +137,7 @@ def test_a_pipeline_stage_keeps_one_group_for_its_backward_pass(
     """F is a forward pass without a gradient, and B the backward pass of the same microbatch."""
     config = make_config(batch_size=3, microbatch_size=1)
     resident, streamed = StageModel(lora, 1, 3), StreamedStage(lora, 1, 3, group_size=1)
+    loads = record_loads(streamed)
     microbatches = [
         decode_inputs(resident, microbatch, config) for microbatch in make_batch(resident, config).microbatches
     ]
@@ -153,4 +155,4 @@ def test_a_pipeline_stage_keeps_one_group_for_its_backward_pass(
     assert sent[0] == sent[1]
     assert torch.equal(streamed.accumulated_gradient(), resident.accumulated_gradient())
     frozen = [weight for weight in get_layers(resident.transformer).parameters() if not weight.requires_grad]
-    assert streamed.loaded_bytes == num_passes * sum(weight.nbytes for weight in frozen)
+    assert sum(loads) == num_passes * sum(weight.nbytes for weight in frozen)
