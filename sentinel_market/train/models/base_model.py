@@ -10,7 +10,7 @@ calls `require_base_model` for its stages.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -74,16 +74,14 @@ def resolve_model(model: ModelSection) -> tuple[ModelSection, Path]:
         folder = hub.download_small_files(model)
         model = with_config(replace(model, revision=folder.name), folder)  # A snapshot is named after its commit.
         catalog = _find_published_catalog(model, folder)
-        model = with_tensor_names(model, catalog.tensors)
-        base_bits = _widest_bits(match_parameters(model, catalog.tensors).values())
-        return replace(model, digest=catalog.digest, files=catalog.files, base_bits=base_bits), folder
+        model = _with_tensors(model, catalog.tensors)
+        return replace(model, digest=catalog.digest, files=catalog.files), folder
     model = replace(model, name=str(folder.resolve()), revision="", files=())
     if weights_among(list_files(folder)):
         model = with_config(model, folder)
         tensors = read_local_tensors(folder, model.name)
         require_loadable(model, tensors, partial(read_range, folder))
-        model = with_tensor_names(model, tensors)
-        model = replace(model, base_bits=_widest_bits(match_parameters(model, tensors).values()))
+        model = _with_tensors(model, tensors)
     else:
         model = with_config(model, folder, **NO_TOKEN_IDS)  # The family's default ids belong to another tokenizer.
         model = replace(model, initializer_range=model.settings.get("initializer_range"))
@@ -284,6 +282,12 @@ def _read_resolved_catalog(model: ModelSection) -> Catalog | None:
 def _resolved_catalog_path(model: ModelSection) -> Path:
     key = hashlib.sha256(f"{model.name}@{model.revision}".encode()).hexdigest()
     return store.store_folder().with_name("catalogs") / f"{key}.json"
+
+
+def _with_tensors(model: ModelSection, tensors: Mapping[str, TensorHeader]) -> ModelSection:
+    """Return the model with the naming and the bits of its published tensors. Raises ConfigError."""
+    model = with_tensor_names(model, tensors)
+    return replace(model, base_bits=_widest_bits(match_parameters(model, tensors).values()))
 
 
 def _widest_bits(tensors: Iterable[TensorHeader]) -> Literal[16, 32]:
