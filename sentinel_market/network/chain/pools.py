@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sentinel_market.network.chain.abis import encode_call, require_in_range
+from sentinel_market.network.chain.abis import bind_in_range, encode_call
 from sentinel_market.network.chain.contract import ContractClient
 from sentinel_market.network.chain.market import Market
 from sentinel_market.network.chain.reader import ChainReader
@@ -85,9 +85,10 @@ class Pools(ContractClient):
         Args:
             terms: The job's terms, whose deadline counts from the posting.
         """
-        arguments = (encode_terms(terms), closes_at, min_pledge, spec.to_bytes(), proposal.to_bytes())
-        require_in_range(self.functions.open.abi, *arguments)
-        receipt = self._transactor.send(self.functions.open(*arguments), intent="open a pool")
+        call = bind_in_range(
+            self.functions.open, encode_terms(terms), closes_at, min_pledge, spec.to_bytes(), proposal.to_bytes()
+        )
+        receipt = self._transactor.send(call, intent="open a pool")
         return int(receipt.get_event("PoolOpened").args["number"])
 
     def pledge(self, pool: Pool, amount: int) -> int:
