@@ -20,7 +20,7 @@ class BackgroundLoop(ABC):
         self._exit_seconds = exit_seconds
         self._closed = threading.Event()
         self._wake = threading.Event()
-        self._thread = threading.Thread(target=self._run_until_closed, daemon=True)
+        self._thread = threading.Thread(target=self._run_until_closed, name=type(self).__name__, daemon=True)
 
     def __enter__(self) -> Self:
         self._thread.start()

@@ -112,7 +112,8 @@ class Client:
         ```
 
     Errors come from `sentinel_market.utils.errors`. A `UserError`, such as `ConfigError`, says what to change. After a
-    `RecoverableError`, which any method that uses the network can raise, another try may succeed.
+    `RecoverableError`, which any method that uses the network can raise, another try may succeed. Only a job's parties
+    can read its progress and its model. Any other identity gets a `ConfigError`.
 
     Args:
         key: The name of the identity (an account with its keys) that pays. It may be left out if there is only one.
@@ -167,8 +168,8 @@ class Client:
         name = self._key_name or choose_submitter(keystore)
         if not self._key_name and not keystore.has(name):
             raise ConfigError(
-                f"there is no key in {self._settings.home}; set SENTINEL_HOME to the home with the job's key, or "
-                "create a key for a new job with `sentinel key new NAME`"
+                f"there is no key in {self._settings.home}; create one with `sentinel key new NAME`, or set "
+                "SENTINEL_HOME to the home with the key that has posted or backed the job"
             )
         return keystore.get(name)
 
@@ -461,7 +462,7 @@ class Client:
         """
         return self._sender.pools.refund(self.chain.pools.get_pool(number).number)
 
-    def check_stall(self, number: int) -> str:
+    def close_if_stalled(self, number: int) -> str:
         """Close a pool's job that has stalled, so that its backers get their refunds. Any identity may do that.
 
         The first call notes the job's steps. A call three days later closes the job if it has gained under a thousandth

@@ -214,7 +214,7 @@ def test_anybody_closes_the_stalled_job_of_a_vanished_organizer(organizer: Submi
     market, quote = organizer.market, organizer.quote(Options(**OPEN, deadline_hours=24 * 20))
     organizer.client.open_pool(quote)
     with as_backer(organizer) as account, Client() as client:
-        assert "closes in" in client.check_stall(1)  # There is no job to check yet.
+        assert "closes in" in client.close_if_stalled(1)  # There is no job to check yet.
         sentinel("job", "pledge", "1", "5", "--yes")
     job = organizer.client.history(organizer.post(quote)).job
     accept_job(job.id, [organizer.verifier])
@@ -225,7 +225,7 @@ def test_anybody_closes_the_stalled_job_of_a_vanished_organizer(organizer: Submi
         close_round(job.id, [organizer.verifier], LeaseId(0, 1), 1)
         market.net.advance_time(STALL_SECONDS)
         with Client() as client:
-            assert "1 steps are noted" in client.check_stall(1)
+            assert "1 steps are noted" in client.close_if_stalled(1)
         market.net.advance_time(STALL_SECONDS)
         assert "sentinel job refund 1" in words(sentinel("job", "close", "1"))
         with Client() as client, pytest.raises(TransactionRejectedError, match="takes records until"):
