@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn, TypeVar, cast
 
 import torch
 
@@ -30,6 +30,7 @@ from sentinel_market.protocol.messages import (
     UpdateMessage,
     encode_metric,
     encode_metrics,
+    open_envelope,
     stage_topic,
 )
 from sentinel_market.protocol.rounds import ReplicaPlan, number_step
@@ -132,9 +133,9 @@ class TrainingRun:
         )
 
     def reuse_published_update(self, batch: Batch) -> QuantizedGradient | None:
-        """If the feed has this step's update already, advance the cursor and return the update's gradient."""
+        """If this step's update is published already, advance the cursor and return the update's gradient."""
         session = self._session
-        signed = self._find_update(self.cursor)
+        signed = self._find_update(self.cursor) or self._find_queued_update()
         if signed is None:
             return None
         max_bytes = max_update_bytes(self.model, self.config)
@@ -319,6 +320,13 @@ class TrainingRun:
     def _find_update(self, cursor: int) -> Signed[UpdateMessage] | None:
         feed, replica = self._session.feed, self._replica
         return feed.find_step_message(UpdateMessage, self._lease, replica.run, replica=replica.replica, cursor=cursor)
+
+    def _find_queued_update(self) -> Signed[UpdateMessage] | None:
+        """Return the current step's update from the outbox. After an error, a run can restart before its upload."""
+        for signed in map(open_envelope, self._session.outbox.list_envelopes(self._step_id())):
+            if isinstance(signed.message, UpdateMessage):
+                return cast("Signed[UpdateMessage]", signed)
+        return None
 
     def _advance(self, digest: str, message: UpdateMessage) -> None:
         """Move past a published update, given its message with that message's digest."""

@@ -133,6 +133,11 @@ class Outbox:
         with self._lock:
             return {upload.label for upload in self._uploads}
 
+    def list_envelopes(self, label: object) -> list[Envelope]:
+        """Return the messages that are kept with this label, whether or not they have been sent."""
+        with self._lock:
+            return [upload.envelope for upload in self._uploads if upload.label == label and upload.envelope]
+
     def release(self, labels: Collection[object]) -> None:
         """Drop the uploads with these labels, sent or not, and delete the files that no other upload needs."""
         with self._lock:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from dataclasses import replace
+from itertools import count
 from typing import Any
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -14,10 +16,13 @@ from sentinel_market.protocol.messages import Reason, TensorMessage, UpdateMessa
 from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.payloads import load_output
 from sentinel_market.train.engine.step import compute_update, with_output_gradients
+from sentinel_market.utils.errors import DiskError
 from sentinel_market.verification.claims import StepClaim, digest_claim
 from tests.support.in_memory import JOB, MIN_HOLD_SECONDS
 from tests.support.scripted_job import FIRST, ROUNDS, StartJob, digest_checkpoint, scale
 from tests.unit.worker.holder import Holder
+from worker.run import RunEndedError
+from worker.solo import train_run
 
 pytestmark = pytest.mark.slow
 
@@ -60,6 +65,28 @@ def test_a_worker_that_restarts_replays_its_updates_and_signs_no_step_twice(star
     assert holder.stage.num_runs == 1
     assert len(job.messages(UpdateMessage)) == 3
     assert job.paid_steps() == 3
+
+
+def test_a_run_that_restarts_before_its_uploads_signs_no_step_twice(start_job: StartJob) -> None:
+    holder, passes = Holder(job := start_job(steps=15)), count(1)
+
+    def compute_until_the_disk_is_full(*args: Any, **kwargs: Any) -> Any:
+        number = next(passes)
+        if number == 3:
+            raise DiskError("no space left")
+        job.clock.advance(number / 10)  # An update states its compute time, so a second version differs.
+        return compute_update(*args, **kwargs)
+
+    holder.session.sync()
+    holder.session.on_wait = Mock(side_effect=RunEndedError)
+    with patch("worker.run.compute_update", compute_until_the_disk_is_full):
+        for error in (DiskError, RunEndedError):
+            with pytest.raises(error):
+                train_run(holder.make_context(), holder.session.snapshot)
+    job.settle()
+
+    assert job.findings == []
+    assert len(job.messages(UpdateMessage)) == job.paid_steps() == 3
 
 
 def test_a_worker_that_has_left_finishes_its_round_and_no_more(start_job: StartJob) -> None:
