@@ -59,7 +59,7 @@ class ParameterSpec(NamedTuple):
 
     @property
     def stop(self) -> int:
-        """The end of its padding in the flat vector, where the next parameter starts."""
+        """The index in the flat vector after this parameter and its padding."""
         return self.offset + self.padded_size
 
     def view(self, flat: Tensor) -> Tensor:

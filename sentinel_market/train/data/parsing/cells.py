@@ -150,7 +150,7 @@ def list_columns(row: dict[str, Any]) -> str:
     return ", ".join(column[:40] for column in list(row)[:20])
 
 
-def common_length(first: Iterable[object], second: Iterable[object]) -> int:
+def common_prefix_length(first: Iterable[object], second: Iterable[object]) -> int:
     """Return the length of the common prefix of two texts, or of two lists of messages or tokens."""
     pairs = zip(first, second, strict=False)
     return sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], pairs))

@@ -21,7 +21,7 @@ from sentinel_market.train.data.loading.sources import Split, infer_split
 from sentinel_market.train.data.parsing.cells import (
     LOSS_FLAGS,
     as_message_list,
-    common_length,
+    common_prefix_length,
     is_boolean,
     is_empty,
     looks_like_messages,
@@ -290,7 +290,7 @@ class RowReader:
         rejected = MessageReader(self._column_map.ignored).read_messages(as_message_list(rejected_cell) or [])
         if not any(message.role == "user" for message in rejected):
             return last  # The rejected cell holds only an alternative to the last answer.
-        return common_length(messages[:last], rejected)
+        return common_prefix_length(messages[:last], rejected)
 
     def _read_answers(self, cell: Any) -> list[Message]:
         messages = self._messages.read_messages(cell)

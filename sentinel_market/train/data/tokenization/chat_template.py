@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from jinja2 import TemplateSyntaxError
 
 from sentinel_market.train.data.errors import DropRowError, RefuseDataError, short_reason
-from sentinel_market.train.data.parsing.cells import common_length, leaves
+from sentinel_market.train.data.parsing.cells import common_prefix_length, leaves
 from sentinel_market.train.data.parsing.examples import ChatExample
 from sentinel_market.train.data.parsing.messages import Message
 from sentinel_market.train.data.tokenization.template_header import FIXED_DATE, reads_variable, without_lines
@@ -161,7 +161,7 @@ class ChatTemplate:
             return prompt, answered[len(prompt) :]
         if answered.startswith(self._render(earlier, add_generation_prompt=False).rstrip()):
             # The prompt ends with something that this answer lacks, such as "<think>".
-            start = common_length(prompt, answered)
+            start = common_prefix_length(prompt, answered)
             return answered[:start], answered[start:]
         # The template writes the earlier turns differently once an answer follows. So render a dummy answer too: the
         # real answer starts after the last header in the common prefix of the two texts.
@@ -169,7 +169,7 @@ class ChatTemplate:
             _followed_by(earlier, Message("assistant", _PLACEHOLDER)), add_generation_prompt=False
         )
         header = prompt.rstrip()[-_HEADER_CHARACTERS:]
-        before, has_header, after_header = answered[: common_length(answered, with_dummy)].rpartition(header)
+        before, has_header, after_header = answered[: common_prefix_length(answered, with_dummy)].rpartition(header)
         if not has_header or len(after_header) > _MAX_PREAMBLE_CHARACTERS:
             raise RefuseDataError(
                 "has an answer whose start cannot be found in the text of the model's chat template; pass another "

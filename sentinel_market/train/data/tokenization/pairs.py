@@ -14,7 +14,7 @@ import numpy as np
 
 from sentinel_market.train.data.errors import DropRowError, RefuseDataError
 from sentinel_market.train.data.loading.files import Row
-from sentinel_market.train.data.parsing.cells import as_message_list, by_lower_name, common_length, is_empty
+from sentinel_market.train.data.parsing.cells import as_message_list, by_lower_name, common_prefix_length, is_empty
 from sentinel_market.train.data.parsing.columns import (
     CHAT_COLUMNS,
     CHOSEN_COLUMNS,
@@ -107,7 +107,7 @@ def _side_reader(row: Row, columns: dict[Field, str], side: Field, *, column_map
 
 def _encode_chats(chosen: ChatExample, rejected: ChatExample, encoder: Encoder) -> EncodedExample:
     """Encode a preference pair of two chats. Their common first messages are the prompt, which is not learned."""
-    shared = common_length(as_context(chosen.messages), as_context(rejected.messages))
+    shared = common_prefix_length(as_context(chosen.messages), as_context(rejected.messages))
     if shared == len(chosen.messages) == len(rejected.messages):
         raise DropRowError(_SAME_ANSWERS)
     documents: list[Document] = []
@@ -148,7 +148,7 @@ def _encode_texts(chosen: TextExample, rejected: TextExample, encoder: Encoder) 
     sides = [encoder.encode(text) for text in (chosen, rejected)]
     documents = list(encoder.tokenize_pending(side.documents[0] for side in sides))
     ids = [document.ids.tolist() for document in documents]
-    shared = common_length(*ids)
+    shared = common_prefix_length(*ids)
     if shared == min(map(len, ids)):
         raise DropRowError(_SAME_ANSWERS)
     masked = [replace(document, learned=np.arange(len(document.ids)) >= shared) for document in documents]
