@@ -1,14 +1,8 @@
-"""The public page in Chromium, on a network with the real programs. The screenshots stay in the test's folder.
-
-This command also renews the images of the documentation:
-
-    PAGE_IMAGES_DIR=docs/images python -m tests.integration.services -k test_browser
-"""
+"""The public page in Chromium, on a network with the real programs. The screenshots stay in the test's folder."""
 
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import subprocess
 import threading
@@ -17,7 +11,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
-from PIL import Image
 from torch import Tensor
 
 from lab.harness.machines import MACHINES
@@ -142,15 +135,6 @@ def list_gpu(market: Market, device: str, hourly_price: int, name: str, *, role:
     return party
 
 
-def export_docs_images(screenshots: Path, **rows: range) -> None:
-    """Crop the screenshots to these rows of pixels, and reduce their colors to keep the files small."""
-    directory = Path(os.environ.get("PAGE_IMAGES_DIR", screenshots))
-    for view, kept in rows.items():
-        with Image.open(screenshots / f"{view}-desktop-light.png") as screenshot:
-            top = screenshot.convert("RGB").crop((0, kept.start, screenshot.width, kept.stop))
-        top.quantize(256, Image.Quantize.MAXCOVERAGE, kmeans=1).save(directory / f"page-{view}.png", optimize=True)
-
-
 def inflate(gradient: Tensor) -> Tensor:
     return gradient * 300
 
@@ -254,7 +238,6 @@ def test_all_views_follow_a_live_network(
     browser.run("waitForText", "Live")
     browser.run("ignoreFailedRequests")
     browser.run("assertNoProblems")
-    export_docs_images(tmp_path, job=range(1758), account=range(852))
 
 
 def test_a_stall_and_a_drop_are_shown(market: Market, browser: Browser) -> None:
@@ -289,7 +272,7 @@ def test_a_stall_and_a_drop_are_shown(market: Market, browser: Browser) -> None:
 
 @pytest.mark.parametrize(("stages", "replicas", "local_steps"), [(4, 8, 1), (1, 16, 400)])
 def test_a_swarm_shows_the_steps_and_the_outcome_of_each_slot(
-    market: Market, browser: Browser, tmp_path: Path, *, stages: int, replicas: int, local_steps: int
+    market: Market, browser: Browser, *, stages: int, replicas: int, local_steps: int
 ) -> None:
     verifier, judge, cheat, worker = market.verifier(), market.verifier(), market.party(), market.net.party(32 * STAKE)
     spec = make_spec(
@@ -343,8 +326,6 @@ def test_a_swarm_shows_the_steps_and_the_outcome_of_each_slot(
     if local_steps > 1:
         browser.run("waitForText", "394 steps", "114 steps")
     browser.run("checkLayout", "swarm", 2)
-    if local_steps > 1:
-        export_docs_images(tmp_path, swarm=range(385, 841))
     browser.run("assertNoProblems")
 
 
@@ -391,7 +372,7 @@ def play_rounds(market: Market, job_id: str, verifier: Party, holders: dict[Leas
         client.put_status(job_id, Status(role="verifier", account=verifier.account, state="working"))
 
 
-def test_an_open_run_is_shown_from_its_funding_to_its_model(market: Market, browser: Browser, tmp_path: Path) -> None:
+def test_an_open_run_is_shown_from_its_funding_to_its_model(market: Market, browser: Browser) -> None:
     line, url, spec = share_network(market), market.coordinator.url, make_run_spec()
     verifier = list_gpu(market, GPU_CLASS.name, UNIT // 2, "north-lab", role="verifier")
     names = ("attic-rig", "kestrel", "render-farm", "uni-cluster", "night-owl", "garage", "tundra", "old-miner")
@@ -436,7 +417,6 @@ def test_an_open_run_is_shown_from_its_funding_to_its_model(market: Market, brow
     browser.run("clickLink", "install the client")
     browser.run("waitForText", "Open runs", "Tiny Proofs", "Swahili", "from 7 backers")
     browser.run("checkLayout", "market")
-    export_docs_images(tmp_path, market=range(1050), run=range(70, 1122))
 
     job = market.job(job_id)
     last = replace(market.records(job_id)[-1], parent=job.newest_record, work=(), last=True)
