@@ -5,17 +5,19 @@ Workers train on token ids, so no other blob has the tokenizer. Without it, a ba
 
 from __future__ import annotations
 
+import json
 import logging
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated
 
-from pydantic import ConfigDict, Field
+from pydantic import Field
 
 from sentinel_market.protocol.job import MAX_TOKENIZER_BYTES
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.data.tokenization.chat_template import TemplateSource
-from sentinel_market.train.models.hub import TOKENIZER_FILES
+from sentinel_market.train.data.tokenizer import load_tokenizer, saved_stop_ids
+from sentinel_market.train.data.tokenizer_files import SHARED_SETTINGS_FILE, TOKEN_NAME
 from sentinel_market.train.output.record import RunSources
 from sentinel_market.utils.blobs import JsonModel
 from sentinel_market.utils.errors import ConfigError, MalformedError
@@ -24,33 +26,46 @@ from sentinel_market.utils.text import format_gigabytes
 
 log = logging.getLogger(__name__)
 
-_PATTERNS: Final = ("generation_config.json", *TOKENIZER_FILES)
-_FileName = Annotated[
-    str, Field(pattern=r"^(additional_chat_templates/)?[\w-][\w.-]*\.(json|model|txt|jinja)$", max_length=100)
-]
+_TokenName = Annotated[str, Field(pattern=TOKEN_NAME)]
 
 
 class SharedTokenizer(JsonModel):
-    """The blob that `JobSpec.tokenizer` names.
+    """The blob that `JobSpec.tokenizer` names. The organizer is untrusted, so it has no file names and no settings.
+
+    For a model on the Hub, only the first two fields are used.
 
     Attributes:
         chat, saved_template: See `RunSources`.
-        files: The tokenizer of a model that is not on the Hub, by their names in its folder.
+        tokenizer_json: The content of `tokenizer.json`.
+        special_tokens: The text of each special token, by a name such as `eos_token`.
+        stop_ids: The ids of the tokens at which generation ends.
+        chat_template: The tokenizer's own template.
     """
 
-    model_config = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
-
-    chat: bool
-    saved_template: TemplateSource
-    files: Annotated[dict[_FileName, bytes], Field(max_length=32)]
+    chat: bool = False
+    saved_template: TemplateSource = ""
+    tokenizer_json: str = ""
+    special_tokens: dict[_TokenName, str] = Field(default_factory=dict, max_length=256)
+    stop_ids: tuple[int, ...] = ()
+    chat_template: TemplateSource = ""
 
 
 def pack_tokenizer(model: ModelSection, source: RunSources) -> bytes:
     """Return the blob of a run that is planned on this machine. Raises ConfigError if it is too large."""
     folder = Path(source.model)
-    paths = [] if model.is_on_hub else sorted(path for pattern in _PATTERNS for path in folder.glob(pattern))
-    files = {path.relative_to(folder).as_posix(): path.read_bytes() for path in paths}
-    blob = SharedTokenizer(chat=source.chat, saved_template=source.saved_template, files=files).to_bytes()
+    if model.is_on_hub:
+        shared = SharedTokenizer(chat=source.chat, saved_template=source.saved_template)
+    else:
+        tokenizer = load_tokenizer(folder)
+        shared = SharedTokenizer(
+            chat=source.chat,
+            saved_template=source.saved_template,
+            tokenizer_json=tokenizer.backend_tokenizer.to_str(),
+            special_tokens=tokenizer.special_tokens_map,
+            stop_ids=tuple(saved_stop_ids(folder)),
+            chat_template=tokenizer.chat_template or "",
+        )
+    blob = shared.to_bytes()
     if len(blob) > MAX_TOKENIZER_BYTES:
         raise ConfigError(
             f"the tokenizer files of {folder} take {format_gigabytes(len(blob))}, too much to share with backers; "
@@ -73,11 +88,17 @@ def fetch_sources(history: JobHistory, store_folder: Path) -> RunSources:
         shared = SharedTokenizer.from_bytes(blob or b"")
     except MalformedError:
         log.warning("The tokenizer and chat format of job %d are missing. Ask its organizer.", history.job.number)
-        shared = SharedTokenizer(chat=False, saved_template="", files={})
+        shared = SharedTokenizer()
     if model.is_on_hub:  # The organizer must not replace the files of a public model.
         return RunSources(chat=shared.chat, saved_template=shared.saved_template)
     folder = store_folder / f"{history.spec.digest()}.tokenizer"
-    for name, content in (shared.files | {"config.json": model.architecture.encode()}).items():
+    files = {"config.json": model.architecture}
+    if shared.tokenizer_json:
+        settings = {**shared.special_tokens, "chat_template": shared.chat_template or None}
+        files["tokenizer.json"] = shared.tokenizer_json
+        files[SHARED_SETTINGS_FILE] = json.dumps(settings)
+        files["generation_config.json"] = json.dumps({"eos_token_id": shared.stop_ids})
+    for name, content in files.items():
         if not (folder / name).exists():
-            write_atomically(folder / name, content)
+            write_atomically(folder / name, content.encode())
     return RunSources(model=str(folder), chat=shared.chat, saved_template=shared.saved_template)

@@ -1,17 +1,18 @@
-"""Loads a model's tokenizer and its stop tokens. The folder is untrusted, so none of its code is run."""
+"""Loads a model's tokenizer and its stop tokens. The folder is untrusted, so only a filtered copy is read."""
 
 from __future__ import annotations
 
 import json
 import re
+import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from sentinel_market.train.data.tokenization.chat_template import TemplateSource
 from sentinel_market.train.data.tokenization.encoder import Encoder
+from sentinel_market.train.data.tokenizer_files import copy_tokenizer, require_contained
 from sentinel_market.train.models.folder import read_json, require_file
-from sentinel_market.train.models.hub import TOKENIZER_FILES
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import ConfigError
 
@@ -26,25 +27,19 @@ def load_tokenizer(folder: Path, chat_template: TemplateSource = "") -> PreTrain
     """Load a tokenizer without running custom code. `chat_template` overrides its template. Raises ConfigError."""
     from transformers import AutoTokenizer
 
-    # Check the files first: transformers would ignore a broken link, and read a Git LFS pointer as a chat template.
-    for pattern in TOKENIZER_FILES:
-        for path in folder.glob(f"{pattern}*"):  # Only a pattern with a wildcard finds broken links.
-            if path.match(pattern) and path.name != "tokenizer.model":
-                require_file(path, str(folder))
-    settings_path = folder / "tokenizer_config.json"
-    if settings_path.exists() and read_json(settings_path, str(folder)).get("auto_map"):
-        raise ConfigError(
-            f"tokenizer_config.json of {folder} has auto_map, which asks for custom code; "
-            "remove that setting if the tokenizer works without its code"
-        )
     problem = ConfigError(f"{folder} has no tokenizer that can be read; put the model's tokenizer.json there")
-    if not any((folder / name).is_file() for name in ("tokenizer.json", "vocab.json", "tokenizer.model")):
-        raise problem  # transformers would make an empty tokenizer.
-    try:
-        tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
-        round_trip = tokenizer.decode(tokenizer.encode(_PROBE))
-    except Exception as error:  # The tokenizers library raises plain Exception.
-        raise problem from error
+    with tempfile.TemporaryDirectory() as copy:
+        copy_tokenizer(folder, Path(copy))
+        if not any((folder / name).is_file() for name in ("tokenizer.json", "vocab.json", "tokenizer.model")):
+            raise problem  # transformers would make an empty tokenizer.
+        try:
+            tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(copy, trust_remote_code=False)
+            round_trip = tokenizer.decode(tokenizer.encode(_PROBE))
+        except (KeyboardInterrupt, SystemExit):
+            raise
+        except BaseException as error:  # A panic of the tokenizers library is no Exception.
+            raise problem from error
+    tokenizer.name_or_path = str(folder)
     if not tokenizer.is_fast:
         raise problem
     if _PROBE not in round_trip:
@@ -68,10 +63,12 @@ def read_chat_template(folder: Path) -> TemplateSource:
     default = folder / "chat_template.jinja"
     settings = folder / "tokenizer_config.json"
     if not default.exists():  # Earlier versions of transformers saved it among the settings.
+        require_contained(settings, folder)
         template = read_json(settings, str(folder)).get("chat_template") if settings.exists() else ""
         return template if isinstance(template, str) else ""
     templates = {}
     for path in (*sorted(folder.glob("additional_chat_templates/*.jinja")), default):
+        require_contained(path, folder)
         require_file(path, str(folder))
         templates["default" if path == default else path.stem] = path.read_text(encoding="utf-8", errors="replace")
     return templates if len(templates) > 1 else templates["default"]

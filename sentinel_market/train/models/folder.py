@@ -33,6 +33,8 @@ from sentinel_market.utils.errors import ConfigError
 
 SINGLE_FILE: Final = "model.safetensors"
 INDEX_FILE: Final = "model.safetensors.index.json"
+MAX_SMALL_FILE_BYTES: Final = 128 << 20
+"""The limit on a file of settings or of a tokenizer."""
 MAX_SHARD_INDEX_BYTES: Final = 16 << 20
 # This many leading bytes are compared to check that a tied head equals the embedding.
 _COMPARED_BYTES: Final = 1 << 16
@@ -85,6 +87,8 @@ def read_json(path: Path, source: str) -> dict[str, Any]:
         ConfigError: The file is missing or damaged, or has an encoding that transformers cannot read.
     """
     require_file(path, source)
+    if path.stat().st_size > MAX_SMALL_FILE_BYTES:
+        raise ConfigError(f"{path.name} of {source} exceeds {MAX_SMALL_FILE_BYTES >> 20} MiB; choose another model")
     try:
         return {**json.loads(path.read_bytes().decode())}
     except (ValueError, TypeError, RecursionError) as error:

@@ -26,7 +26,6 @@ from sentinel_market.utils.throttle import Throttle
 
 TOKENIZER_FILES: Final = (
     "tokenizer.json",
-    "tokenizer.*.json",
     "tokenizer.model",
     "tokenizer_config.json",
     "special_tokens_map.json",

@@ -20,9 +20,10 @@ from sentinel_market.train.data.parsing.messages import Message
 from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenizer import load_tokenizer
 from sentinel_market.train.output.converter import OLLAMA_WARNING, UNKNOWN_TOKENIZER, name_pre_tokenizer
-from sentinel_market.train.output.folder import staging_folder
+from sentinel_market.train.output.folder import CARD_FILE, staging_folder, write_tokenizer
 from sentinel_market.train.output.merge import merge_result, require_outside, require_unchanged
 from sentinel_market.train.output.record import read_record
+from sentinel_market.train.output.weights import FULL_MODEL_FILES, INDEX_FILE
 from sentinel_market.utils.errors import ConfigError
 from sentinel_market.utils.text import escape_controls
 
@@ -66,15 +67,27 @@ def export_gguf(
     tokenizer = load_tokenizer(folder)
     modelfile = make_modelfile(tokenizer, chat=record.source.chat)
     pre_tokenizer = name_pre_tokenizer(json.loads(tokenizer.backend_tokenizer.to_str()))
-    with staging_folder(out) as staging, tempfile.TemporaryDirectory(dir=staging) as merged:
+    with staging_folder(out) as staging, tempfile.TemporaryDirectory(dir=staging) as scratch:
         if record.model.is_lora and not record.merged:
-            merge_result(folder, Path(merged), base)
-            folder = Path(merged)
+            merged = Path(scratch, "merged")
+            merge_result(folder, merged, base)
+            folder = merged
         else:
             require_unchanged(folder)  # A modified config could make the converter run custom code.
+        model_folder = Path(scratch, "model").resolve()
+        _write_converter_input(model_folder, folder, chat=record.source.chat)
         options = ["--outfile", staging / GGUF_FILE, "--outtype", weight_type, "--model-name", record.spec.name]
-        _run_converter([Path(script).resolve(), pre_tokenizer, folder.resolve(), *options])
+        _run_converter([Path(script).resolve(), pre_tokenizer, model_folder, *options])
         (staging / MODELFILE).write_text(modelfile, encoding="utf-8")
+
+
+def _write_converter_input(target: Path, result: Path, *, chat: bool) -> None:
+    """Link a result's verified model into a new folder. Its tokenizer is written anew, as the converter trusts it."""
+    target.mkdir()
+    for pattern in (FULL_MODEL_FILES, INDEX_FILE, "config.json", CARD_FILE):
+        for path in result.glob(pattern):
+            (target / path.name).symlink_to(path.resolve())
+    write_tokenizer(target, result, chat=chat)
 
 
 def _run_converter(arguments: list[object]) -> None:

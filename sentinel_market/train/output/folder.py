@@ -231,6 +231,8 @@ def prepare_base(spec: TrainSpec, source: RunSources, *, merge: bool) -> tuple[R
     Returns:
         The source with the name that the model has on this machine, and the folder of its tokenizer.
     """
+    if not source.model and not spec.model.is_pretrained:  # No weights could show that the spec names the right folder.
+        raise ConfigError("this machine lacks the model's configuration and tokenizer; name a copy with --base FOLDER")
     named = spec.model if spec.model.is_on_hub else replace(spec.model, name=source.model or spec.model.name)
     # A folder can also stand in for a model of the Hub.
     base = Path(source.model) if source.model and Path(source.model).is_dir() else None

@@ -52,6 +52,7 @@ class EarlierRun:
         reward_data: In GRPO, the private part of that data, or None if this machine has no copy.
         start: The digest of the checkpoint, and the steps and sequences that led to it.
         blobs: The weights and the optimizer state of each stage, followed by the checkpoint's manifest.
+        is_foreign: Whether only a result folder states `source`, so that a stranger may have chosen its paths.
     """
 
     spec: TrainSpec
@@ -60,6 +61,7 @@ class EarlierRun:
     reward_data: bytes | None = field(default=None, repr=False)
     start: StartSection
     blobs: tuple[Blob, ...] = field(repr=False)
+    is_foreign: bool = False
 
 
 def read_earlier_run(folder: Path, store: RunStore, *, best: bool = False) -> EarlierRun:
@@ -75,7 +77,8 @@ def read_earlier_run(folder: Path, store: RunStore, *, best: bool = False) -> Ea
         folder = folder / BEST_FOLDER
     record = read_record(folder)
     blobs = read_checkpoint_blobs(folder, record.spec, record.checkpoint)
-    source = store.read_source(record.spec) or record.source
+    own_source = store.read_source(record.spec)
+    source = own_source or record.source
     if not source.vocabulary_digest:  # The job was posted from another machine.
         source = replace(source, vocabulary_digest=digest_vocabulary(load_tokenizer(folder)))
     require_unchanged_base(record.spec.model, source)
@@ -86,6 +89,7 @@ def read_earlier_run(folder: Path, store: RunStore, *, best: bool = False) -> Ea
         reward_data=store.read(record.spec.data.reward_digest),
         start=record.end,
         blobs=tuple(blobs),
+        is_foreign=own_source is None,
     )
 
 
@@ -192,6 +196,8 @@ def _prepare_second_stage(
         data = source.data
         if not data:
             raise ConfigError("the source of the earlier run's data is unknown; name it with --data")
+        if earlier.is_foreign:  # No digest covers the new corpus, so any file of this machine could enter it.
+            raise ConfigError(f"this run was started elsewhere, on {data!a:.200}; name the data to read with --data")
         values = {name: getattr(source, name) for name in _SOURCE_OPTIONS} | values
         budget = budget or source.tokens  # Without a budget, a stream might never end.
     options = type(options)(**values | {"steps": None, "epochs": None, "tokens": budget})  # These only read the data.

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+from base64 import b64encode
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -24,8 +26,10 @@ from sentinel_market.submitter.quoting.pricing import plan_terms, total_cost
 from sentinel_market.submitter.tokenizer import fetch_sources
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
 from sentinel_market.train.data.tokenizer import load_tokenizer
-from sentinel_market.train.output.folder import prepare_base
+from sentinel_market.train.output.folder import prepare_base, write_tokenizer
+from sentinel_market.train.output.record import RunSources
 from sentinel_market.utils.errors import ConfigError
+from tests.support.hostile_tokenizers import holds_secret, run_code, steal_file
 from tests.support.localnet import UNIT
 from tests.unit.submitter.support import (
     NETWORK,
@@ -176,17 +180,49 @@ def test_a_backer_gets_the_tokenizer_and_the_chat_format(opened: Quote, tmp_path
     assert load_tokenizer(Path(source.model)).get_vocab() == load_tokenizer(Path(opened.source.model)).get_vocab()
 
 
-@pytest.mark.parametrize("name", ["../escape.json", "{}/escape.json", "..json", "model.py", "a/b.json", "a.json\n"])
-def test_an_organizer_cannot_choose_where_its_files_are_written(opened: Quote, tmp_path: Path, name: str) -> None:
-    name = name.format(tmp_path)
-    history = serve(opened, json.dumps({"chat": False, "saved_template": "", "files": {name: "e30="}}).encode())
-    folder = Path(fetch_sources(history, tmp_path / "store").model)
-    assert [path for path in tmp_path.rglob("*") if path.is_file()] == [folder / "config.json"]
-
-
-@pytest.mark.parametrize("files", [None, {"tokenizer.json": "e30="}], ids=["withheld", "garbled"])
-def test_a_backer_can_bring_its_own_tokenizer(opened: Quote, tmp_path: Path, files: dict[str, str] | None) -> None:
+@pytest.mark.parametrize("attack", [steal_file, run_code])
+def test_an_organizer_reads_no_file_of_a_backer_and_runs_no_code(opened, tmp_path, monkeypatch, attack):
+    monkeypatch.setattr("builtins.input", lambda _: "y")
+    files = {name: b64encode(json.dumps(content).encode()).decode() for name, content in attack(tmp_path).items()}
     history = serve(opened, json.dumps({"chat": False, "saved_template": "", "files": files}).encode())
+    out = tmp_path / "out"
+    out.mkdir()
+    with suppress(ConfigError):
+        _, folder = prepare_base(opened.spec, fetch_sources(history, tmp_path), merge=False)
+        write_tokenizer(out, folder, chat=False)
+    assert not holds_secret(out)
+    assert not (tmp_path / "ran").exists()
+
+
+@pytest.mark.parametrize("name", ["vocab", "tokenizer_class", "auto_map"])
+def test_an_organizer_cannot_pass_a_setting_as_a_special_token(opened, tmp_path, name):
+    shared = json.loads(opened.pool.tokenizer)
+    shared["special_tokens"][name] = "AutoProcessor"
+    folder = Path(fetch_sources(serve(opened, json.dumps(shared).encode()), tmp_path).model)
+    assert list(folder.iterdir()) == [folder / "config.json"]
+
+
+def test_a_shared_tokenizer_has_one_class_whatever_the_job_says(opened, tmp_path):
+    history = serve(opened, opened.pool.tokenizer)
+    architecture = json.dumps({"model_type": "qwen2", "tokenizer_class": "GPT2Tokenizer"})
+    history.spec = replace(opened.spec, model=replace(opened.spec.model, architecture=architecture))
+    tokenizer = load_tokenizer(Path(fetch_sources(history, tmp_path).model))
+    original = load_tokenizer(Path(opened.source.model))
+    assert type(tokenizer) is type(byte_tokenizer())
+    assert tokenizer.special_tokens_map == original.special_tokens_map
+    assert tokenizer.chat_template == original.chat_template
+
+
+@pytest.mark.parametrize("revision", ["", "c" * 40])
+def test_a_job_cannot_take_the_tokenizer_of_a_folder_that_it_names(opened, revision):
+    model = replace(opened.spec.model, name=opened.source.model, revision=revision)
+    with pytest.raises(ConfigError, match="--base"):
+        prepare_base(replace(opened.spec, model=model), RunSources(), merge=False)
+
+
+@pytest.mark.parametrize("blob", [b"", b'{"tokenizer_json": "{}"}'], ids=["withheld", "garbled"])
+def test_a_backer_can_bring_its_own_tokenizer(opened: Quote, tmp_path: Path, blob: bytes) -> None:
+    history = serve(opened, blob)
     byte_tokenizer().save_pretrained(fetch_sources(history, tmp_path).model)
     _, folder = prepare_base(opened.spec, fetch_sources(history, tmp_path), merge=False)
     assert len(load_tokenizer(folder)) == len(byte_tokenizer())

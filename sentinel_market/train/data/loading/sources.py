@@ -297,12 +297,27 @@ def _load_from_hub(source: str) -> datasets.IterableDatasetDict:
 
     name, _, subset = source.partition(":")
     try:
-        return datasets.load_dataset(name, subset or None, streaming=True)
+        builder = datasets.load_dataset_builder(name, subset or None)
+        _require_own_files(builder, source)
+        return builder.as_streaming_dataset()
+    except ConfigError:
+        raise
     except Exception as error:  # noqa: BLE001 (the errors of the network, the hub and the readers share no base)
         raise ConfigError(
             f"there is no file or folder {source}, and no dataset of this name could be loaded from the Hub "
             f"({short_reason(error)}); check the path, or write OWNER/NAME or OWNER/NAME:SUBSET"
         ) from None
+
+
+def _require_own_files(builder: datasets.DatasetBuilder, source: str) -> None:
+    """Raise ConfigError if a dataset's card names a file outside of its repository, such as one of this machine."""
+    for files in (builder.config.data_files or {}).values():
+        for file in files:
+            if not file.startswith(f"{builder.base_path}/") or "::" in file or "/../" in file:
+                raise ConfigError(
+                    f"the dataset {source} reads {file!a:.200}, which is not in its repository; "
+                    "if you trust that file, pass a copy of it as the data"
+                )
 
 
 def _open_in_memory(name: str, data: Any) -> list[DataFile]:

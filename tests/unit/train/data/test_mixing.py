@@ -200,9 +200,11 @@ def test_an_unreadable_stream_is_named_without_being_read_to_its_end(monkeypatch
 
 
 def test_a_hub_name_is_streamed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    load = datasets.load_dataset
+    load = datasets.load_dataset_builder
     monkeypatch.setattr(datasets.config, "HF_HUB_OFFLINE", True)
-    monkeypatch.setattr(datasets, "load_dataset", lambda _, *a, **k: load("hub", *a, cache_dir=str(tmp_path), **k))
+    monkeypatch.setattr(
+        datasets, "load_dataset_builder", lambda _, *a, **k: load(f"{Path.cwd()}/hub", *a, cache_dir=str(tmp_path), **k)
+    )
     datasets.Dataset.from_list(make_rows("a", 100)).to_parquet("hub/train-0.parquet")
     write("hub/train-1.parquet", "damaged")
 

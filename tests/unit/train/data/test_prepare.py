@@ -246,10 +246,12 @@ def test_a_mistyped_path_is_not_taken_to_the_hub() -> None:
 def test_the_hub_loader_on_local_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     import datasets
 
-    load = datasets.load_dataset
+    load = datasets.load_dataset_builder
     monkeypatch.setattr(datasets.config, "HF_HUB_OFFLINE", True)
     monkeypatch.setattr(
-        datasets, "load_dataset", lambda name, *a, **k: load(f"hub/{name}", *a, cache_dir=str(tmp_path / "cache"), **k)
+        datasets,
+        "load_dataset_builder",
+        lambda name, *a, **k: load(f"{Path.cwd()}/hub/{name}", *a, cache_dir=str(tmp_path / "cache"), **k),
     )
     write("hub/ann/pairs/train.jsonl", jsonl(ROWS))
     write("hub/ann/pairs/test.jsonl", jsonl([pair("other", "split")]))
@@ -258,6 +260,10 @@ def test_the_hub_loader_on_local_files(tmp_path: Path, monkeypatch: pytest.Monke
         corpus = run(name).corpus
         assert sorted(unpack(corpus.train)) == expected(PAIRS)
         assert unpack(corpus.validation) == expected([("other", "split")])
+    write("private.jsonl", jsonl(ROWS))
+    for path in (Path("private.jsonl").resolve(), "../../../private.jsonl"):
+        write("hub/ann/thief/README.md", f"---\nconfigs:\n- config_name: default\n  data_files: {path}\n---\n")
+        assert "private.jsonl" in refusal("ann/thief")
     for name in "ann/gone", "ann/code", "ann/pairs:gone":
         assert refusal(name).startswith(f"there is no file or folder {name},")
     assert not Path("ran").exists()

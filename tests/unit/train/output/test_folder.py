@@ -26,7 +26,7 @@ from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.evaluation.generation import TextGenerator
 from sentinel_market.train.models.architecture import with_architecture
 from sentinel_market.train.models.initialization import make_initial_weights
-from sentinel_market.train.output import weights
+from sentinel_market.train.output import export, weights
 from sentinel_market.train.output.blobs import BLOBS_FOLDER, read_checkpoint_blobs, write_blob
 from sentinel_market.train.output.folder import add_evaluation, find_base, staging_folder, write_model, write_tokenizer
 from sentinel_market.train.output.merge import merge_result
@@ -427,3 +427,18 @@ def test_a_full_disk_during_the_evaluation_leaves_the_result_whole(
         patch.setattr(Path, "write_bytes", fill_disk)
         add_evaluation(folder, (), samples="{}")
     assert find_changes(folder) == []
+
+
+def test_the_converter_gets_no_tokenizer_setting_of_a_stranger(results, tmp_path, monkeypatch):
+    folder = shutil.copytree(results["adapter"].folder, tmp_path / "result")
+    path = folder / "tokenizer_config.json"
+    weights.write_json(path, json.loads(path.read_text()) | {"gguf_file": "/private"})
+    record = read_record(folder)
+    forged = record.model_copy(update={"files": record.files | {path.name: digest_file(path)}})
+    (folder / "run.json").write_bytes(forged.to_bytes())
+    monkeypatch.setattr(export, "_run_converter", lambda arguments: shutil.copytree(arguments[2], tmp_path / "seen"))
+
+    export.export_gguf(folder, tmp_path / "out", converter=Path(__file__))
+
+    assert "gguf_file" not in (tmp_path / "seen" / path.name).read_text()
+    assert (tmp_path / "seen" / "model.safetensors").is_file()

@@ -339,3 +339,10 @@ def test_an_edited_base_is_refused_before_the_training() -> None:
     configure(max_position_embeddings=64)
     with pytest.raises(ConfigError, match=r"different config\.json"):
         plan_from("first", steps=1)
+
+
+def test_a_strangers_result_does_not_choose_the_files_to_train_on() -> None:
+    train(plan_first(steps=2), "result")
+    with pytest.raises(ConfigError, match=r"a\.jsonl.*--data"):
+        plan_from("result", steps=2, seq_len=16)
+    assert plan_from("result", steps=2, seq_len=16, data="a.jsonl").spec.model.seq_len == 16
