@@ -5,7 +5,7 @@ WORKDIR /app
 COPY requirements/runtime.lock requirements/services.lock requirements/
 RUN pip install --no-cache-dir --no-deps --require-hashes -r requirements/runtime.lock -r requirements/services.lock
 # It serves all of these to its members, as a wheel.
-COPY pyproject.toml LICENSE ./
+COPY pyproject.toml package.json package-lock.json hardhat.config.js LICENSE ./
 COPY sentinel_market sentinel_market
 COPY worker worker
 COPY verifier verifier

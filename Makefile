@@ -29,7 +29,7 @@ export PATH := $(CURDIR)/$(BIN):$(PATH)
 export HARDHAT_DISABLE_TELEMETRY := true
 
 .PHONY: help setup setup-dev contracts demo demo-run bench bench-programs bench-swarm bench-paper test test-slow test-all test-contracts test-python test-services wheel
-.PHONY: docs test-docs test-kernels triton hooks reference
+.PHONY: docs test-wheel test-docs test-kernels triton hooks reference pictures
 .PHONY: coverage mutants gas slither soak check check-python check-tree check-contracts check-generated fmt abi clean
 
 help: ## list the targets
@@ -70,9 +70,13 @@ $(VENV)/.bytecode: $(VENV)/.torch | $(VENV)/.package
 	@$(BIN)/python -W ignore -m compileall -qq -j0 $(VENV)/lib || true
 	@touch $@
 
-# The command `sentinel`, run from this checkout.
+# The commands `sentinel` and `sentinel-lab`, run from this checkout. The lab is no part of the package, so the
+# checkout goes on the import path.
 $(VENV)/.package: $(VENV)/.torch pyproject.toml
 	@out=$$($(PIP) --no-deps --no-build-isolation --editable . 2>&1) || { echo "$$out" >&2; exit 1; }
+	@echo '$(CURDIR)' > "$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/sentinel_lab.pth"
+	@sed 's/sentinel_market\.cli\.main/lab.cli.main/' $(BIN)/sentinel > $(BIN)/sentinel-lab
+	@chmod +x $(BIN)/sentinel-lab
 	@touch $@
 
 # This comes after the other steps, because two of them must not write to the environment at once.
@@ -137,10 +141,10 @@ docs: $(VENV)/.docs ## build the documentation in build/site; `.venv/bin/mkdocs 
 	@echo "mkdocs"
 	@out=$$($(BIN)/mkdocs build --strict 2>&1) || { echo "$$out" >&2; exit 1; }
 
-wheel: setup ## a wheel in dist/, from which a worker installs without Node and without a compiler
-	@rm -rf build dist
-	@$(BIN)/python -m pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir dist .
-	@rm -rf build
+wheel: $(VENDOR)/uPlot.iife.min.js ## a wheel in dist/; with the extra [network], it runs a network outside a checkout
+	@rm -rf build/lib build/bdist.* dist
+	@$(BIN)/python -m pip wheel --quiet --disable-pip-version-check --no-deps --no-build-isolation --wheel-dir dist .
+	@rm -rf build/lib build/bdist.*
 	@ls dist/*.whl
 
 # ---- use
@@ -164,8 +168,8 @@ bench-programs: setup ## the real programs: the CPU time of a job against plain 
 bench-swarm: setup-dev ## a scale model of swarms with up to 64 replicas; needs SeaweedFS; takes hours
 	@$(BIN)/python -m lab.bench.scaling
 
-bench-paper: setup-dev ## the paper's experiment on a swarm of 32 workers; about half an hour
-	@$(BIN)/python -m lab.bench.paper
+bench-paper: setup-dev ## the paper's experiment with 32 workers, and the README's figure of it; about 7 minutes
+	@$(BIN)/python -m lab.bench.paper --figure docs/images/paper.svg
 
 # ---- test
 
@@ -195,6 +199,10 @@ test-docs: setup-dev ## run the commands of all pages, and the examples, on a ti
 
 test-services: setup-dev ## the tests with PostgreSQL, SeaweedFS, HAProxy, Prometheus, Chromium, llama.cpp and Ollama; it names those that are not installed
 	@$(BIN)/python -m tests.integration.services -rfE $(PYTEST_ARGS)
+
+# The shared fixtures would import torch for nothing, and hide the settings of pip and npm in the user's home.
+test-wheel: setup-dev wheel ## install the wheel in an empty environment, start a network, join it and finish a job
+	@$(BIN)/python -m pytest -rfE --noconftest -m wheel tests/e2e/test_installed.py $(PYTEST_ARGS)
 
 test-kernels: setup-dev triton ## compile the kernels of the portable class for this CPU and for an NVIDIA GPU, and check them
 	@$(BIN)/python -m pytest -rfE -n 2 -m compiler tests/unit/train $(PYTEST_ARGS)
@@ -253,6 +261,9 @@ fmt: $(VENV)/.dev ## sort imports and format
 
 reference: $(VENV)/.dev ## the generated pages in docs/reference
 	@$(BIN)/python scripts/reference.py
+
+pictures: setup ## the screenshots in docs/images, from a run of docs/catch-a-cheat.md; needs Chromium
+	@$(BIN)/python -m scripts.pictures
 
 abi: artifacts/.compiled ## the contracts' ABI and bytecode in sentinel_market/network/chain/abi
 	@$(BIN)/node scripts/export_abi.mjs

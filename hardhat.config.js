@@ -23,13 +23,43 @@ function preprocessSolcInputBeforeBuilding(context, input, next) {
   const tests = Object.keys(input.sources).some((name) => name.endsWith(".t.sol"));
   return next(context, tests ? { ...input, settings: { ...input.settings, optimizer: { enabled: false } } } : input);
 }
-const unoptimizedTests = {
-  id: "unoptimized-tests",
-  hookHandlers: { solidity: async () => ({ default: async () => ({ preprocessSolcInputBeforeBuilding }) }) },
+
+// The compiler's warnings about OpenZeppelin's files: `at` will become a keyword, and the guard uses transient storage.
+const libraryWarnings = { 6335: "/utils/structs/EnumerableSet.sol", 2394: "/utils/TransientSlot.sol" };
+const codeSizeWarnings = ["5574", "3860"];
+
+function isExpected({ errorCode, sourceLocation }, input) {
+  if (codeSizeWarnings.includes(errorCode)) {
+    return !input.settings.optimizer.enabled; // No chain gets the code of the tests' build.
+  }
+  const file = sourceLocation?.file ?? "";
+  return errorCode in libraryWarnings && file.startsWith("npm/@openzeppelin/") && file.endsWith(libraryWarnings[errorCode]);
+}
+
+// Any other warning is an error. The newer hook `getCompilationJobErrors` cannot fail a build.
+async function invokeSolc(context, compiler, input, config, next) {
+  const output = await next(context, compiler, input, config);
+  const unexpected = (output.errors ?? []).filter((error) => !isExpected(error, input));
+  return { ...output, errors: unexpected.map((error) => ({ ...error, type: "Error", severity: "error" })) };
+}
+
+const compilerHooks = {
+  id: "compiler-hooks",
+  hookHandlers: { solidity: async () => ({ default: async () => ({ preprocessSolcInputBeforeBuilding, invokeSolc }) }) },
+};
+
+// `hardhat node`: a block a second, and one at once for a transaction. Several blocks may share a second, so that a
+// burst of transactions never pushes the chain's clock ahead of the real one.
+const node = {
+  type: "edr-simulated",
+  chainType: "l1",
+  chainId: 31337,
+  allowBlocksWithSameTimestamp: true,
+  mining: { auto: true, interval: 1000 },
 };
 
 export default defineConfig({
-  plugins: [unoptimizedTests],
+  plugins: [compilerHooks],
   solidity: {
     version: "0.8.37",
     // Tests deploy compiled contracts by name. This builds the contracts first, also when only one test file runs.
@@ -42,17 +72,8 @@ export default defineConfig({
     },
   },
   paths: { sources: "./contracts", tests: { solidity: "./contracts/test" } },
-  networks: {
-    // `hardhat node`: a block a second, and one at once for a transaction. Several blocks may share a second, so that a
-    // burst of transactions never pushes the chain's clock ahead of the real one.
-    node: {
-      type: "edr-simulated",
-      chainType: "l1",
-      chainId: 31337,
-      allowBlocksWithSameTimestamp: true,
-      mining: { auto: true, interval: 1000 },
-    },
-  },
+  // `sentinel network up --chain hardhat` uses `unfunded`, because everybody knows the keys of Hardhat's own accounts.
+  networks: { node, unfunded: { ...node, accounts: [] } },
   // `default` runs with every test; `soak` in `make soak`: 100,000 calls an invariant.
   test: {
     solidity: {

@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from lab.harness.forking import ModuleProgram, PreloadedSupervisor
-from lab.harness.hardhat import start_hardhat_node
 from lab.harness.local_chain import LocalChain
 from lab.harness.ports import find_free_port
 from sentinel_market.network.chain.client import ChainClient
@@ -26,6 +25,7 @@ from sentinel_market.network.hosting.launch import run_network
 from sentinel_market.network.hosting.options import TEST_TOKEN
 from sentinel_market.network.keys.keystore import Identity, Keystore
 from sentinel_market.network.manifest import load_network
+from sentinel_market.network.testnet.hardhat import start_hardhat_node
 from sentinel_market.network.testnet.process import HOST
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.network.transport.health import find_coordinator_problem
@@ -51,7 +51,8 @@ class LabNetwork:
         directory: The operator's home, which no earlier network has used.
         verifiers: How many verifiers get keys and are admitted. `start_verifiers` runs them.
         workers: How many workers will compute at the same time. Each program gets 1/`workers` of the cores.
-        funds: The submitter's money and the stake of each worker, in base units.
+        funds: The submitter's money, in base units.
+        stake: The stake of each worker, in base units. By default it equals `funds`.
         min_pay: The `--min-pay` of workers and verifiers. With None they ask for the usual price of this machine.
         options: Further options of `sentinel network up`, as fields of `ShareOptions`.
 
@@ -70,6 +71,7 @@ class LabNetwork:
         verifiers: int = 1,
         workers: int = 1,
         funds: int = 1_000_000 * 10**TEST_CURRENCY.decimals,
+        stake: int | None = None,
         min_pay: str | None = "0",
         options: Mapping[str, Any] = WITHOUT_FEES,
     ) -> None:
@@ -77,6 +79,7 @@ class LabNetwork:
         self.verifier_names = tuple(f"verifier-{number + 1}" for number in range(verifiers))
         self.identities: dict[str, Identity] = {}
         self.funds = funds
+        self.stake = funds if stake is None else stake
         self._operator = Settings(
             home=self.directory, network_file=self.directory / "network.json", password=PasswordSource(value=PASSWORD)
         )
@@ -132,7 +135,7 @@ class LabNetwork:
     def add_staked_party(self, name: str) -> None:
         """Make an identity with gas, stake and a registered hot key."""
         self._create_identity(name)
-        self._fund(name, stake=self.funds)
+        self._fund(name, stake=self.stake)
 
     def start_verifiers(self) -> None:
         """Run `sentinel run verifier` for each verifier."""

@@ -11,6 +11,7 @@ import click
 from sentinel_market.cli.common import CommandContext, command, device_option
 from sentinel_market.cli.output import format_fields, format_table, to_json
 from sentinel_market.utils.files import write_atomically
+from sentinel_market.utils.role_packages import prefer_role_packages
 
 if TYPE_CHECKING:
     from worker.device_check import DeviceReport
@@ -31,6 +32,7 @@ _SHOWN_DIGITS: Final = 16
 @click.option("--no-compile", is_flag=True, help="Do not compile the portable class's faster kernels after the check.")
 def doctor(context: CommandContext, *, device: str | None, burn_in_minutes: float, no_compile: bool) -> int:
     """Check that a device repeats its bits, and measure its speed. Exits with code 2 on a problem."""
+    prefer_role_packages()
     from sentinel_market.train.compute.device import choose_device
     from worker.device_check import check_compiled_kernels, check_device
 

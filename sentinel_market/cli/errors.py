@@ -28,8 +28,8 @@ EXIT_CODES: Final[Mapping[int, str]] = {
 }
 EXTRAS: Final[Mapping[str, str]] = {
     **dict.fromkeys(("datasets", "pyarrow"), "tune"),
-    **dict.fromkeys(("alembic", "cryptography", "fastapi", "prometheus_client", "sqlalchemy"), "coordinator"),
-    **dict.fromkeys(("cachetools", "starlette", "uvicorn"), "coordinator"),
+    **dict.fromkeys(("alembic", "cryptography", "fastapi", "prometheus_client", "sqlalchemy"), "network"),
+    **dict.fromkeys(("cachetools", "starlette", "uvicorn"), "network"),
     **dict.fromkeys(("boto3", "botocore"), "s3"),
     "psycopg": "postgres",
     "tensorboard": "tensorboard",
@@ -43,10 +43,8 @@ def run_and_exit(root: click.Group, args: Sequence[str] | None, prog_name: str |
     args = list(sys.argv[1:] if args is None else args)
     try:  # `root.main` is overridden to call this function, so call the base class's method.
         result = click.Group.main(root, args=args, prog_name=prog_name or root.name, standalone_mode=False)
-    except (Exception, KeyboardInterrupt) as error:  # noqa: BLE001 - This is the last place to turn it into a message.
-        if isinstance(error, click.BadParameter):
-            reworded = error.message.replace("a valid integer range", "a whole number")
-            error.message = reworded  # type: ignore[misc]
+    except (Exception, KeyboardInterrupt) as caught:  # noqa: BLE001 - Here it becomes a message.
+        error = _reword(caught)
         report = _describe_error(error)
         if _is_debugging():
             traceback.print_exc()
@@ -62,6 +60,21 @@ def run_and_exit(root: click.Group, args: Sequence[str] | None, prog_name: str |
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         sys.exit(report["exit_code"])
     sys.exit(result if isinstance(result, int) else 0)
+
+
+def _reword(error: BaseException) -> BaseException:
+    """Return an error of click with a plainer message and a way out, and any other error as it is."""
+    if isinstance(error, click.BadParameter):
+        error.message = error.message.replace("a valid integer range", "a whole number")  # type: ignore[misc]
+    if isinstance(error, (click.NoSuchOption, click.NoSuchCommand)) and error.ctx:
+        from sentinel_market.cli.suggestions import suggest_command, suggest_option
+
+        if isinstance(error, click.NoSuchOption):
+            way_out = suggest_option(error.option_name, error.ctx)
+        else:
+            way_out = suggest_command(error.command_name, error.ctx)
+        return click.UsageError(f"{error.message} {way_out}", error.ctx)
+    return error
 
 
 def _describe_error(error: BaseException) -> dict[str, Any]:

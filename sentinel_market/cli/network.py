@@ -14,12 +14,14 @@ from sentinel_market.cli.output import format_fields
 from sentinel_market.cli.owner import COMMANDS as OWNER_COMMANDS
 from sentinel_market.cli.verifiers import verifiers
 from sentinel_market.utils.amounts import brief_amount, show_amount
+from sentinel_market.utils.errors import ConfigError
 
 if TYPE_CHECKING:
     from sentinel_market.network.chain.deployment import Deployment
 
 _PORT: Final = click.IntRange(1, 65_535)
 _MINUTES: Final = click.IntRange(1, 365 * 24 * 60)
+_DELETED_TEXT: Final = "The network is down. Its Hardhat chain is deleted, with all stakes and jobs."
 
 
 @click.group()
@@ -35,11 +37,17 @@ for _command in (verifiers, *OWNER_COMMANDS):
     network,
     "up",
     example="""
+    sentinel network up --chain hardhat
     sentinel network up --detach
     sentinel network up --share market.example
     sentinel network up --share market.example --rpc $RPC --token test --service
     sentinel network up --share market.example --rpc $RPC --token $TOKEN
     """,
+)
+@click.option(
+    "--chain",
+    type=click.Choice(["anvil", "hardhat"]),
+    help="The node of the test chain. A network on Hardhat is deleted when it stops. [anvil]",
 )
 @click.option("--share", metavar="HOST", help="Let others join at this hostname or IP address.")
 @click.option("--port", type=_PORT, help="The port of the coordinator and its page. [8700]")
@@ -79,7 +87,12 @@ for _command in (verifiers, *OWNER_COMMANDS):
     help="Also slash in this GPU or portable class; repeatable. It replaces the list, and changes the join line.",
 )
 @click.option("--device", help=f"For the operator's verifiers. {DEFAULT_DEVICE_HELP}")
-@click.option("--rpc", multiple=True, metavar="URL", help="Use this EVM chain; repeatable. [SENTINEL_RPC]")
+@click.option(
+    "--rpc",
+    multiple=True,
+    metavar="URL",
+    help="Node of an EVM chain with Cancun, but not Arbitrum; repeatable. [SENTINEL_RPC]",
+)
 @click.option(
     "--token",
     metavar="ADDRESS|test",
@@ -121,23 +134,30 @@ def up(context: CommandContext, *, share: str | None, detach: bool, service: boo
 
     It has a chain, a coordinator and two admitted verifiers, or four with a real token.
     Without --share, only this machine can reach it.
-    The same command brings it back later with its stakes, jobs and options.
+    The same command brings it back later with its stakes, jobs and options, unless it runs on Hardhat.
     A change of the prices or of --contact-seconds gives it a new join line.
     The defaults marked "real" hold with --token ADDRESS.
     """
     from sentinel_market.cli.membership.systemd import describe_unit, install_network_unit
+    from sentinel_market.coordinator.wheel import require_chart_library
     from sentinel_market.network.hosting.folder import NetworkFolder
     from sentinel_market.network.hosting.launch import run_detached, run_network, split_options
     from sentinel_market.network.hosting.options import check_options, normalize_options
     from sentinel_market.utils.interrupts import interruptible
     from sentinel_market.utils.logs import start_logging
 
+    require_chart_library()
     # Keep only the options that the user has typed. The network takes the others from its last start.
     # Testing `if value` would also drop a typed 0, as in `--fee-bps 0`.
     given = {name: value for name, value in options.items() if value not in (None, ()) and value is not False}
     given = normalize_options(given, context.settings, is_shared=share is not None)
+    is_temporary = given.get("chain") == "hardhat"
+    if service and is_temporary:
+        raise ConfigError("--service needs a network that survives a restart; leave out --chain hardhat")
     if service:
-        check_options(given, NetworkFolder.in_home(context.settings).read_options(), share)
+        folder = NetworkFolder.in_home(context.settings)
+        stored = None if folder.temporary_file.exists() else folder.read_options()
+        check_options(given, stored, share)
         context.settings.password.read()  # Fail now on a bad password file, or systemd would retry for ever.
         arguments, secrets = split_options(share, given)
         unit = install_network_unit(context.settings, arguments, os.environ, secrets=secrets)
@@ -151,7 +171,7 @@ def up(context: CommandContext, *, share: str | None, detach: bool, service: boo
     with suppress(KeyboardInterrupt), interruptible(), run_network(context.settings, share, given) as running:
         _print_ready(context, os.getpid())
         running.run_forever()
-    context.print_note("The network is down. The same command brings it back.")
+    context.print_note(_DELETED_TEXT if is_temporary else "The network is down. The same command brings it back.")
 
 
 def _print_ready(context: CommandContext, pid: int) -> None:
@@ -183,16 +203,21 @@ def _print_ready(context: CommandContext, pid: int) -> None:
     options, public_port = folder.read_options(), urlsplit(url).port or 443
     if options is not None and options.port != public_port:
         text += f"To let them in, forward port {public_port} to {options.port} on this machine.\n"
+    if folder.temporary_file.exists():
+        text += "Its chain is a Hardhat node, so all stakes and jobs are deleted when it stops.\n"
     text += f"The logs are in {context.settings.home / 'logs'}. Stop it with `sentinel network down`."
     context.print_result(result, text)
 
 
 @subcommand(network, "down", example="sentinel network down")
 def down(context: CommandContext) -> None:
-    """Stop the network. It keeps its stakes and jobs."""
+    """Stop the network. It keeps its stakes and jobs, unless it runs on Hardhat."""
+    from sentinel_market.network.hosting.folder import NetworkFolder
     from sentinel_market.network.hosting.home import stop_network
 
-    context.print_result({"stopped": stop_network(context.settings.home)}, "The network is down.")
+    is_temporary = NetworkFolder.in_home(context.settings).temporary_file.exists()
+    pid = stop_network(context.settings.home)
+    context.print_result({"stopped": pid}, _DELETED_TEXT if is_temporary else "The network is down.")
 
 
 @subcommand(network, "faucet", example="sentinel network faucet submitter")

@@ -40,7 +40,7 @@ class Wheel:
 def build_wheel(root: Path = _ROOT) -> Wheel:
     """Return the wheel of the packages in a folder, by default of the running code. Raises ConfigError or OSError."""
     settings = tomllib.loads((root / _PROJECT_FOLDER / "project.toml").read_text(encoding="utf-8"))
-    files = _read_sources(root, settings["tool"]["setuptools"]["package-data"]["sentinel_market"])
+    files = _read_sources(root, settings["tool"]["setuptools"]["package-data"])
     build = f"{COMPATIBILITY_TAG}h" + hashlib.sha256(_format_record(files).encode()).hexdigest()[:8]
 
     project = settings["project"]
@@ -55,13 +55,22 @@ def build_wheel(root: Path = _ROOT) -> Wheel:
     return Wheel(Release(version=__version__, build=build, sha256=hashlib.sha256(content).hexdigest()), content)
 
 
-def _read_sources(root: Path, data_patterns: list[str]) -> dict[str, bytes]:
+def require_chart_library(root: Path = _ROOT) -> None:
+    """Raise ConfigError if this installation was made from a clone in which `make` has not fetched uPlot."""
+    file = root / "sentinel_market" / "coordinator" / "static" / "vendor" / "uPlot.iife.min.js"
+    if not file.exists():
+        raise ConfigError(f"the web page needs {file}; run `make wheel` in your clone, and install the program again")
+
+
+def _read_sources(root: Path, data_patterns: Mapping[str, list[str]]) -> dict[str, bytes]:
     """Return the modules and the declared data files by their paths, in order. No other file becomes public."""
-    paths = {path for pattern in data_patterns for path in (root / "sentinel_market").glob(pattern)}
+    paths: set[Path] = set()
     for package in _PACKAGES:
         if not (root / package).is_dir():
             raise ConfigError(f"the package {package} is missing from {root}; install sentinel-market again")
         paths.update((root / package).rglob("*.py"))
+        for pattern in data_patterns[package]:
+            paths.update((root / package).glob(pattern))
     names = (path.relative_to(root).as_posix() for path in paths if path.is_file() and not path.name.startswith("."))
     return {name: (root / name).read_bytes() for name in sorted(names)}
 
@@ -74,6 +83,7 @@ def _format_metadata(project: Mapping[str, Any], version: str) -> str:
         f"Summary: {project['description']}",
         f"License-Expression: {project['license']}",
         "License-File: LICENSE",
+        *(f"Classifier: {classifier}" for classifier in project["classifiers"]),
         f"Requires-Python: {project['requires-python']}",
         *(f"Requires-Dist: {requirement}" for requirement in project["dependencies"]),
     ]

@@ -96,6 +96,7 @@ def join_network(settings: Settings, text: str) -> Network:
     """Check the network of a join line, save it as the home's network, and return it.
 
     A home may join the same network again, for example after the coordinator has moved to another address.
+    It may leave a temporary network for any other.
 
     Raises:
         UserError: The line is wrong, the chain lacks the contracts, or the home has another network.
@@ -104,7 +105,7 @@ def join_network(settings: Settings, text: str) -> Network:
     line = parse_join_line(text)
     earlier = load_network(settings.network_file) if settings.network_file.exists() else None
     network = fetch_manifest(line).served_at(line.url)
-    if earlier is not None:
+    if earlier is not None and not earlier.temporary:
         _require_same_network(settings, earlier, network)
         if not earlier.uses_rpc_relay:
             network = replace(network, rpc=earlier.rpc)

@@ -73,6 +73,7 @@ class Manifest:
         test_token: Whether the currency is the test token, which anybody can mint.
         faucet: Whether the coordinator gives away test funds and gas.
         store_url: The public endpoint of the coordinator's S3 store. Members follow redirects to no other server.
+        temporary: Whether the chain ends with the network's process. Its members may then join another network.
     """
 
     chain_id: Annotated[int, Field(ge=1, lt=2**64)]
@@ -91,6 +92,7 @@ class Manifest:
     test_token: Annotated[bool, Field(exclude_if=operator.not_)] = False
     faucet: bool = False
     store_url: Annotated[str | None, Field(pattern=STORE_URL_PATTERN, exclude_if=operator.not_)] = None
+    temporary: Annotated[bool, Field(exclude_if=operator.not_)] = False
 
     def slashes_in(self, compute_class: ComputeClass) -> bool:
         """Return whether a false step in this class costs stake."""

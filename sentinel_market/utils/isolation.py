@@ -32,6 +32,7 @@ from sentinel_market.utils.files import disk_errors
 from sentinel_market.utils.fork_server import ForkedServer, ForkServer
 from sentinel_market.utils.mapped import find_file, map_file
 from sentinel_market.utils.memory import free_memory
+from sentinel_market.utils.role_packages import prefer_role_packages, prefers_role_packages
 from sentinel_market.utils.settings import environment_without_settings
 from sentinel_market.utils.startup import end_startup, speed_up_imports, with_deterministic_settings
 from sentinel_market.utils.text import escape_controls, first_line
@@ -75,7 +76,8 @@ class ChildProcess:
         self._socket.settimeout(START_SECONDS)
         self._process: psutil.Process | None = None
         environment = with_deterministic_settings(environment_without_settings())
-        (pid,) = call_all([self], _initialize_child, environment, sys.path, timeout=START_SECONDS, stopping=stopping)
+        inherited = (environment, sys.path, prefers_role_packages())
+        (pid,) = call_all([self], _initialize_child, *inherited, timeout=START_SECONDS, stopping=stopping)
         with suppress(psutil.NoSuchProcess):
             self._process = psutil.Process(pid)
 
@@ -269,10 +271,12 @@ def _call(function: Callable[..., object], args: Sequence[object]) -> tuple[type
         return ProcessFailedError, f"its process has raised {type(error).__name__}({reason})"
 
 
-def _initialize_child(environment: Mapping[str, str], path: list[str]) -> int:
+def _initialize_child(environment: Mapping[str, str], path: list[str], runs_role: bool) -> int:
     os.environ.clear()
     os.environ.update(environment)
     sys.path[:] = path
+    if runs_role:
+        prefer_role_packages()
     faulthandler.enable(sys.__stderr__ or 2)
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     with suppress(OSError):  # When the machine runs out of memory, Linux kills this process first.

@@ -21,9 +21,9 @@ from sentinel_market.network.chain.abis import encode_creation
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.manifest import load_network
-from sentinel_market.network.testnet.anvil import find_anvil
 from sentinel_market.network.testnet.process import HOST, ServerProcess, wait_until_ready
 from sentinel_market.network.testnet.proxy import RpcProxy
+from sentinel_market.network.testnet.tools import find_anvil
 from sentinel_market.utils.amounts import parse_amount
 from sentinel_market.utils.ports import port_error
 from tests.support.command_line import PASSWORD, CommandLine

@@ -10,11 +10,11 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from lab.harness.hardhat import start_hardhat_node
 from lab.harness.local_chain import LocalChain
 from lab.harness.ports import find_free_port
 from sentinel_market.network.chain.client import ChainClient
 from sentinel_market.network.manifest import Network
+from sentinel_market.network.testnet.hardhat import start_hardhat_node
 from sentinel_market.network.testnet.process import HOST, ServerProcess
 from sentinel_market.protocol.signing import SigningKey
 

@@ -16,6 +16,7 @@ from sentinel_market.protocol.waits import describe_admission_wait, describe_rem
 from sentinel_market.train.compute.device import Devices
 from sentinel_market.utils.amounts import format_amount
 from sentinel_market.utils.errors import ConfigError, FatalError
+from sentinel_market.utils.role_packages import prefer_role_packages
 from sentinel_market.utils.startup import end_startup
 
 if TYPE_CHECKING:  # These are slow to import.
@@ -154,6 +155,7 @@ def describe_admission(chain: ChainClient, account: str) -> str | None:
 
 def serve_role(participant: Participant, options: RoleOptions, policy: JobPolicy | None = None) -> None:
     """Serve job after job, until `participant.stopping` is set. Without a policy, the machine is measured first."""
+    prefer_role_packages()
     from sentinel_market.node.background_compiler import BACKGROUND_COMPILER
     from verifier.service import serve as serve_as_verifier
     from verifier.service import wait_for_admission

@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Final
 
 from sentinel_market.network.chain.client import ChainClient
-from sentinel_market.network.chain.deployer import deploy_contracts, read_currency
+from sentinel_market.network.chain.deployer import deploy_contracts, read_currency, require_suitable_chain
 from sentinel_market.network.chain.plan import TransactionPlan
 from sentinel_market.network.chain.reader import ChainReader, read_chain_id
 from sentinel_market.network.chain.rpc import FallbackProvider
@@ -77,6 +77,7 @@ class Bootstrapper:
         options = self._options
         currency = TEST_CURRENCY if options.token == TEST_TOKEN else read_currency(self._rpc, options.token)
         parameters = contract_parameters(options, currency, operator=self.identities[OPERATOR].account)
+        require_suitable_chain(FallbackProvider(self._rpc))  # Nobody should send gas to a chain that cannot work.
         self._require_gas()
         network = deploy_contracts(
             self._rpc,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -64,6 +65,11 @@ class NetworkFolder:
         return self.path / "chain.json.gz"
 
     @property
+    def temporary_file(self) -> Path:
+        """An empty file that marks the folder of a network on Hardhat. No other folder is ever deleted."""
+        return self.path / "temporary"
+
+    @property
     def faucet_file(self) -> Path:
         """The key of the faucet."""
         return self.path / FAUCET_FILE_NAME
@@ -77,6 +83,25 @@ class NetworkFolder:
     def journal_dir(self) -> Path:
         """The transaction journals of the keys, which keep a restart from sending a transaction twice."""
         return self.path / "journal"
+
+    def mark_temporary(self) -> None:
+        """Let `discard_if_temporary` delete the folder. Raises ConfigError if it has keys, which may hold money."""
+        if any(self.keystore.directory.glob("*")):
+            raise ConfigError(
+                f"{self.path} has another network's keys; choose another SENTINEL_HOME for --chain hardhat"
+            )
+        write_atomically(self.temporary_file, "")
+
+    def discard_if_temporary(self) -> None:
+        """Delete the files of a temporary network. Its mark goes last, so another call finishes an interrupted one."""
+        if not self.temporary_file.exists():
+            return
+        for path in self.path.iterdir():
+            if path.is_dir():
+                shutil.rmtree(path)
+            elif path != self.temporary_file:
+                path.unlink()
+        self.temporary_file.unlink()
 
     def holds(self, network: Network) -> bool:
         """Return whether this folder's network has the same contracts as `network`."""

@@ -1,8 +1,8 @@
 """Run the network of `sentinel network up`: a chain, a coordinator, and by default the operator's own verifiers.
 
-The chain is either given with `--rpc`, or is a local Anvil test chain. The first start deploys the contracts.
-Later starts resume from the `NetworkFolder`. With a host, the coordinator has a public port with TLS. Otherwise it
-serves plain HTTP on loopback.
+The chain is either given with `--rpc`, or is a local test chain. The first start deploys the contracts. Later starts
+resume from the `NetworkFolder`, but a network on Hardhat is temporary, and each start makes a new one. With a host, the
+coordinator has a public port with TLS. Otherwise it serves plain HTTP on loopback.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from sentinel_market.network.hosting.options import TEST_TOKEN, ShareOptions, pu
 from sentinel_market.network.manifest import Network, load_network
 from sentinel_market.network.retry import WarningLog
 from sentinel_market.network.testnet.anvil import Anvil
+from sentinel_market.network.testnet.hardhat import Hardhat
 from sentinel_market.network.testnet.process import HOST
 from sentinel_market.network.transport.client import CoordinatorClient
 from sentinel_market.utils.errors import ChainUnavailableError, ConfigError, CoordinatorUnavailableError, SentinelError
@@ -62,17 +63,17 @@ _SECRET_OPTIONS: Final = ("rpc", "database")
 
 @dataclass(frozen=True)
 class RunningNetwork:
-    """A network that is up. `anvil` is its own test chain, if it has one."""
+    """A network that is up. `node` runs its own test chain, if it has one."""
 
     supervisor: Supervisor
-    anvil: Anvil | None
+    node: Anvil | Hardhat | None
     log_dir: Path
 
     def run_forever(self) -> NoReturn:
         """Tick the test chain, restart the programs that exit, and rotate their logs, until Ctrl-C."""
         tasks: list[Callable[[], None]] = [self.supervisor.restart_ended, partial(rotate_logs, self.log_dir)]
-        if self.anvil is not None:
-            tasks.append(self.anvil.tick)
+        if self.node is not None:
+            tasks.append(self.node.tick)
         warnings = {task: WarningLog(log) for task in tasks}
         while True:
             for task in tasks:
@@ -97,26 +98,31 @@ def run_network(settings: Settings, host: str | None, given: dict[str, Any]) -> 
     log_dir = settings.home / "logs"
     with ExitStack() as stack:
         stack.enter_context(lock_home(settings.home))
+        _discard_temporary_network(settings)  # A killed process has left it behind.
         _require_replaceable(settings)
         options = resolve_options(given, folder.read_options())
         url = f"http://{HOST}:{options.port}" if host is None else public_url(host, options)
         address = _listen_address(url, options)
         _wait_for_port(address, options.port)
+        if options.chain == "hardhat":
+            folder.mark_temporary()
+            stack.callback(_discard_temporary_network, settings)
         password = folder.choose_password(settings)
         certificate = _prepare_certificate(folder, options)
         has_tls = host is not None and certificate is not None
 
-        anvil = None
+        node = None
         if not options.rpc:
-            anvil = _create_anvil(folder, log_dir / "chain.log")
-            stack.callback(anvil.stop)
-            anvil.start()
-        rpc = options.rpc if anvil is None else (anvil.url,)
+            node = _create_node(folder, options, log_dir / "chain.log")
+            stack.callback(node.stop)
+            node.start()
+            log.info("The %s node is at %s.", options.chain.capitalize(), node.url)
+        rpc = options.rpc if node is None else (node.url,)
         bootstrapper = Bootstrapper(
             folder, options, rpc=rpc, password=password.read() or "", max_gas_price=settings.max_gas_wei
         )
-        if anvil is not None:
-            anvil.set_balance(bootstrapper.identities[OPERATOR].account, _TEST_CHAIN_WEI)
+        if node is not None:
+            node.set_balance(bootstrapper.identities[OPERATOR].account, _TEST_CHAIN_WEI)
         network = replace(_deploy_once(folder, options, bootstrapper, pin=certificate), rpc=rpc)
         if not may_interrupt_jobs:
             _require_compatible_jobs(folder, network)
@@ -147,7 +153,7 @@ def run_network(settings: Settings, host: str | None, given: dict[str, Any]) -> 
             supervisor.start(name, program)
             stack.callback(supervisor.stop, name)  # The verifiers stop before their coordinator does.
 
-        wait_for = partial(_wait_for_programs, supervisor=supervisor, anvil=anvil, log_dir=log_dir)
+        wait_for = partial(_wait_for_programs, supervisor=supervisor, node=node, log_dir=log_dir)
         with CoordinatorClient(own_url, network.domain, certificate=certificate, timeout=5) as coordinator:
             words = ["coordinator", *_coordinator_arguments(folder, options, address, has_tls=has_tls)]
             start("coordinator", words, _coordinator_variables(folder, options))
@@ -163,7 +169,7 @@ def run_network(settings: Settings, host: str | None, given: dict[str, Any]) -> 
         write_atomically(folder.options_file, options.model_dump_json(indent=2))
         write_atomically(folder.join_line_file, network.join_line(url) + "\n")
         _replace_symlink(settings.network_file, folder.member_file)
-        yield RunningNetwork(supervisor, anvil, log_dir)
+        yield RunningNetwork(supervisor, node, log_dir)
 
 
 def run_detached(
@@ -185,7 +191,12 @@ def split_options(host: str | None, given: dict[str, Any]) -> tuple[list[str], d
 
 
 def _wait_for_programs(
-    names: Sequence[str], is_ready: Callable[[str], bool], *, supervisor: Supervisor, anvil: Anvil | None, log_dir: Path
+    names: Sequence[str],
+    is_ready: Callable[[str], bool],
+    *,
+    supervisor: Supervisor,
+    node: Anvil | Hardhat | None,
+    log_dir: Path,
 ) -> None:
     """Poll until each program is ready. Raises ConfigError if a program ends.
 
@@ -194,8 +205,8 @@ def _wait_for_programs(
     last_lines = {name: read_tail(log_dir / f"{name}.log", 1) for name in names}
     while last_lines:
         time.sleep(_TICK_SECONDS)
-        if anvil is not None:
-            anvil.tick()
+        if node is not None:
+            node.tick()
         for name in list(last_lines):
             log_file = log_dir / f"{name}.log"
             has_ended = supervisor.exit_code(name) is not None
@@ -242,7 +253,7 @@ def _prepare_certificate(folder: NetworkFolder, options: ShareOptions) -> str | 
     return leaf_certificate(folder.tls_file.read_bytes())
 
 
-def _create_anvil(folder: NetworkFolder, log_file: Path) -> Anvil:
+def _create_node(folder: NetworkFolder, options: ShareOptions, log_file: Path) -> Anvil | Hardhat:
     """Return the test chain: with its saved state if the contracts are deployed, and otherwise a new one."""
     if folder.coordinator_file.exists():
         if not folder.chain_file.exists():
@@ -252,6 +263,8 @@ def _create_anvil(folder: NetworkFolder, log_file: Path) -> Anvil:
         folder.chain_file.unlink(missing_ok=True)  # The first start did not get far, so nobody has used that chain.
         # With a random chain id, a signature for one network is invalid on all others.
         chain_id = _FIRST_TEST_CHAIN_ID + secrets.randbelow(10**9)
+    if options.chain == "hardhat":
+        return Hardhat(chain_id=chain_id, log_file=log_file)
     return Anvil(folder.chain_file, chain_id=chain_id, log_file=log_file)
 
 
@@ -269,7 +282,7 @@ def _deploy_once(
     plan = TransactionPlan(None)
     network = replace(bootstrapper.deploy(plan), certificate=pin, faucet=options.token == TEST_TOKEN)
     if not options.rpc:
-        network = replace(network, poll_seconds=_TEST_CHAIN_POLL_SECONDS)
+        network = replace(network, poll_seconds=_TEST_CHAIN_POLL_SECONDS, temporary=options.chain == "hardhat")
     # The excluded options may still turn out to be wrong. `run_network` stores them once the programs have started.
     write_atomically(folder.options_file, options.model_dump_json(indent=2, exclude={"database", "blobs", "device"}))
     network.save(folder.coordinator_file)
@@ -332,10 +345,22 @@ def _password_variables(password: PasswordSource) -> dict[str, str]:
     return {"SENTINEL_PASSWORD_FILE": str(password.file)}
 
 
+def _discard_temporary_network(settings: Settings) -> None:
+    """Delete the home's own network if it is temporary, so that no command looks for its chain."""
+    folder = NetworkFolder.in_home(settings)
+    file = settings.network_file
+    if folder.temporary_file.exists() and file.exists() and folder.holds(load_network(file)):
+        file.unlink()
+    folder.discard_if_temporary()
+
+
 def _require_replaceable(settings: Settings) -> None:
     """Raise ConfigError if the home has joined another network, whose network file this start would replace."""
     file = settings.network_file
-    if file.exists() and not NetworkFolder.in_home(settings).holds(load_network(file)):
+    if not file.exists():
+        return
+    joined = load_network(file)
+    if not joined.temporary and not NetworkFolder.in_home(settings).holds(joined):
         raise ConfigError(f"{file} is of another network; choose another SENTINEL_HOME for yours")
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import ipaddress
 import os
 import re
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
@@ -34,6 +34,7 @@ _MAX_AMOUNT: Final = 2**80
 _NUMBER: Final = re.compile("[0-9]+|0[xX][0-9a-fA-F]*")
 _HOST_NAME: Final = re.compile(r"(?!-)[A-Za-z0-9-]{1,63}(\.(?!-)[A-Za-z0-9-]{1,63})*")
 _FIXED: Final = (
+    "chain",
     "token",
     "verifier",
     "countersignatures",
@@ -53,6 +54,7 @@ class ShareOptions(BaseModel):
 
     Attributes:
         rpc: The endpoints of the chain. Without any, the network has a test chain of its own.
+        chain: The node of that test chain. Anvil saves its state, and Hardhat does not.
         token: The address of the ERC-20 of stake and pay, or `test`.
         behind_proxy: Whether a reverse proxy does TLS, so that the coordinator serves plain HTTP on loopback.
         database: The URL of the coordinator's PostgreSQL database. None uses a file.
@@ -75,6 +77,7 @@ class ShareOptions(BaseModel):
 
     port: int = 8700
     rpc: tuple[str, ...] = Field(default=(), repr=False)
+    chain: Literal["anvil", "hardhat"] = "anvil"
     token: str = TEST_TOKEN
     behind_proxy: bool = False
     database: str | None = Field(default=None, repr=False)
@@ -149,6 +152,7 @@ def resolve_options(given: dict[str, Any], stored: ShareOptions | None) -> Share
         given = given | {"slashing_class": _parse_class_ids(given["slashing_class"])}
     if given.get("store_url") == "none":
         given = given | {"store_url": None}
+    _require_usable_chain(given, stored)
     defaults = _choose_defaults(given) if stored is None else dict(stored)
     try:
         options = ShareOptions(**defaults | given)
@@ -187,6 +191,22 @@ def _parse_class_ids(texts: tuple[str, ...]) -> tuple[str, ...]:
                 f"or only {_NO_CLASS}"
             )
     return tuple(sorted(set(texts)))
+
+
+def _require_usable_chain(given: dict[str, Any], stored: ShareOptions | None) -> None:
+    chain = given.get("chain")
+    has_other_chain = "rpc" in given or (stored is not None and stored.rpc)
+    if chain is not None and has_other_chain:
+        raise ConfigError(
+            f"--chain {chain} starts a test chain, but this network has the chain of --rpc or SENTINEL_RPC; leave "
+            "--chain out, or make a new network without those in another SENTINEL_HOME"
+        )
+    for name in ("database", "blobs"):
+        if chain == "hardhat" and name in given:
+            raise ConfigError(
+                f"the data of {option_flag(name)} or SENTINEL_{name.upper()} would outlive the chain of --chain "
+                "hardhat; leave one of them out"
+            )
 
 
 def _choose_defaults(given: dict[str, Any]) -> dict[str, Any]:

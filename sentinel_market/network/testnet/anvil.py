@@ -10,7 +10,6 @@ from __future__ import annotations
 import gzip
 import json
 import logging
-import shutil
 import socket
 import sys
 import threading
@@ -24,6 +23,7 @@ from typing import Any, Final
 from sentinel_market.network.chain.rpc import POOL_LAG, FallbackProvider
 from sentinel_market.network.testnet.process import HOST, ServerProcess, wait_until_ready
 from sentinel_market.network.testnet.proxy import RpcProxy
+from sentinel_market.network.testnet.tools import find_anvil
 from sentinel_market.network.transport.http import NETWORK_ERRORS, HttpClient
 from sentinel_market.utils.errors import ChainUnavailableError, ConfigError, DiskError
 from sentinel_market.utils.files import write_atomically
@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 BLOCK_SECONDS: Final = 5
 """The interval of empty blocks, which advance the chain's clock. A transaction is mined at once."""
 BLOCKED_PORTS: Final = (6665, 6666, 6667, 6668, 6669, 6697, 6566, 4045, 3659, 10080)
-"""Anvil listens on one of these, because browsers refuse them (the Fetch standard's "bad ports").
+"""The node listens on one of these, because browsers refuse them (the Fetch standard's "bad ports").
 
 On another port, any web page that is open on this machine could send it commands.
 """
@@ -47,18 +47,6 @@ _KEPT_BLOCKS: Final = 64
 _TIMEOUT_SECONDS: Final = 120
 _GENESIS_TIME: Final = 1_700_000_000
 """A fixed time keeps the genesis block the same at each start. Clients name their local files after that block."""
-
-
-def find_anvil() -> Path:
-    """Return the Anvil of this checkout, or else the one on the PATH. Raises ConfigError."""
-    packages = Path(__file__).resolve().parents[3] / "node_modules" / "@foundry-rs"
-    program = next(packages.glob("anvil-*/bin/anvil"), None) or shutil.which("anvil")
-    if program is None:
-        raise ConfigError(
-            "the test chain needs Anvil; run `make setup` in a checkout, put Foundry's `anvil` on the PATH, or name "
-            "another chain with --rpc"
-        )
-    return Path(program)
 
 
 def compact_state(state: dict[str, Any]) -> dict[str, Any]:
@@ -74,10 +62,10 @@ def compact_state(state: dict[str, Any]) -> dict[str, Any]:
     return state | {"blocks": blocks, "transactions": transactions}
 
 
-def _reserve_port() -> tuple[int, socket.socket]:
+def reserve_port() -> tuple[int, socket.socket]:
     """Return a free one of `BLOCKED_PORTS`, and a socket that reserves it until it is closed. Raises ConfigError.
 
-    The TCP port is unused while Anvil starts or restarts. So the UDP port of the same number serves as a lock.
+    The TCP port is unused while a node starts or restarts. So the UDP port of the same number serves as a lock.
     """
     for port in BLOCKED_PORTS:
         reservation = socket.socket(type=socket.SOCK_DGRAM)
@@ -100,7 +88,7 @@ class Anvil:
     """
 
     def __init__(self, state_file: Path, *, chain_id: int, log_file: Path) -> None:
-        self._port, self._reservation = _reserve_port()
+        self._port, self._reservation = reserve_port()
         self.node_url = f"http://{HOST}:{self._port}"
         self._state_file = state_file
         self._chain_id = chain_id

@@ -47,6 +47,12 @@ class ServerProcess:
         except FatalError:  # Its fork server was killed.
             return False
 
+    def wait(self) -> int:
+        """Wait until it ends by itself, and return its exit code."""
+        while (exit_code := self._supervisor.exit_code(_NAME)) is None:
+            time.sleep(0.05)
+        return exit_code
+
     def tail(self) -> str:
         """Return the end of its output, for error messages."""
         return "\n".join(read_tail(self.log_file, 5))

@@ -14,7 +14,6 @@ from pathlib import Path
 
 import pytest
 
-from lab.harness.hardhat import find_checkout
 from lab.harness.local_chain import LocalChain
 from lab.harness.ports import find_free_port
 from sentinel_market.network.testnet import anvil as anvil_module
@@ -65,7 +64,7 @@ def test_a_web_page_controls_only_an_anvil_on_an_ordinary_port(tmp_path: Path, m
         node = str(Path(sys.executable).with_name("node"))
         subprocess.run(
             [node, "--input-type=module", "-e", ATTACK, f"http://localhost:{server.server_port}/", ACCOUNT, *urls],
-            cwd=find_checkout(),
+            cwd=Path(__file__).parents[3],
             env=os.environ | {"CHROMIUM": shutil.which("chromium") or "chromium"},
             check=True,
             timeout=120,

@@ -15,10 +15,10 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from sentinel_market.coordinator.wheel import build_wheel
+from sentinel_market.coordinator.wheel import build_wheel, require_chart_library
 from sentinel_market.network.manifest import CONTRACTS, Manifest
 from sentinel_market.network.transport.release import RELEASE_HEADER, parse_release, require_compatible
-from sentinel_market.utils.errors import ProtocolMismatchError
+from sentinel_market.utils.errors import ConfigError, ProtocolMismatchError
 from sentinel_market.utils.version import COMPATIBILITY_TAG, NUMERICS_VERSION, PROTOCOL_VERSION, __version__
 
 ROOT = Path(__file__).parents[3]
@@ -34,7 +34,10 @@ def test_an_installation_of_the_wheel_serves_the_same_wheel(tmp_path: Path) -> N
     subprocess.run([*pip, "--target", site, file], check=True, capture_output=True)
     (site / "sentinel_market" / "password").write_text("secret")
     assert build_wheel(site) == wheel
-    assert (site / "bin" / "sentinel").exists()
+    assert [program.name for program in (site / "bin").iterdir()] == ["sentinel"]
+    assert not (site / "lab").exists()
+    assert {file.parent.name for file in site.glob("*/py.typed")} == {"sentinel_market", "worker", "verifier"}
+    require_chart_library(site)
 
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     requirements = map(Requirement, PathDistribution(next(site.glob("*.dist-info"))).requires)
@@ -45,6 +48,11 @@ def test_an_installation_of_the_wheel_serves_the_same_wheel(tmp_path: Path) -> N
     # pip installs a fix only if its version differs.
     (site / "worker" / "loop.py").write_text("")
     assert build_wheel.__wrapped__(site).release.filename != wheel.release.filename
+
+
+def test_an_installation_without_the_chart_library_names_the_way_out(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="make wheel"):
+        require_chart_library(tmp_path)
 
 
 def test_the_wheel_has_no_trace_of_the_time_or_the_machine() -> None:

@@ -121,3 +121,18 @@ def test_a_real_token_does_not_start_with_three_external_verifiers() -> None:
     assert list_own_verifiers(resolve_options(REAL | {"verifier": accounts}, None)) == ()
     with pytest.raises(ConfigError, match="needs 4"):
         resolve_options(REAL | {"verifier": accounts[:3]}, None)
+
+
+@pytest.mark.parametrize(
+    ("given", "stored"),
+    [
+        (REAL, None),
+        ({"database": "postgresql://host/name"}, None),
+        ({"blobs": "s3://bucket/prefix"}, None),
+        ({}, ShareOptions()),
+        ({}, ShareOptions(**REAL)),
+    ],
+)
+def test_hardhat_is_refused_for_a_network_that_lasts(given: dict[str, Any], stored: ShareOptions | None) -> None:
+    with pytest.raises(ConfigError, match="--chain"):
+        resolve_options(given | {"chain": "hardhat"}, stored)

@@ -1,0 +1,118 @@
+"""The wheel of `make wheel`, in an empty virtual environment and folder. `make test-wheel` runs this file.
+
+It downloads all dependencies and the chain's tools.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import zipfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from urllib.request import urlopen
+
+import pytest
+
+from lab.harness.ports import find_free_port
+
+pytestmark = [pytest.mark.e2e, pytest.mark.wheel, pytest.mark.timeout(1200)]
+ROOT = Path(__file__).parents[2]
+
+
+@pytest.fixture(scope="module")
+def wheel() -> Path:
+    (path,) = (ROOT / "dist").glob("*.whl")
+    return path
+
+
+@pytest.fixture(scope="module")
+def venv(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """The wheel's metadata chooses the packages, and the lock files only their versions."""
+    folder = tmp_path_factory.mktemp("venv")
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder], check=True)
+    pins = re.findall(r"^\S+==\S+", (ROOT / "requirements" / "runtime.lock").read_text(), re.MULTILINE)
+    constraints = folder / "constraints.txt"
+    constraints.write_text("\n".join(pins))
+    pip = [sys.executable, "-m", "pip", "--python", folder / "bin" / "python", "install", "--quiet", "--no-compile"]
+    subprocess.run([*pip, "--constraint", constraints, f"{wheel}[network]"], cwd=folder, check=True)
+    yield folder
+    shutil.rmtree(folder)
+
+
+@pytest.fixture
+def folder(venv: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Enter a user's folder, whose worker.py and verifier.py come first on the import path of every process."""
+    for name in list(os.environ):
+        if name.startswith(("SENTINEL_", "PYTHON")):
+            monkeypatch.delenv(name)
+    monkeypatch.setenv("PATH", f"{venv / 'bin'}{os.pathsep}{os.defpath}")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    monkeypatch.setenv("SENTINEL_HOME", str(tmp_path / "home"))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(venv / "cache"))
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    monkeypatch.setenv("TORCH_COMPILE_DISABLE", "1")
+    monkeypatch.chdir(tmp_path)
+    for name in ("worker.py", "verifier.py"):
+        Path(name).write_text("raise SystemExit(f'{__file__} was imported')\n")
+    return tmp_path
+
+
+def sentinel(*arguments: str) -> str:
+    return subprocess.run(["sentinel", *arguments], stdout=subprocess.PIPE, text=True, check=True).stdout
+
+
+@contextmanager
+def run_network(*options: str) -> Iterator[str]:
+    """Start a network, and yield its join line."""
+    output = sentinel("network", "up", "--detach", "--json", "--port", str(find_free_port()), *options)
+    try:
+        yield json.loads(output)["join_line"]
+    finally:
+        sentinel("network", "down")
+
+
+def download(join_line: str, path: str) -> bytes:
+    with urlopen(join_line.partition("#")[0] + path, timeout=60) as response:
+        return response.read()
+
+
+def test_the_wheel_has_types_and_no_lab(wheel: Path) -> None:
+    root = zipfile.Path(wheel)
+    (info,) = [path for path in root.iterdir() if path.name.endswith(".dist-info")]
+    packages = {path.name for path in root.iterdir()} - {info.name}
+    assert packages == {"sentinel_market", "worker", "verifier"}
+    assert all((root / package / "py.typed").exists() for package in packages)
+    assert "sentinel-lab" not in (info / "entry_points.txt").read_text()
+    assert "Classifier: Typing :: Typed" in (info / "METADATA").read_text(encoding="utf-8")
+
+
+def test_a_network_starts_on_hardhat_and_serves_its_page(folder: Path) -> None:
+    with run_network("--chain", "hardhat", "--verifier", "0x" + "11" * 20) as join_line:
+        assert json.loads(download(join_line, "/manifest"))["temporary"]
+        files = re.findall(r'"(/static/[^"]+)"', download(join_line, "/").decode())
+        assert "/static/vendor/uPlot.iife.min.js" in files
+        for path in files:
+            assert download(join_line, path)
+    assert not os.path.lexists(folder / "home" / "network.json")
+    assert not list((folder / "home" / "network").iterdir())
+
+
+@pytest.mark.live
+def test_a_worker_joins_a_network_on_anvil_and_finishes_a_job(folder: Path) -> None:
+    shutil.copy(ROOT / "examples" / "commands" / "train.jsonl", folder)
+    with run_network() as join_line, subprocess.Popen(["sentinel", "join", join_line, "--yes"]) as worker:
+        try:
+            options = ["--offline", "--steps", "4", "--auction-seconds", "10", "--yes", "--out", "my-model"]
+            sentinel("tune", "tiny", "train.jsonl", "--network", join_line, *options)
+            sentinel("model", "verify", "my-model", "--chain")
+        finally:
+            worker.send_signal(signal.SIGTERM)
+    assert worker.returncode == 0
