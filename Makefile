@@ -140,6 +140,7 @@ hooks: setup-dev ## run the quick checks before each commit
 docs: $(VENV)/.docs ## build the documentation in build/site; `.venv/bin/mkdocs serve` shows it
 	@echo "mkdocs"
 	@out=$$($(BIN)/mkdocs build --strict 2>&1) || { echo "$$out" >&2; exit 1; }
+	@$(BIN)/python scripts/check_site.py build/site
 
 wheel: $(VENDOR)/uPlot.iife.min.js ## a wheel in dist/; with the extra [network], it runs a network outside a checkout
 	@rm -rf build/lib build/bdist.* dist

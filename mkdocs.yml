@@ -12,29 +12,35 @@ theme:
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
 
+extra_css: [site.css]
+
 nav:
   - Home: index.md
-  - Quickstart: quickstart.md
-  - "Tutorial: from SFT to GRPO": tutorial.md
+  - Get started:
+      - Quickstart: quickstart.md
+      - "Tutorial: catch a cheat": catch-a-cheat.md
+      - "Tutorial: from SFT to GRPO": tutorial.md
+  - Use the market:
+      - Train on a network: network.md
+      - Run a worker: earn.md
+      - Run a verifier: verifier.md
+      - Open runs: open-runs.md
+      - Operate a network: operate.md
   - Train:
       - Train a model: train.md
-      - Train on a network: network.md
       - Pretrain with a swarm: swarm.md
-      - Open runs: open-runs.md
       - Dataset formats: data.md
       - GRPO: grpo.md
       - Agents and tools: agents.md
       - Evaluate and serve a model: use.md
       - Python API: python.md
-  - Earn and operate:
-      - Run a worker: earn.md
-      - Run a verifier: verifier.md
-      - Operate a network: operate.md
   - Understand:
       - Architecture: architecture.md
       - Verification: verification.md
       - Security and limits: security.md
       - Benchmarks: benchmarks.md
+      - Forecasts: forecasts.md
+      - What is tested: status.md
       - Comparison with other projects: comparison.md
   - Troubleshooting: troubleshooting.md
   - Reference:
@@ -43,7 +49,7 @@ nav:
       - Jobs: reference/jobs.md
       - Workers: reference/workers.md
       - Models: reference/models.md
-      - Python classes: reference/python.md
+      - Python: reference/python.md
       - HTTP API: reference/http.md
       - Protocol: reference/protocol.md
       - Contracts: reference/contracts.md
@@ -70,5 +76,11 @@ plugins:
         python:
           options:
             show_source: false
+            show_root_heading: true
+            show_root_full_path: false
+            separate_signature: true
+            show_signature_annotations: true
+            show_overloads: false
+            docstring_section_style: list
             members_order: source
             filters: ["!^_"]

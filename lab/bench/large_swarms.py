@@ -1,4 +1,4 @@
-"""Calculate what a swarm of 1.1B, 4B or 8B parameters needs, takes and costs, against one rented H100.
+"""Forecast what a swarm of 1.1B, 4B or 8B parameters needs, takes and costs, against equally fast rented H100s.
 
 Nothing is trained. The quote's own functions plan and price each job, on a network with a real currency's default
 periods and a default coordinator. Workers have home links. Four verifiers have the workers' machine, with a larger disk
@@ -10,12 +10,10 @@ from __future__ import annotations
 import argparse
 from collections.abc import Mapping
 from dataclasses import replace
-from pathlib import Path
 from typing import Any, Final
 
 from lab.bench.swarm_price import GIGABIT, LONGEST_DEADLINE, SEQ_LEN, ideal_seconds, make_scaling_request
-from lab.demo.figure import draw_text, wrap_svg
-from lab.harness.estimates import HOURLY_RENT, Estimate, estimate_job, estimate_rent
+from lab.harness.estimates import estimate_job, estimate_rent, hourly_rate
 from lab.harness.machines import MACHINES, market_of
 from lab.harness.tables import print_table
 from sentinel_market.network.hosting.options import ShareOptions
@@ -46,8 +44,8 @@ SMALLEST_MACHINES: Final = {
 }
 """They differ from an RTX 4090 only in their memory and disk."""
 _H100_RENT: Final = 2.70
-"""The assumed price of an hour, in US dollars."""
-_TITLE: Final = "A swarm gets through the tokens sooner than one rented H100, and costs more"
+"""The assumed price of an hour in a data center, in US dollars."""
+_CLASSES: Final[tuple[tuple[str, dict[str, Any]], ...]] = (("native", {}), ("portable", LONGEST_DEADLINE))
 
 
 def make_large_request(name: str, machine: Machine | None = None, **options: Any) -> JobRequest:
@@ -87,13 +85,13 @@ def resident_seconds(plan: JobPlan) -> float:
 
 def cards_rent(plan: JobPlan) -> float:
     """Return the rent of the workers' cards for the job's duration, in US dollars."""
-    return len(plan.workers) * HOURLY_RENT * plan.seconds / 3600
+    return len(plan.workers) * hourly_rate(_RTX_4090) * plan.seconds / 3600
 
 
 def format_requirements(plans: Mapping[str, JobPlan]) -> str:
-    """Return the guide's table in Markdown, with a column for each plan."""
+    """Return the table of docs/forecasts.md in Markdown, with a column for each plan."""
     columns = [_list_requirements(plan) for plan in plans.values()]
-    lines = [f"| Calculated for {REPLICAS} replicas | {' | '.join(plans)} |", "|---" * (1 + len(plans)) + "|"]
+    lines = [f"| Forecast for {REPLICAS} replicas | {' | '.join(plans)} |", "|---" * (1 + len(plans)) + "|"]
     lines += [f"| {label} | {' | '.join(column[label] for column in columns)} |" for label in columns[0]]
     return "\n".join(lines)
 
@@ -124,37 +122,31 @@ def _list_requirements(plan: JobPlan) -> dict[str, str]:
     }
 
 
-def draw_figure(estimates: Mapping[str, Estimate]) -> str:
-    """Return an SVG file with a bar for the time and one for the price of each estimate. The first is the baseline."""
-    parts = [
-        draw_text(30, 32, _TITLE, style="title"),
-        draw_text(
-            30, 55, "4B parameters, 80B tokens. All figures are calculated by the quote, and no GPU has run this."
-        ),
-        draw_text(
-            30,
-            356,
-            "The swarm has home links and default prices, with all fees. It learns less from a token.",
-        ),
+def format_comparison() -> str:
+    """Return the table of docs/forecasts.md that compares swarms with H100s which scale ideally, at equal speed."""
+    lines = [
+        f"| Forecast | Class | Time | Swarm | Equally fast H100s | At equal rates | At ${_H100_RENT:.2f} an hour |",
+        "|---|---|---|---|---|---|---|",
     ]
-    panels = (
-        (230, "Time (calculated)", [item.hours / 24 for item in estimates.values()], "{:.0f} days"),
-        (560, "Price (calculated)", [item.price for item in estimates.values()], "${:,.0f}"),
-    )
-    tops = range(124, 330, 70)
-    for name, top in zip(estimates, tops, strict=True):
-        cards, detail = name.split(", ")
-        parts += [
-            draw_text(216, top + 18, cards, style="title", anchor="end"),
-            draw_text(216, top + 38, detail, anchor="end"),
-        ]
-    for left, title, values, label in panels:
-        parts.append(draw_text(left, 106, title, style="title"))
-        for value, top in zip(values, tops, strict=True):
-            width, colour = round(230 * value / max(values)), "#b9bec9" if top == tops[0] else "#4051b5"
-            parts.append(f'<rect x="{left}" y="{top}" width="{width}" height="44" rx="2" fill="{colour}"/>')
-            parts.append(draw_text(left + width + 8, top + 27, label.format(round(value, -2 if value > 1000 else 0))))
-    return wrap_svg(_TITLE, parts)
+    for name in ("4B", "8B"):
+        card = MACHINES["80gb"]
+        if name == "8B":  # A single replica of 8B needs 100 GB, which several cards would share.
+            card = card.model_copy(update={"gpu_bytes": 100 << 30, "host_bytes": 10**12})
+        one_card = estimate_rent(make_large_request(name), card)
+        for compute_class, deadline in _CLASSES:
+            request = make_large_request(name, compute_class=compute_class, **deadline)
+            swarm = estimate_job(request, plan_job(request))
+            cells = [
+                f"{name} on {TOKENS[name] / 1e9:.0f}B tokens",
+                compute_class.capitalize(),
+                f"{swarm.hours / 24:.0f} days",
+                f"${round(swarm.price, -2):,.0f}",
+                f"{one_card.hours / swarm.hours:.1f}",
+                f"${round(one_card.price, -2):,.0f}",
+                f"${round(one_card.hours * _H100_RENT, -2):,.0f}",
+            ]
+            lines.append(f"| {' | '.join(cells)} |")
+    return "\n".join(lines)
 
 
 def _describe_job(request: JobRequest, plan: JobPlan) -> list[object]:
@@ -171,36 +163,23 @@ def _describe_job(request: JobRequest, plan: JobPlan) -> list[object]:
 
 
 def main() -> None:
-    """Print the guide's table, and the times and prices, in Markdown."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--figure", type=Path, help="write the README's figure to this SVG file")
-    figure = parser.parse_args().figure
+    """Print the requirements, the comparison with rented cards, and the swarms' plans, in Markdown."""
+    argparse.ArgumentParser(description=__doc__).parse_args()
     print(format_requirements({name: plan_job(make_smallest_request(name)) for name in TOKENS}), end="\n\n")
+    print(format_comparison(), end="\n\n")
 
     rows: list[list[object]] = []
     for name in ("4B", "8B"):
-        card = MACHINES["80gb"]
-        if name == "8B":  # A single replica of 8B needs 100 GB, so this baseline is better than a real card.
-            card = card.model_copy(update={"gpu_bytes": 100 << 30, "host_bytes": 10**12})
-        rented = estimate_rent(make_large_request(name), card, hourly_rent=_H100_RENT)
-        with_adamw = estimate_rent(make_large_request(name, local_steps=1), card, hourly_rent=_H100_RENT)
-        drawn = {"1 rented H100, 80 GB": rented}
-        for cards, estimate in (("1 rented H100", rented), ("1 rented H100, AdamW", with_adamw)):
-            rows.append([name, cards, "", "", "", "", f"{estimate.hours / 24:.1f}", f"${estimate.price:,.0f}", ""])
-        for compute_class, deadline in (("native", {}), ("portable", LONGEST_DEADLINE)):
+        for compute_class, deadline in _CLASSES:
             request = make_large_request(name, compute_class=compute_class, **deadline)
-            plan = plan_job(request)
-            drawn[f"32 RTX 4090s, {compute_class} class"] = estimate_job(request, plan)
-            rows.append([name, compute_class, *_describe_job(request, plan)])
+            rows.append([name, compute_class, *_describe_job(request, plan_job(request))])
         control = make_large_request(name, compute_class="native", round_seconds=1800, **LONGEST_DEADLINE)
         try:
             rows.append([name, "native, control", *_describe_job(control, plan_job(control))])
         except ConfigError as refusal:
             print(f"{name} is refused with rounds of 30 minutes: {refusal}\n")
-        if figure and name == "4B":
-            figure.write_text(draw_figure(drawn))
     columns = ("tokens x steps in a round", "round", "kept of resident", "storage plan, TB", "days", "price")
-    print_table(("model", "cards", *columns, "price over the cards' rent"), rows)
+    print_table(("model", "class", *columns, "price over the cards' rent"), rows)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Calculate the time and price of swarms against one rented RTX 4090, and check the quote against a simulation.
+"""Calculate the time and price of swarms against equally fast rented RTX 4090s, and check them by a simulation.
 
 Nothing is trained. The quote's own functions plan and price each job, on a network with a real currency's default
 periods and a default coordinator. The simulation takes the quote's times of single steps, transfers and merges, and
@@ -151,6 +151,19 @@ def make_mixed_request(replicas: int = 16, num_native: int = 5, **options: Any) 
     return replace(request, market=replace(market, online=tuple(online), slashing_classes=(native.id, portable.id)))
 
 
+def with_cpu_verifiers(request: JobRequest) -> JobRequest:
+    """Return the request with verifiers that have no GPU. Their memory, disks and links stay the same."""
+    server = MACHINES["cpu server"].model_dump(
+        include={"device", "gpu_bytes", "fp32_flops", "half_flops", "portable_flops"}
+    )
+    verifiers = []
+    for listing in request.market.list_online("verifier"):
+        machine = listing.machine.model_copy(update=server)
+        verifiers.append(listing.model_copy(update={"machine": machine}))
+    online = (*verifiers, *request.market.list_online("worker"))
+    return replace(request, market=replace(request.market, online=online))
+
+
 def make_grpo_request(replicas: int = 16, **options: Any) -> JobRequest:
     """Return the request for 500 rounds of GRPO with LoRA on 1.1B. A step takes 47 s, or 60 s without graphs."""
     settings: dict[str, Any] = {"steps": 500 * replicas, "batch_size": 256, **options}
@@ -277,6 +290,10 @@ def _list_jobs() -> Iterator[tuple[str, JobRequest]]:
         request = partial(make_mixed_request, tokens=billions * 1e9, **(LONGEST_DEADLINE if billions == 100 else {}))
         yield crowd, request()
         yield f"{crowd}, all portable", request(compute_class="portable")
+    for cards, paces in (("unequal cards", spread_paces(16)), ("RTX 4090s", [1.0] * 16)):
+        portable = make_crowd_request(16, paces=paces, **LONGEST_DEADLINE)
+        yield f"1.1B, 10B tokens, 16 {cards}, portable, a verifier with a GPU", portable
+        yield "The same with a CPU server as the verifier", with_cpu_verifiers(portable)
     yield "LoRA of 8B, 80M tokens, 16 unequal cards", make_lora_request(16, 8e7)
 
 
@@ -291,10 +308,15 @@ def main() -> None:
             print(f"{name} is refused: {refusal}")
             continue
         quoted, rented = estimate_job(request, plan), estimate_rent(request)
-        rows.append([name, *_describe_plan(plan), quoted, rented])
+        comparison = [
+            f"{rented.hours / quoted.hours:.1f}",
+            f"${rented.price:,.2f}",
+            f"{quoted.price / rented.price:.1f}",
+        ]
+        rows.append([name, *_describe_plan(plan), quoted, *comparison])
     columns = ("class", "workers in stages", "batch x local steps", "lag, draws", "verifier's memory, disk in GB")
     shares = ("kept, quoted", "kept, simulated", "kept without a lag")
-    print_table(("job", *columns, *shares, "quote", "one rented card"), rows)
+    print_table(("job", *columns, *shares, "quote", "equally fast rented cards", "their rent", "price ratio"), rows)
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ from typing import Final
 from unittest.mock import patch
 
 from lab.harness.machines import MACHINES
+from sentinel_market.protocol.costs.rates import usual_hourly_price
 from sentinel_market.protocol.listing import Machine
 from sentinel_market.submitter.quoting.pricing import plan_terms, total_cost
 from sentinel_market.submitter.quoting.request import JobPlan, JobRequest
@@ -16,8 +17,6 @@ from sentinel_market.train.planning import local
 from sentinel_market.train.planning.plan import PreparedRun, TrainPlan
 from sentinel_market.utils.amounts import TEST_CURRENCY
 
-HOURLY_RENT: Final = 0.60
-"""For an RTX 4090 in US dollars, on demand at RunPod in March 2026."""
 _NATIVE: Final = ComputeClass(id="0" * 64, name="rented", kind="cuda")
 
 
@@ -39,9 +38,12 @@ def estimate_job(request: JobRequest, plan: JobPlan) -> Estimate:
     return Estimate(plan.seconds / 3600, price / 10**TEST_CURRENCY.decimals)
 
 
-def estimate_rent(
-    request: JobRequest, card: Machine = MACHINES["24gb"], *, hourly_rent: float = HOURLY_RENT
-) -> Estimate:
+def hourly_rate(card: Machine) -> float:
+    """Return what a worker with this card asks by default, in US dollars. To compare fairly, it is also the rent."""
+    return float(usual_hourly_price(flops=card.half_flops) / 10**TEST_CURRENCY.decimals)
+
+
+def estimate_rent(request: JobRequest, card: Machine = MACHINES["24gb"]) -> Estimate:
     """Return the plan of a local run on the same model and data, with one replica, native kernels and no verifier."""
     options = replace(request.options, replicas=1, compute_class=None)
     run = PreparedRun(request=replace(request, options=options), source=RunSources(), data=b"")
@@ -53,7 +55,7 @@ def estimate_rent(
         patch.object(local, "complete_plan", _plan_without_data),
     ):
         hours = local.plan_locally(run).seconds / 3600
-    return Estimate(hours, hours * hourly_rent)
+    return Estimate(hours, hours * hourly_rate(card))
 
 
 def _plan_without_data(run: PreparedRun, spec: TrainSpec) -> TrainPlan:

@@ -14,6 +14,7 @@ from lab.bench.large_swarms import (
     SMALLEST_MACHINES,
     TOKENS,
     cards_rent,
+    format_comparison,
     format_requirements,
     make_large_request,
     make_smallest_request,
@@ -36,7 +37,7 @@ from verifier.jobs.acceptance import require_fair_terms
 from worker.job_selection import require_worthwhile
 
 pytestmark = pytest.mark.slow
-GUIDE = Path(__file__).parents[3] / "docs/swarm.md"
+FORECASTS = Path(__file__).parents[3] / "docs/forecasts.md"
 
 
 @cache
@@ -82,9 +83,14 @@ def test_the_default_batch_is_halved_for_machines_with_little_memory() -> None:
     assert 2 * plans[0].spec.training.batch_size == plans[1].spec.training.batch_size
 
 
-def test_the_guide_has_the_calculated_requirements() -> None:
+def test_the_forecasts_have_the_calculated_requirements() -> None:
     table = format_requirements({name: smallest_plan(name) for name in TOKENS})
-    assert table in GUIDE.read_text(), f"the table is now:\n{table}"
+    assert table in FORECASTS.read_text(), f"the table is now:\n{table}"
+
+
+def test_the_forecasts_have_the_calculated_comparison_with_rented_cards() -> None:
+    table = format_comparison()
+    assert table in FORECASTS.read_text(), f"the table is now:\n{table}"
 
 
 def test_home_links_keep_most_of_the_speed_of_a_4b_job() -> None:
@@ -92,8 +98,8 @@ def test_home_links_keep_most_of_the_speed_of_a_4b_job() -> None:
     plan = plan_job(request)
 
     assert resident_seconds(plan) / plan.seconds >= 0.6
-    # Workers ask 1.25 times the rent, and are paid a quarter more. The verifier and all fees add about a sixth.
-    assert estimate_job(request, plan).price <= 1.85 * cards_rent(plan)
+    # Workers are paid a quarter more than they ask. The verifier and all fees add about a sixth.
+    assert estimate_job(request, plan).price <= 1.48 * cards_rent(plan)
     assert find_storage_excess(plan.spec, 1, StorageCaps(max_job_bytes=10**13)) is None
 
 
