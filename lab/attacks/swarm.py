@@ -1,4 +1,4 @@
-"""The cheats of a swarm: the paper's attacks mixed, and two attacks that adapt to the checks."""
+"""The cheats of a swarm, which mix the paper's attacks."""
 
 from __future__ import annotations
 
@@ -11,12 +11,9 @@ import torch
 from torch import Tensor
 
 from lab.attacks.updates import PAPER_ATTACKS, TensorHistory
-from sentinel_market.train.engine.batches import Batch, Microbatch
+from sentinel_market.train.engine.batches import Microbatch
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.gradient import MicrobatchOutput
-from sentinel_market.train.engine.model import StageModel
-from sentinel_market.train.engine.stage import Stage
-from sentinel_market.train.engine.step import compute_pipeline_updates, compute_update
 from worker.trainer import StageTrainer
 
 CHEAT_SHARE: Final = 3 / 8
@@ -73,47 +70,14 @@ class _SwarmTrainer(StageTrainer):
         return self.cheat.falsify(self.cursor, gradient)
 
 
-def place_cheats(stages: int, replicas: int, *, first_cursor: int) -> dict[int, SwarmCheat]:
+def place_cheats(stages: int, replicas: int, *, first_cursor: int, seed: int) -> dict[int, SwarmCheat]:
     """Return the cheat of each slot that has one. The attacks take turns, and so do the tensors that a stage sends."""
-    generator, attacks = random.Random(0), list(PAPER_ATTACKS)
+    generator, attacks = random.Random(seed), list(PAPER_ATTACKS)
     cheats: dict[int, SwarmCheat] = {}
     for stage in range(stages):
         kinds = ["activation"] * (stage < stages - 1) + ["input_gradient"] * (stage > 0) + ["gradient"]
         for index, replica in enumerate(generator.sample(range(replicas), int(CHEAT_SHARE * replicas))):
-            attack, kind = attacks[len(cheats) % len(attacks)], kinds[index % len(kinds)]
+            attack = attacks[(seed + len(cheats)) % len(attacks)]
+            kind = kinds[index % len(kinds)]
             cheats[replica * stages + stage] = SwarmCheat(attack=attack, kind=kind, first_cursor=first_cursor)
     return cheats
-
-
-def stay_among(
-    stages: Sequence[Stage], weights: Sequence[Tensor], batches: Sequence[Batch], config: TrainingConfig
-) -> list[Tensor]:
-    """Return each stage's false update in "a little is enough" (Baruch et al., arXiv 1902.06156).
-
-    It is the mean of all replicas' honest updates, with each element moved by one standard deviation against its sign.
-    """
-    false = []
-    replicas = [compute_pipeline_updates(stages, weights, batch, config=config) for batch in batches]
-    for updates in zip(*replicas, strict=True):
-        honest = torch.stack([update.gradient.dequantize() for update in updates if update.gradient is not None])
-        mean = honest.mean(dim=0)
-        false.append(mean - mean.sign() * honest.std(dim=0, correction=0))
-    return false
-
-
-class _AscendingModel(StageModel):
-    def step_locally(self, lr: float, config: TrainingConfig) -> float:
-        return super().step_locally(-lr, config)
-
-
-def ascend(
-    stages: Sequence[Stage], weights: Sequence[Tensor], batches: Sequence[Batch], config: TrainingConfig
-) -> list[Tensor]:
-    """Return the change of the weights in local steps of gradient ascent. It has the honest learning rates."""
-    change = compute_update(_AscendingModel(stages[0].section), weights[0], batches[0], config=config).gradient
-    assert change is not None
-    return [change.dequantize()]
-
-
-ADAPTIVE_ATTACKS: Final = {"little is enough": stay_among, "ascent": ascend}
-"""All cheats of a stage collude, and send the same update."""

@@ -1,140 +1,130 @@
-"""The SENTINEL paper's experiment: a swarm in which three workers of eight cheat, with and without each check."""
+"""The SENTINEL paper's experiment: three of eight workers in each stage cheat, with and without each check."""
 
 from __future__ import annotations
 
 import argparse
-import logging
 import math
+import sys
+import tempfile
+import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from functools import cache, partial
 from pathlib import Path
-from statistics import fmean
+from typing import Final
 
-import numpy as np
-
-from lab.bench import paper_jobs
-from lab.bench.paper_jobs import Run, Setup, run_live, run_scripted, run_unverified
-from lab.demo.figure import Panel, draw_text, wrap_svg
+from lab.bench.paper_figure import draw_losses
+from lab.bench.paper_jobs import Run, Setup, UnverifiedRun, VerifiedRun
 from lab.harness.tables import print_table
-from sentinel_market.protocol.market import LeaseId
-from sentinel_market.protocol.rounds import plan_round
+from sentinel_market.protocol.messages import VoteMessage
 
-_COLUMNS = (
-    "case",
-    "cheats slashed",
-    "honest dropped",
-    "found by",
-    "rounds to the drop: mean, most",
-    "false updates paid",
-    "replayed",
-    "rounds with a false alarm",
-    "validation loss",
-)
+CASES: Final = {
+    "clean": "no cheats and no verifier",
+    "undefended": "cheats and no verifier",
+    "ema": "the verifier without random audits",
+    "audits": "the verifier with random audits",
+    "control": "the verifier without random audits and without the EMA check",
+}
+_FIGURE_CASES: Final = ("clean", "undefended", "ema")
+_NUM_AUDITS: Final = 4
 
 
-def list_cases(base: Setup) -> dict[str, Callable[[], Run]]:
-    """Return each case by its name. Those with a number count false alarms with that many replicas."""
-    little = replace(base, stages=1, attack="little is enough")
-    ascent = replace(base, stages=1, local_steps=8, rounds=base.rounds // 2, attack="ascent")
-    cases = {
-        "live": partial(run_live, base),
-        "clean": partial(run_unverified, replace(base, attack="none")),
-        "unverified": partial(run_unverified, base),
-        "scripted": partial(run_scripted, base),
-        "draws": partial(run_scripted, replace(base, checks="draws")),
+def start_run(case: str, setup: Setup, directory: Path) -> Run:
+    """Return the job of one of the `CASES`. A verifier keeps its files in the directory."""
+    if case in ("clean", "undefended"):
+        return UnverifiedRun(replace(setup, has_cheats=case == "undefended"))
+    num_audits = _NUM_AUDITS if case == "audits" else 0
+    return VerifiedRun(replace(setup, num_audits=num_audits, has_ema_check=case != "control"), directory / case)
+
+
+def train_side_by_side(runs: Mapping[str, Run], *, seconds: float) -> None:
+    """Always advance the job that has merged the fewest tokens, so that the jobs can be compared whenever they stop.
+
+    Each job trains at least one round. After that, no round begins once the time is up.
+    """
+    began_at = time.monotonic()
+    while True:
+        case = min(runs, key=lambda name: runs[name].steps)
+        run = runs[case]
+        is_late = time.monotonic() - began_at >= seconds
+        if run.is_done or (is_late and run.rounds > 0):
+            return
+        run.advance()
+        print(f"{time.monotonic() - began_at:5.0f} s  {case}: {_describe_progress(run)}", file=sys.stderr)
+
+
+def _describe_progress(run: Run) -> str:
+    newest_loss = run.losses[max(run.losses)]
+    text = f"round {run.rounds}, step {run.steps} of {run.spec.training.steps}, validation loss {newest_loss:.3f}"
+    if isinstance(run, VerifiedRun):
+        text += f", {len(run.job.dropped)} workers dropped"
+    return text
+
+
+def describe_checks(run: VerifiedRun) -> dict[str, object]:
+    """Return what a job's verifier has found and what that has cost, by the titles of the table's columns."""
+    job = run.job
+    convicted = run.cheats.keys() & run.list_convicted()
+    triggers = {finding.accused: finding.trigger for finding in job.findings}
+    accused = {*triggers, *job.reported, *job.dropped}
+    causes = Counter(triggers.values())
+    false_alarms = {vote.record.parent for vote in job.messages(VoteMessage) if vote.flagged}
+    return {
+        "cheats convicted": f"{len(convicted)} of {len(run.cheats)}",
+        "found by": ", ".join(f"{cause} {count}" for cause, count in causes.most_common()),
+        "honest accused": len(accused - run.cheats.keys()),
+        "rounds with a false alarm": f"{len(false_alarms)} of {run.rounds}",
+        "replays / updates": f"{run.replays} / {run.num_updates}",
     }
-    for name, setup in (("little", little), ("ascent", ascent)):
-        cases[name] = partial(run_scripted, setup)
-        cases[f"{name}-clean"] = partial(run_unverified, replace(setup, attack="none"))
-        cases[f"{name}-unverified"] = partial(run_unverified, setup)
-    for name, setup in (("synchronous", base), ("local", ascent)):
-        for replicas in (4, 16):
-            cases[f"{name}-{replicas}"] = partial(run_scripted, replace(setup, replicas=replicas, attack="none"))
-    return dict(cases)
 
 
-def describe_run(run: Run) -> list[object]:
-    """Return the cells of a run after its name. A cheat's delay counts the rounds in which it has lied."""
-    delays, num_paid, num_updates = Counter[LeaseId](), 0, 0
-    for parent, record in zip(run.records, run.records[1:], strict=False):
-        paid = {work.worker for work in record.work}
-        for replica in plan_round(record.job, run.spec, parent, record.parent).replicas:
-            num_updates += len(replica.members)
-            for worker in replica.members:
-                if worker in run.cheats and replica.cursor >= run.cheats[worker].first_cursor:
-                    delays[worker] += 1
-                    num_paid += worker in paid
-    dropped = {worker for record in run.records for worker in record.dropped}
-    num_rounds = sum(bool(record.work) for record in run.records)
-    caught = [delays[worker] for worker in run.cheats if worker in run.slashed]
-    causes = Counter({finding.accused: finding.trigger for finding in run.findings}.values())
-    return [
-        f"{len(caught)} of {len(run.cheats)}",
-        len({*dropped, *run.slashed} - run.cheats.keys()),
-        ", ".join(f"{cause} {count}" for cause, count in causes.most_common()),
-        f"{fmean(caught):.1f}, {max(caught)}" if caught else "",
-        num_paid,
-        f"{run.replays / num_updates:.1%}",
-        f"{run.flagged_rounds} of {num_rounds}",
-        f"{run.losses[run.spec.training.steps]:.3f}",
-    ]
+def _describe_cheats(run: VerifiedRun) -> Iterator[list[object]]:
+    findings = {finding.accused: finding for finding in run.job.findings}
+    for worker, cheat in run.cheats.items():
+        finding = findings.get(worker)
+        cause = f"{finding.trigger}: {finding.details}" if finding else "not found"
+        yield [worker.slot % run.setup.stages, cheat, run.lies[worker], cause]
 
 
-def draw_losses(*, clean: Run, verified: Run, unverified: Run) -> str:
-    """Return the validation losses as an SVG file."""
-    shape = verified.spec.parallelism
-    num_workers = shape.stages * shape.replicas
-    first_lie = min(cheat.first_cursor for cheat in verified.cheats.values())
-    # The steep start would flatten the rest.
-    curves = [
-        {steps / shape.replicas: loss for steps, loss in run.losses.items() if steps / shape.replicas >= first_lie}
-        for run in (clean, unverified, verified)
-    ]
-    losses = [loss for curve in curves for loss in curve.values()]
-    lowest, highest = math.floor(5 * min(losses)), math.ceil(5 * max(losses))
-    last = round(max(curves[0]))
-    panel = Panel(left=50, right=680, last_step=last, lowest=lowest / 5, highest=highest / 5, unit="round")
-    parts = panel.draw_axes(
-        f"{len(verified.cheats)} of {num_workers} workers cheat, and {len(verified.slashed)} are slashed",
-        f"Validation loss of a tiny Llama on {shape.stages} stages by {shape.replicas} replicas, at the same tokens",
-        ticks={tick / 5: f"{tick / 5:.1f}" for tick in range(lowest, highest + 1)},
-        stride=8,
-    )
-    x, top = panel.x(first_lie), panel.y(panel.highest)
-    parts.append(f'<path class="marker" d="M{x} {top}V{panel.y(panel.lowest)}"/>')
-    parts.append(draw_text(x + 8, top + 16, "the attacks begin", style="cheat halo"))
-    labels = (("clean", "no cheats", 16), ("threshold", "attacked, unverified", 4), ("curve", "attacked, verified", -2))
-    for curve, (style, label, shift) in zip(curves, labels, strict=True):
-        parts.append(panel.draw_line(curve, style))
-        parts.append(draw_text(panel.x(last) + 10, panel.y(curve[last]) + shift, f"{label}: {curve[last]:.3f}"))
-    for record in verified.records:
-        if num_slashed := sum(worker in verified.slashed for worker in record.dropped):
-            at = sum(record.cursors) / shape.replicas
-            loss = float(np.interp(at, list(curves[2]), list(curves[2].values())))
-            parts += [panel.draw_dot(at, loss - 0.028 * index, is_cheat=True) for index in range(num_slashed)]
-    parts.append(draw_text(x + 8, panel.y(panel.lowest) - 10, "each dot is a slash", style="cheat halo"))
-    return wrap_svg("A swarm with cheats, with and without verification", parts)
+def print_results(runs: Mapping[str, Run]) -> None:
+    """Print the losses at the most steps that all jobs have evaluated, and what each verifier has found."""
+    steps = min(max(run.losses) for run in runs.values())
+    losses = [[case, f"{run.loss_at(steps):.3f}", run.merged_lies, run.rounds] for case, run in runs.items()]
+    print_table(["case", f"validation loss at step {steps}", "false updates merged", "rounds"], losses)
+
+    verified = {case: run for case, run in runs.items() if isinstance(run, VerifiedRun)}
+    checks = [{"case": case, **describe_checks(run)} for case, run in verified.items()]
+    if checks:
+        print_table(list(checks[0]), [list(row.values()) for row in checks])
+    if "ema" in verified:
+        print_table(["stage", "cheat", "rounds with a lie", "found by"], _describe_cheats(verified["ema"]))
 
 
 def main() -> None:
-    """Run the cases, and print their table."""
-    default = Setup()
+    """Run the cases, print their tables, and draw the figure."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--case", action="append", choices=list(list_cases(default)), help="all by default")
-    for name in ("stages", "replicas", "rounds"):
-        parser.add_argument(f"--{name}", type=int, default=getattr(default, name))
+    cases_help = "; ".join(f"{case}: {meaning}" for case, meaning in CASES.items())
+    parser.add_argument("--cases", nargs="+", choices=list(CASES), default=list(CASES), help=cases_help)
+    for name in ("stages", "replicas", "rounds", "seed"):
+        parser.add_argument(f"--{name}", type=int, default=getattr(Setup(), name))
+    parser.add_argument("--minutes", type=float, default=math.inf, help="stop training after this time, and report")
     parser.add_argument("--figure", type=Path, help="the SVG file to write; this adds the three cases that it shows")
     arguments = parser.parse_args()
-    logging.basicConfig(format="%(asctime)s %(message)s", datefmt="%H:%M:%S")
-    paper_jobs.log.setLevel(logging.INFO)
-    cases = list_cases(Setup(stages=arguments.stages, replicas=arguments.replicas, rounds=arguments.rounds))
-    names = [*(arguments.case or cases), *(("scripted", "clean", "unverified") if arguments.figure else ())]
-    run = cache(lambda name: cases[name]())
-    print_table(_COLUMNS, ([name, *describe_run(run(name))] for name in dict.fromkeys(names)))
+    if arguments.figure and math.isfinite(arguments.minutes):
+        parser.error("--figure needs finished jobs, so leave out --minutes")
+
+    setup = Setup(stages=arguments.stages, replicas=arguments.replicas, rounds=arguments.rounds, seed=arguments.seed)
+    cases = set(arguments.cases)
     if arguments.figure:
-        figure = draw_losses(clean=run("clean"), verified=run("scripted"), unverified=run("unverified"))
+        cases.update(_FIGURE_CASES)
+    with tempfile.TemporaryDirectory() as directory:
+        runs = {case: start_run(case, setup, Path(directory)) for case in CASES if case in cases}
+        train_side_by_side(runs, seconds=60 * arguments.minutes)
+        print_results(runs)
+    if arguments.figure:
+        defended = runs["ema"]
+        assert isinstance(defended, VerifiedRun)
+        figure = draw_losses(clean=runs["clean"], undefended=runs["undefended"], defended=defended)
         arguments.figure.write_text(figure, encoding="utf-8")
 
 

@@ -2,29 +2,79 @@
 
 from __future__ import annotations
 
+import time
+from collections.abc import Sequence
+from contextlib import closing
 from dataclasses import replace
+from functools import partial
+from pathlib import Path
 
 import pytest
 
-from lab.bench.paper import describe_run, draw_losses
-from lab.bench.paper_jobs import Setup, run_live, run_scripted, run_unverified
+from lab.bench.paper_jobs import Setup, UnverifiedRun, list_replacements
+from lab.bench.programs import post_job
+from lab.harness.machines import MACHINES
+from lab.harness.network import WITHOUT_FEES, LabNetwork
+from lab.harness.threads import Serve, run_threads
+from sentinel_market.node.feed import Feed
+from sentinel_market.node.policy import JobPolicy
+from sentinel_market.protocol.market import LeaseId
+from sentinel_market.protocol.messages import VERDICTS_TOPIC, FindingMessage, ValidationLossMessage
+from sentinel_market.train.compute.classes import class_settings
+from verifier import service as verifier_service
+from worker import service as worker_service
+from worker.trainer import StageTrainer
 
 pytestmark = [pytest.mark.e2e, pytest.mark.soak, pytest.mark.live, pytest.mark.timeout(900)]
 
 
-def test_exactly_the_cheats_are_slashed_and_the_model_learns_as_without_them() -> None:
+def test_exactly_the_cheats_are_slashed_and_the_model_learns_as_without_them(tmp_path: Path) -> None:
     setup = Setup(stages=2, replicas=4, rounds=20, num_audits=12)
-    verified = run_live(setup)
-    clean, unverified = run_unverified(replace(setup, attack="none")), run_unverified(setup)
+    cheats = setup.place_cheats()
+    clean = UnverifiedRun(replace(setup, has_cheats=False))
+    while not clean.is_done:
+        clean.advance()
 
-    dropped = {worker for record in verified.records for worker in record.dropped}
-    assert dropped == set(verified.slashed) == set(verified.cheats)
-    assert any(work.lease == 2 for record in verified.records for work in record.work)
-    assert describe_run(verified)[:2] == ["2 of 2", 0]
-    assert verified.losses[80] < clean.losses[80] + 0.1
-    assert draw_losses(clean=clean, verified=verified, unverified=unverified).count("<circle") == 2
+    with (
+        class_settings(1),
+        LabNetwork(tmp_path, verifiers=2, options={**WITHOUT_FEES, "contact_seconds": 300}) as network,
+        run_threads(network) as start,
+        closing(network.connect_as_owner()) as coordinator,
+    ):
+        verifier, judge = network.verifier_names
+        machine = MACHINES["cpu"].model_copy(update={"classes": (clean.spec.compute_class,)})
+        start({judge: partial(verifier_service.serve, policy=JobPolicy(machine=machine))})
+        network.verifier_names = (verifier,)  # The job names only this one.
+        job_id = post_job(network, clean.spec, clean.corpus.to_bytes())
+        start({verifier: verifier_service.serve})
 
+        def start_workers(leases: Sequence[LeaseId]) -> None:
+            programs: dict[str, Serve] = {}
+            for lease in leases:
+                if (name := f"worker-{lease.slot}-{lease.lease}") not in network.identities:
+                    network.add_staked_party(name)
+                    trainer = cheats[lease].make_trainer() if lease in cheats else StageTrainer
+                    options = worker_service.WorkerOptions(slot=lease.slot, stop_seconds=1)
+                    programs[name] = partial(worker_service.serve, options=options, trainer_class=trainer)
+            start(programs)
 
-def test_a_job_without_a_verifier_has_the_loss_of_one_whose_checks_pass() -> None:
-    setup = Setup(stages=2, replicas=3, rounds=4, attack="none")
-    assert run_unverified(setup).losses[12] == pytest.approx(run_scripted(setup).losses[12], abs=1e-6)
+        start_workers([LeaseId(slot, 1) for slot in range(setup.stages * setup.replicas)])
+        feed = Feed(coordinator, job_id, VERDICTS_TOPIC)
+        while True:
+            time.sleep(2)
+            network.require_alive()
+            feed.poll()
+            job = network.reader.market.get_job(job_id)
+            assert not job.has_ended or job.recorded_steps == clean.steps
+            records = network.reader.market.list_records(job)
+            start_workers(list_replacements(records))
+            losses = {signed.message.steps: signed.message for signed in feed.messages(ValidationLossMessage)}
+            accused = {signed.message.accused for signed in feed.messages(FindingMessage)}
+            slashed = {slash.report.accused for slash in network.reader.court.list_slashes(job)}
+            if clean.steps in losses and accused <= slashed:
+                break
+
+    dropped = {worker for record in records for worker in record.dropped}
+    assert dropped == slashed == set(cheats)
+    assert any(work.lease == 2 for record in records for work in record.work)
+    assert losses[clean.steps].to_point().loss < clean.losses[clean.steps] + 0.1

@@ -349,6 +349,7 @@ class ScriptedJob:
         audit: Any = "sample",
         num_audits: int = 0,
         lag: int = 1,
+        seed: int = 0,
         rounds: RoundsSection = ROUNDS,
         corpus: Corpus | None = None,
         compute_class: ComputeClass | None = None,
@@ -364,6 +365,7 @@ class ScriptedJob:
         start_blobs = with_manifest([state.to_bytes() for state in start_states]) if start_states else []
         self.spec = spec = replace(
             spec,
+            seed=seed,
             rounds=rounds,
             answering_key=ANSWERING_KEY.address if spec.training.sampling else "",
             verification=VerificationSection(audit=audit, num_audits=num_audits, lag=lag),

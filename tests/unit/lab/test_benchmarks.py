@@ -11,7 +11,17 @@ import pytest
 from lab.bench import seeds
 
 FOLDER = Path(seeds.__file__).parent
-SHARED_MODULES = {"__init__", "grpo_loss", "link", "local_rounds", "paper_jobs", "peft_loop", "programs", "scale_model"}
+SHARED_MODULES = {
+    "__init__",
+    "grpo_loss",
+    "link",
+    "local_rounds",
+    "paper_figure",
+    "paper_jobs",
+    "peft_loop",
+    "programs",
+    "scale_model",
+}
 BENCHMARKS = sorted({path.stem for path in FOLDER.glob("*.py")} - SHARED_MODULES)
 
 
