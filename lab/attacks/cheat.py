@@ -18,8 +18,7 @@ from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.verification.claims import StepClaim
-from sentinel_market.verification.ema_check import TensorStream
-from sentinel_market.verification.ema_metrics import Baseline
+from sentinel_market.verification.ema_metrics import Baseline, TensorStream
 
 _HISTORY_LENGTH = 64
 

@@ -21,8 +21,8 @@ from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.model import StageModel
 from sentinel_market.train.engine.step import Update, compute_gradient, mean_loss
 from sentinel_market.train.models.layout import stage_layers
-from sentinel_market.verification.ema_check import TensorStream, run_ema_check
-from sentinel_market.verification.ema_metrics import Baseline
+from sentinel_market.verification.ema_check import run_ema_check
+from sentinel_market.verification.ema_metrics import Baseline, TensorStream
 
 _TRIGGER = (200, 201)
 _ANSWER = (202, 203, 204)
@@ -219,7 +219,7 @@ def _is_flagged(tensor: Tensor, context: AttackContext) -> bool:
         update = Update((), quantize_gradient(tensor, context.config.bits))
     else:
         update = Update((MicrobatchOutput(**{context.kind: tensor}),), None)
-    # The other stages' tensors are left out, so this cheat does not adapt to the cosine of a middle stage.
+    # The tokens and the other stages' tensors are left out, so this cheat adapts to no cosine and to no checksum.
     earlier_stages = [Update((MicrobatchOutput(),) * len(update.outputs), None)] * context.model.stage
     return bool(run_ema_check(context.baselines, [*earlier_stages, update]).flags)
 

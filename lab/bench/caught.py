@@ -27,8 +27,9 @@ from sentinel_market.train.engine.step import Update
 from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import StepClaim, digest_update
 from sentinel_market.verification.draw import is_drawn
-from sentinel_market.verification.ema_check import EmaResult, TensorStream, run_ema_check, update_baselines
-from sentinel_market.verification.ema_metrics import Baseline
+from sentinel_market.verification.ema_check import EmaResult, run_ema_check, update_baselines
+from sentinel_market.verification.ema_metrics import Baseline, TensorStream
+from sentinel_market.verification.pipeline_metrics import Pipeline, PipelineStep
 
 PRECISIONS: tuple[Precision, ...] = ("fp32", "bf16")
 _STEPS = 60
@@ -64,11 +65,19 @@ class AttackedJob:
         self.checkpoints = [Checkpoint.initial(model, workload.config.seed) for model in self.stages]
         self.cheats = cheats
         self.baselines: dict[TensorStream, Baseline] = {}
+        self.pipeline = Pipeline(self.stages, workload.config) if num_stages > 1 else None
+
+    def screen(self, claims: Sequence[StepClaim]) -> EmaResult:
+        """Run the EMA check on the claims of the next step."""
+        step = None
+        if self.pipeline is not None:
+            step = PipelineStep(self.pipeline, claims[0].batch, [claim.weights for claim in claims])
+        return run_ema_check(self.baselines, [claim.update for claim in claims], step=step)
 
     def train_step(self, attack: str | None = None) -> EmaResult:
         """Let a step enter the model and the baselines without an audit, and return the result of its EMA check."""
         claims = self._compute_step(attack, self.cheats)
-        ema_result = run_ema_check(self.baselines, [claim.update for claim in claims])
+        ema_result = self.screen(claims)
         self.baselines = update_baselines(self.baselines, ema_result.observations)
         self.checkpoints = apply_claims(self.stages, self.checkpoints, claims, config=self.workload.config)
         return ema_result

@@ -26,10 +26,12 @@ from lab.harness.tables import print_table
 from sentinel_market.train.compute.classes import class_settings
 from sentinel_market.train.engine.checkpoint import Checkpoint, apply_gradient
 from sentinel_market.train.engine.codecs.gradients import quantize_gradient
+from sentinel_market.train.engine.gradient import present_tensors
 from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.step import Update, compute_pipeline_updates
-from sentinel_market.verification.ema_check import FALSE_ALARMS_PER_ROUND, TensorStream, run_ema_check, update_baselines
-from sentinel_market.verification.ema_metrics import METRICS, Baseline
+from sentinel_market.verification.ema_check import FALSE_ALARMS_PER_ROUND, run_ema_check, update_baselines
+from sentinel_market.verification.ema_metrics import METRICS, Baseline, TensorStream
+from sentinel_market.verification.pipeline_metrics import Pipeline, PipelineStep
 from tests.support.scripted_job import LocalStage
 
 STRIKES: Final = 5
@@ -51,6 +53,7 @@ PLACES: Final[Mapping[str, tuple[Sequence[Worker], Sequence[str]]]] = {
     "middle": ((Worker(1, 1), Worker(2, 2)), PIPELINE_KINDS),
     "first": ((Worker(0, 0),), ("activation",)),
     "last": ((Worker(3, 3),), ("input_gradient",)),
+    "weights": ((Worker(0, 0), Worker(1, 1), Worker(3, 3)), ("gradient",)),
 }
 """The cheats of a trial, who are a quarter of their stages, and the kinds of tensor that they can falsify."""
 
@@ -82,6 +85,7 @@ class Swarm:
         self._spec = replace(SETUP, seed=seed).make_spec(self._corpus)
         self._config = training_config(self._spec)
         self._stages = [LocalStage(self._spec, stage) for stage in range(SETUP.stages)]
+        self._pipeline = Pipeline(self._stages, self._config, seed=seed)
         self.initial = State([Checkpoint.initial(stage, seed) for stage in self._stages])
 
     def train(self, start: State, num_rounds: int, cheats: Mapping[Worker, SwarmCheat]) -> State:
@@ -101,7 +105,7 @@ class Swarm:
                 updates = compute_pipeline_updates(self._stages, weights, batch, config=self._config)
                 if cursor < WARMUP_ROUNDS:
                     _remember_tensors(state, replica, updates)
-                if _screen(state, replica, updates):
+                if _screen(state, replica, updates, PipelineStep(self._pipeline, batch, weights)):
                     accepted.append(updates)
             self._apply_mean(state, accepted, position=cursor * SETUP.replicas)
             if cheats and cheats.keys() <= state.banned.keys():
@@ -119,14 +123,16 @@ class Swarm:
 
 def _remember_tensors(state: State, replica: int, updates: Sequence[Update]) -> None:
     for stage, update in enumerate(updates):
-        for kind in PIPELINE_KINDS:
+        assert update.gradient is not None
+        tensors = present_tensors(update.outputs[0]) | {"gradient": update.gradient.dequantize()}
+        for kind, tensor in tensors.items():
             key = (Worker(replica, stage), kind)
-            state.sent[key] = [*state.sent.get(key, []), getattr(update.outputs[0], kind)][-HISTORY_SIZE:]
+            state.sent[key] = [*state.sent.get(key, []), tensor][-HISTORY_SIZE:]
 
 
-def _screen(state: State, replica: int, updates: Sequence[Update]) -> bool:
+def _screen(state: State, replica: int, updates: Sequence[Update], step: PipelineStep) -> bool:
     """Screen a step, deal its strikes, and return whether it is accepted. The warm-up is trusted, as in the paper."""
-    ema_result = run_ema_check(state.baselines, updates)
+    ema_result = run_ema_check(state.baselines, updates, step=step)
     if ema_result.flags:
         state.num_flagged[-1] += 1
     rounds_after_warmup = len(state.num_flagged) - WARMUP_ROUNDS
@@ -176,10 +182,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--place", action="append", choices=list(PLACES), help="the cheats' stages; all by default")
-    parser.add_argument("--without", choices=list(METRICS), help="a metric to switch off")
+    parser.add_argument("--without", nargs="+", default=[], choices=list(METRICS), help="metrics to switch off")
     arguments = parser.parse_args()
     torch.manual_seed(arguments.seed)
-    metrics = {name: metric for name, metric in METRICS.items() if name != arguments.without}
+    metrics = {name: metric for name, metric in METRICS.items() if name not in arguments.without}
     with class_settings(1), mock.patch.dict(METRICS, metrics, clear=True):
         swarm = Swarm(arguments.seed)
         warm = swarm.train(swarm.initial, WARMUP_ROUNDS, {})

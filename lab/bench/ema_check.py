@@ -13,7 +13,7 @@ from lab.bench.caught import AttackedJob, digest_updates
 from lab.harness.tables import print_table
 from lab.harness.workloads import Workload, commands_workload, tiny_workload
 from sentinel_market.train.engine.tensors import NonFiniteError
-from sentinel_market.verification.ema_check import EmaResult, run_ema_check
+from sentinel_market.verification.ema_check import EmaResult
 from sentinel_market.verification.ema_metrics import METRICS
 
 _ATTACKS = (*PAPER_ATTACKS, "times 10", "against the average", "1 % noise")
@@ -61,7 +61,7 @@ def _probe_attacks(job: AttackedJob, counts: dict[tuple[str, str], Counter[str]]
                 counts[cheat.kind, attack]["overflows"] += 1
                 continue
             if digest_updates(claims) != honest:
-                ema_result = run_ema_check(job.baselines, [claim.update for claim in claims])
+                ema_result = job.screen(claims)
                 counts[cheat.kind, attack].update({"false steps": 1, "flagged": int(bool(ema_result.flags))})
                 counts[cheat.kind, attack].update(_outlying_metrics(ema_result))
 

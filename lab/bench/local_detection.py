@@ -28,14 +28,15 @@ from lab.bench.swarm_price import make_scaling_request
 from lab.harness.tables import print_table
 from sentinel_market.node.estimates.swarm import SwarmWorkload
 from sentinel_market.protocol.job import JobSpec
+from sentinel_market.protocol.limits import MIN_PROBED_ROWS
 from sentinel_market.submitter.quoting.planner import plan_job
 from sentinel_market.train.compute.classes import class_settings
 from sentinel_market.train.engine.codecs.gradients import quantize_gradient
 from sentinel_market.train.engine.merge import Contribution
 from sentinel_market.train.engine.step import Update
 from sentinel_market.verification import ema_check, own_rows
-from sentinel_market.verification.ema_check import FALSE_ALARMS_PER_ROUND, EmaResult, TensorStream
-from sentinel_market.verification.ema_metrics import Baseline
+from sentinel_market.verification.ema_check import FALSE_ALARMS_PER_ROUND, EmaResult
+from sentinel_market.verification.ema_metrics import Baseline, TensorStream
 
 ATTACK_ROUNDS: Final = 6
 FIRST_LIE: Final = ROUNDS - ATTACK_ROUNDS
@@ -43,7 +44,10 @@ HONEST_PASSES: Final = 3
 """The honest job is checked this often, with new secrets."""
 CHEATS: Final = ((0, 4), (1, 5), (2, 6), (3, 7))
 """The cheats of each trial. Every speed cheats once."""
-OTHER_ATTACKS: Final = ("a copy", "other data", "a quarter of the steps")
+OTHER_ATTACKS: Final = ("a copy", "other data")
+SKIPPED_STEPS: Final = "a quarter of the steps"
+REALISTIC_PROBED_ROWS: Final = 64
+"""A real update has thousands of rows, so at least this many are probed. This tiny job would have four."""
 VARIANTS: Final = ("product", "1/128", "without-normalization", "without-own-rows")
 
 Baselines = Mapping[TensorStream, Baseline]
@@ -103,7 +107,7 @@ class Verifier:
             assert batch.local_steps is not None
             other = replace(batch, local_steps=replace(rows, position=batch.local_steps.position))
             gradient = self._job.compute_update(honest.weights, other).gradient
-        elif attack == "a quarter of the steps":
+        elif attack == SKIPPED_STEPS:
             gradient = self._job.compute_update(honest.weights, batch.take_steps(round(batch.num_steps / 4))).gradient
         else:
             sent = (earlier.updates[worker].gradient for earlier in self._rounds[: index + 1])
@@ -188,6 +192,25 @@ def measure(verifiers: Sequence[Verifier], variant: str, attacks: Sequence[str])
     )
 
 
+def measure_skipped_steps(verifiers: Sequence[Verifier]) -> None:
+    """Print how many cheats that skip steps are found with a realistic number of probed rows, and with four.
+
+    Four rows flatter the check: they often all lie in the skipped steps, and the update then looks like noise.
+    """
+    num_cheats = len(verifiers) * sum(map(len, CHEATS))
+    warm_baselines = [check_honest_job(verifier)[0] for verifier in verifiers]
+    rows = []
+    for num_rows in (REALISTIC_PROBED_ROWS, MIN_PROBED_ROWS):
+        num_found = 0
+        with mock.patch.object(own_rows, "MIN_PROBED_ROWS", num_rows):
+            for verifier, baselines in zip(verifiers, warm_baselines, strict=True):
+                for cheats in CHEATS:
+                    found, _ = run_trial(verifier, baselines, dict.fromkeys(cheats, SKIPPED_STEPS))
+                    num_found += found
+        rows.append([SKIPPED_STEPS, num_rows, f"{num_found} of {num_cheats}"])
+    print_table(("attack", "probed rows", "cheats found"), rows)
+
+
 def print_time_shares() -> None:
     """Print the share of a job's time in which its verifier computes the own-rows cosine, by the quote."""
     requests = {"8 replicas": make_scaling_request(8), "4B with 32 replicas": make_large_request("4B")}
@@ -231,7 +254,7 @@ def main() -> None:
     """Run the trials."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, nargs="+", default=[2, 3], help="the rules were chosen with 0 and 1")
-    parser.add_argument("--variants", nargs="+", choices=VARIANTS, default=VARIANTS)
+    parser.add_argument("--variants", nargs="*", choices=VARIANTS, default=VARIANTS, help="none: only skipped steps")
     parser.add_argument("--cache", type=Path, help="a folder that keeps the honest rounds for the next run")
     parser.add_argument("--time", action="store_true", help="only calculate the metric's share of a verifier's time")
     arguments = parser.parse_args()
@@ -244,6 +267,7 @@ def main() -> None:
         for variant in arguments.variants:
             with use_variant(variant):
                 measure(verifiers, variant, [*PAPER_ATTACKS, *(OTHER_ATTACKS if variant == "product" else ())])
+        measure_skipped_steps(verifiers)
 
 
 if __name__ == "__main__":

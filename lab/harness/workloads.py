@@ -88,11 +88,11 @@ def tiny_base(family: str, method: Literal["lora", "full"]) -> ModelSection:
         return store_weights(resolve_model(ModelSection(name=directory, method=method, lora_rank=4, seq_len=32))[0])
 
 
-def commands_workload(steps: int, *, seed: int = 0) -> Workload:
-    """Return LoRA of rank 16 on SmolLM2 with the demo's data, in steps of 4 examples."""
+def commands_workload(steps: int, *, seed: int = 0, method: Literal["lora", "full"] = "lora") -> Workload:
+    """Return SmolLM2 with the demo's data, in steps of 4 examples. LoRA has rank 16."""
     from transformers import AutoTokenizer
 
-    section, folder = resolve_model(ModelSection(name=REAL_MODEL))
+    section, folder = resolve_model(ModelSection(name=REAL_MODEL, method=method))
     train, validation = str(_COMMANDS / "train.jsonl"), str(_COMMANDS / "validation.jsonl")
     corpus = prepare(train, AutoTokenizer.from_pretrained(folder), max_seq_len=256, validation=validation).corpus
     config = make_training_config(learning_rate=1e-3, steps=steps, batch_size=4, microbatch_size=4, seed=seed)

@@ -87,6 +87,10 @@ class RemoteStage(Stage):
         assert weights is not None
         return weights
 
+    def locate_head(self) -> ParameterSpec | str:
+        head, *_ = self.process.call(rank.locate_head, self.key)
+        return head
+
     def load_weights(self, weights: Tensor) -> None:
         self.process.call(rank.load_weights, self.key, weights)
         self._choose_group()  # A process that was started again has planned its memory anew.

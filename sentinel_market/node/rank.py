@@ -199,6 +199,10 @@ def initial_weights(key: int, seed: int) -> Tensor | None:
     return _stages[key].initial_weights(seed) if _is_first_rank() else None
 
 
+def locate_head(key: int) -> ParameterSpec | str:
+    return _stages[key].locate_head()
+
+
 def load_weights(key: int, weights: Tensor) -> None:
     _keep_layers(0)
     _unload_other_class(key)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-__version__ = "0.28.0"
+__version__ = "0.29.0"
 """The program's version. Every release raises it."""
-PROTOCOL_VERSION: Final = 27
+PROTOCOL_VERSION: Final = 28
 """Raise this whenever a signed message, the job file, the form of evidence or the coordinator's API changes."""
 NUMERICS_VERSION: Final = 12
 """Raise this whenever a bit of any step can change, or the pin of torch, transformers, peft or tokenizers does.

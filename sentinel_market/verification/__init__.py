@@ -4,7 +4,8 @@ A step passes through these modules in this order. `verifier.steps.checker` call
 
 1. `claims` defines a `StepClaim`: the weights, the batch and the update that a worker has signed.
 2. `rules` refuses a step that is malformed or impossible.
-3. `ema_check` flags a step that is statistically unusual. Its metrics are in `ema_metrics` and `own_rows`.
+3. `ema_check` flags a step that is statistically unusual. Its metrics are in `ema_metrics`, `pipeline_metrics`
+   (with `token_table` and `checksum`) and `own_rows`.
 4. `draw` selects further steps at random.
 5. `audit` replays the flagged and the drawn steps, and compares digests. Only an audit can lead to a slash.
 6. `evidence` packs a step into a file, which other verifiers replay again.

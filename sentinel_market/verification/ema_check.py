@@ -16,8 +16,7 @@ https://arxiv.org/abs/2603.03592. The paper's detector maps to the code as follo
 | tainted microbatches, against cascading flags | `run_ema_check` |
 | thresholds that adapt to the false positive rate | `_adapt_fences` |
 
-Two metrics are our own, and not the paper's: the cosine between what a middle stage gets and what it sends, and the
-cosine between an update of local steps and the gradient of its own rows (`own_rows`).
+The other metrics are our own. They are in `ema_metrics`, `pipeline_metrics` and `own_rows`.
 
 The paper bans a worker after several flags. Here a flag only sends the step to an audit, so a false positive costs the
 verifier one audit and an honest worker nothing. The audit also tells the EMA check exactly which flags were false.
@@ -26,10 +25,9 @@ verifier one audit and an honest worker nothing. The audit also tells the EMA ch
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import median
-from typing import NamedTuple
 
 import numpy as np
 from torch import Tensor
@@ -40,11 +38,14 @@ from sentinel_market.verification.ema_metrics import (
     METRICS,
     Baseline,
     Metric,
+    TensorStream,
     TensorSummary,
     compute_metrics,
     sample_rows,
     summarize_tensor,
 )
+from sentinel_market.verification.pipeline_metrics import PipelineStep
+from sentinel_market.verification.token_table import TokenTable
 
 WARMUP_VALUES = 8
 """A metric gets thresholds once its window has this many values. The paper's 1,000 steps are longer than most jobs."""
@@ -78,21 +79,6 @@ _FORWARD_DECAY = 0.9
 _BACKWARD_DECAY = 0.8
 
 
-class TensorStream(NamedTuple):
-    """The tensors of one kind that one stage publishes.
-
-    `kind` is activation, losses, input_gradient or gradient, or the rewards or the lengths of completions.
-    """
-
-    stage: int
-    kind: str
-
-    @property
-    def is_backward(self) -> bool:
-        """Whether the backward pass computes these tensors."""
-        return self.kind.endswith("gradient")
-
-
 @dataclass(frozen=True, kw_only=True)
 class EmaFlag:
     """A metric that is outside its thresholds. `microbatch` is None for a tensor of the whole step."""
@@ -107,11 +93,26 @@ class EmaFlag:
     def __str__(self) -> str:
         if self.metric == OWN_ROWS_COSINE:
             return f"the own-rows cosine of the update scores {self.value:.3g}, below {self.lower:.3g}"
-        metric = f"log {self.metric}" if METRICS[self.metric].is_logarithm else self.metric
+        value = self.value
+        side, threshold = ("below", self.lower) if value < self.lower else ("above", self.upper)
+        if METRICS[self.metric].is_logarithm:
+            value, threshold = math.exp(value), math.exp(threshold)
+        tensor = self.stream.kind.replace("_", " ")
         return (
-            f"{metric} of the {self.stream.kind} of stage {self.stream.stage} is {self.value:.3g}, "
-            f"outside {self.lower:.3g} to {self.upper:.3g}"
+            f"{get_metric_title(self.metric)} {value:.3g}, {side} the threshold {threshold:.3g}, "
+            f"in the {tensor} of stage {self.stream.stage}"
         )
+
+
+def get_metric_title(metric: str) -> str:
+    """Return the name of a metric as a sentence shows it."""
+    titles = {
+        "l1": "L1 distance",
+        "l2": "L2 distance",
+        "sign_flips": "sign flip ratio",
+        "sliced_wasserstein": "sliced Wasserstein distance",
+    }
+    return titles.get(metric, metric.replace("_", " "))
 
 
 @dataclass(frozen=True)
@@ -119,7 +120,8 @@ class Observation:
     """The measurements of one tensor.
 
     Attributes:
-        mean: The mean that enters the baseline. See `ema_metrics.TensorSummary`, also for `quantiles`.
+        mean: The mean that enters the baseline. See `ema_metrics.TensorSummary`, also for `quantiles` and
+            `token_table`.
         metrics: The value of each metric, by its name.
         thresholds: The lower and upper bound of each metric that is past its warm-up.
         usual: The midhinge (the mean of the two quartiles) of each of those metrics.
@@ -133,6 +135,7 @@ class Observation:
     thresholds: Mapping[str, tuple[float, float]]
     usual: Mapping[str, float]
     steps: int
+    token_table: TokenTable | None
 
 
 @dataclass(frozen=True)
@@ -154,7 +157,7 @@ def run_ema_check(
     updates: Sequence[Update],
     *,
     offset: int = 0,
-    decode: Callable[[str, int, Tensor], Tensor] | None = None,
+    step: PipelineStep | None = None,
 ) -> EmaResult:
     """Run the EMA check on the well-formed updates of one step of one replica.
 
@@ -166,17 +169,20 @@ def run_ema_check(
         updates: The update of each stage, in the order of the stages.
         offset: Only every n-th row of a large tensor is read, starting at row `offset % n`. A verifier draws a large
             number in secret. The number must not change, because the baselines average the rows that it selects.
-        decode: Returns the values of an output from its kind, its microbatch and its codes, if those are not floats.
+        step: The inputs of a pipeline's step. Without them, the metrics of `pipeline_metrics` are left out, and the
+            outputs must be floats. A job of one stage has none.
     """
     flags = []
     observations = []
     tainted: set[int] = set()
     previous: dict[tuple[str, int | None], Tensor | None] = {}
     for stream, microbatch, tensor in _tensors_in_causal_order(updates, offset):
-        values = tensor.float() if decode is None or microbatch is None else decode(stream.kind, microbatch, tensor)
+        values = tensor.float() if step is None or microbatch is None else step.decode(stream.kind, microbatch, tensor)
         # If the previous tensor has the same kind and microbatch, this stage has received it. No other one is kept.
         summary = summarize_tensor(stream.kind, values, offset=offset, received=previous.get((stream.kind, microbatch)))
         previous = {(stream.kind, microbatch): summary.directions}
+        if step is not None:
+            summary = step.extend_summary(summary, stream, microbatch, values=values, updates=updates, offset=offset)
         observation = _observe(stream, summary, baselines.get(stream), steps=updates[stream.stage].num_steps)
         observations.append(observation)
         # The gradient of the whole step has no microbatch. Any tainted microbatch taints it.
@@ -210,8 +216,12 @@ def update_baselines(
     for observation in observations:
         baseline = updated.get(observation.stream) or Baseline(observation.mean, observation.quantiles)
         decay = _BACKWARD_DECAY if observation.stream.is_backward else _FORWARD_DECAY
+        token_table = observation.token_table
+        if token_table is not None and baseline.token_table is not None:
+            token_table = baseline.token_table.update(token_table, decay)
         updated[observation.stream] = replace(
             baseline,
+            token_table=token_table,
             mean=observation.mean.lerp(baseline.mean, decay),
             quantiles=observation.quantiles.lerp(baseline.quantiles, decay),
             window=(*baseline.window, observation.metrics)[-window_size:],
@@ -281,19 +291,26 @@ def _observe(stream: TensorStream, summary: TensorSummary, baseline: Baseline | 
         # With k times the usual steps, `STEP_EXPONENT` can miss the size of an honest update by the fourth root of k.
         # So the thresholds, most of which are logarithms, move apart by log(k) / 4.
         slack = abs(math.log(steps / median(baseline.steps))) / 4
-        for name, quartiles in _compute_quartiles(baseline).items():
+        for name, quartiles in _compute_quartiles(baseline, metrics).items():
             lower, upper = _compute_thresholds(stream, METRICS[name], quartiles, fence=baseline.fence)
             thresholds[name] = (lower - slack, upper + slack)
             usual[name] = sum(quartiles) / 2
     return Observation(
-        stream, summary.mean, summary.quantiles, metrics=metrics, thresholds=thresholds, usual=usual, steps=steps
+        stream,
+        summary.mean,
+        summary.quantiles,
+        metrics=metrics,
+        thresholds=thresholds,
+        usual=usual,
+        steps=steps,
+        token_table=summary.token_table,
     )
 
 
-def _compute_quartiles(baseline: Baseline) -> dict[str, list[float]]:
-    """Return the first and third quartile of each metric that is past its warm-up."""
+def _compute_quartiles(baseline: Baseline, names: Iterable[str]) -> dict[str, list[float]]:
+    """Return the first and third quartile of each of these metrics that is past its warm-up."""
     quartiles = {}
-    for name in baseline.window[-1]:
+    for name in names:
         history = [metrics[name] for metrics in baseline.window if name in metrics]
         if len(history) >= WARMUP_VALUES:
             quartiles[name] = np.quantile(history, [0.25, 0.75]).tolist()

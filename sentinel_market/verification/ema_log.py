@@ -12,11 +12,11 @@ from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
 from sentinel_market.protocol.messages import MAX_EMA_POINTS, EmaHistory, encode_ema_value
-from sentinel_market.verification.ema_check import OWN_ROWS_COSINE, EmaFlag, EmaResult, TensorStream
-from sentinel_market.verification.ema_metrics import METRICS
+from sentinel_market.verification.ema_check import OWN_ROWS_COSINE, EmaFlag, EmaResult
+from sentinel_market.verification.ema_metrics import METRICS, TensorStream
 
-SUMMARY_METRICS: Final = ("l1", "cosine")
-"""The metrics that votes publish: the L1 distance to the EMA, which all stages have, and a middle stage's cosine."""
+SUMMARY_METRICS: Final = ("l1", "cosine", "token_cosine", "target_cosine")
+"""The metrics that votes publish: the L1 distance to the EMA, which all stages have, and a pipeline's cosines."""
 
 
 class MetricValue(NamedTuple):

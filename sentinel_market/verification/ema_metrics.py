@@ -2,7 +2,7 @@
 
 `ema_check` reduces each tensor that a worker publishes with `summarize_tensor`, and passes that to `compute_metrics`.
 
-The four distances to the moving averages are the paper's. `norm`, `mean` and `cosine` are our own.
+The four distances to the moving averages are the paper's. The other metrics are our own.
 In the formulas, x is the mean of the new tensor, and m is the exponential moving average (EMA) of earlier means.
 
 To add a metric, write a function like those below, and give it an entry in `METRICS`. Keep it only if
@@ -15,11 +15,13 @@ import math
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Final
+from typing import Final, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.nn import functional
+
+from sentinel_market.verification.token_table import TokenTable
 
 # A token is an outlier if its norm is this many times the 10th percentile of its tensor.
 _OUTLIER_FACTOR = 8.0
@@ -30,6 +32,21 @@ _LISTS = ("losses", "rewards", "lengths")
 MAX_ROWS = 1024
 _NUM_PROJECTIONS = 8
 _NUM_QUANTILES = 9
+
+
+class TensorStream(NamedTuple):
+    """The tensors of one kind that one stage publishes.
+
+    `kind` is activation, losses, input_gradient or gradient, or the rewards or the lengths of completions.
+    """
+
+    stage: int
+    kind: str
+
+    @property
+    def is_backward(self) -> bool:
+        """Whether the backward pass computes these tensors."""
+        return self.kind.endswith("gradient")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,6 +62,7 @@ class TensorSummary:
         directions: The sampled tokens as unit vectors, after each channel is centred: fp64, shape [at most 1024,
             width]. Tokens that are all zero keep their place and stay zero. Only a tensor between stages has them.
         received: The `directions` of the tensor from which a middle stage has computed this one, or None.
+        token_table, target_cosine, checksum: `pipeline_metrics` sets each for the tensors to which it applies.
     """
 
     rows: Tensor
@@ -52,6 +70,9 @@ class TensorSummary:
     quantiles: Tensor
     directions: Tensor | None = None
     received: Tensor | None = None
+    token_table: TokenTable | None = None
+    target_cosine: Tensor | None = None
+    checksum: Tensor | None = None
 
 
 @dataclass(frozen=True)
@@ -64,6 +85,7 @@ class Baseline:
         window: The metrics of the most recent tensors, the oldest first.
         steps: The number of steps behind each tensor of `window`. Only local steps make it more than 1.
         fence: The k of Tukey's fences, in interquartile ranges. `ema_check.update_baselines` adapts it.
+        token_table: The EMA of `TensorSummary.token_table`. Only the first stage's activations have one.
     """
 
     mean: Tensor
@@ -71,6 +93,7 @@ class Baseline:
     window: tuple[Mapping[str, float], ...] = ()
     steps: tuple[int, ...] = ()
     fence: float = 4.0
+    token_table: TokenTable | None = None
 
 
 @dataclass(frozen=True)
@@ -139,6 +162,29 @@ def _cosine_with_received(summary: TensorSummary, _baseline: Baseline) -> Tensor
     return (summary.directions * summary.received).sum() / num_tokens
 
 
+def _mean_share(summary: TensorSummary, _baseline: Baseline) -> Tensor:
+    """Return the norm of the mean token, as a share of the tokens' mean norm. A common offset raises it toward 1.
+
+    The norm of an honest gradient varies so much in fine-tuning that the L1 distance misses such an offset.
+    """
+    share: Tensor = summary.mean.norm() / summary.rows.norm(dim=1).mean().clamp(min=1e-60)
+    return share
+
+
+def _token_cosine(summary: TensorSummary, baseline: Baseline) -> Tensor | None:
+    if summary.token_table is None or baseline.token_table is None:
+        return None
+    return baseline.token_table.compare(summary.token_table)
+
+
+def _target_cosine(summary: TensorSummary, _baseline: Baseline) -> Tensor | None:
+    return summary.target_cosine
+
+
+def _checksum(summary: TensorSummary, _baseline: Baseline) -> Tensor | None:
+    return summary.checksum
+
+
 METRICS: Final[Mapping[str, Metric]] = {
     "l1": Metric(_l1_distance, uses_baseline=True),
     "l2": Metric(
@@ -158,6 +204,15 @@ METRICS: Final[Mapping[str, Metric]] = {
         min_range=0.04,
         fence_share=0.5,
     ),
+    "token_cosine": Metric(
+        _token_cosine, kinds=("activation",), uses_baseline=True, is_logarithm=False, min_range=0.08, fence_share=0.5
+    ),
+    # Flipping 30 % of the signs only lowers this cosine from about 0.17 to 0.07, so its fences are the tightest.
+    "target_cosine": Metric(
+        _target_cosine, kinds=("input_gradient",), is_logarithm=False, min_range=0.04, fence_share=0.45
+    ),
+    "mean_share": Metric(_mean_share, kinds=("input_gradient",), is_logarithm=False, min_range=0.15, fence_share=0.5),
+    "checksum": Metric(_checksum, kinds=("gradient",), is_logarithm=False, min_range=0.04),
 }
 """All metrics, by name. A name has at most 24 characters of a-z, 0-9 and _.
 
@@ -211,9 +266,9 @@ def summarize_tensor(kind: str, tensor: Tensor, *, offset: int, received: Tensor
     )
 
 
-def sample_rows(rows: Tensor, offset: int) -> Tensor:
-    """Return every n-th row from row `offset % n` on, with the smallest n that leaves at most `MAX_ROWS`."""
-    stride = math.ceil(len(rows) / MAX_ROWS)
+def sample_rows(rows: Tensor, offset: int, *, limit: int = MAX_ROWS) -> Tensor:
+    """Return every n-th row from row `offset % n` on, with the smallest n that leaves at most `limit`."""
+    stride = math.ceil(len(rows) / limit)
     return rows[offset % stride :: stride].contiguous()
 
 

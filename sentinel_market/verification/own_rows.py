@@ -27,7 +27,8 @@ from sentinel_market.train.data.corpus import Sequences
 from sentinel_market.train.engine.batches import Batch, make_batch
 from sentinel_market.train.engine.config import TrainingConfig
 from sentinel_market.train.engine.merge import Contribution
-from sentinel_market.verification.ema_check import OWN_ROWS_COSINE, STEP_EXPONENT, EmaFlag, TensorStream
+from sentinel_market.verification.ema_check import OWN_ROWS_COSINE, STEP_EXPONENT, EmaFlag
+from sentinel_market.verification.ema_metrics import TensorStream
 
 _THRESHOLD: Final = 1 / 3
 """A score below this share of the round's median score is flagged."""

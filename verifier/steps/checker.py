@@ -24,7 +24,6 @@ from sentinel_market.protocol.rounds import audit_rate, number_step
 from sentinel_market.protocol.signing import is_signed_by
 from sentinel_market.train.engine.inputs import training_config
 from sentinel_market.train.engine.merge import Contribution
-from sentinel_market.train.engine.pipeline import boundary_shape, decode_published
 from sentinel_market.train.engine.stage import Stage
 from sentinel_market.train.engine.step import StepCallback
 from sentinel_market.utils.errors import ProcessFailedError
@@ -36,12 +35,12 @@ from sentinel_market.verification.ema_check import (
     TARGET_FALSE_POSITIVE_RATE,
     EmaFlag,
     EmaResult,
-    TensorStream,
     run_ema_check,
     update_baselines,
 )
 from sentinel_market.verification.ema_log import EmaLog, build_history, log_step
-from sentinel_market.verification.ema_metrics import Baseline
+from sentinel_market.verification.ema_metrics import Baseline, TensorStream
+from sentinel_market.verification.pipeline_metrics import Pipeline, PipelineStep
 from sentinel_market.verification.proofs import derive_audit_key
 from sentinel_market.verification.rules import BrokenRuleError, find_broken_rule
 from verifier.steps.collector import SignedStep, SignedStepClaim
@@ -135,6 +134,9 @@ class StepChecker:
         # Workers must not know which steps are drawn for an audit, nor which rows the EMA check reads.
         self._secret = secrets.token_bytes(32)
         self._ema_offset = secrets.randbits(31)
+        self._pipeline = None
+        if len(self._stages) > 1:
+            self._pipeline = Pipeline(self._stages, self._config, seed=secrets.randbits(31))
         self._baselines: dict[TensorStream, Baseline] = {}
         self._target_rate = TARGET_FALSE_POSITIVE_RATE
         self._ema_logs: dict[int, EmaLog] = defaultdict(dict)  # The key is the replica.
@@ -165,16 +167,7 @@ class StepChecker:
         Raises:
             BrokenRuleError: An update of local steps has passed its audit, but breaks a rule.
         """
-        published = [update.claim.update for update in step.updates]
-        shapes = [
-            boundary_shape(self._stages[0], microbatch) for microbatch in step.updates[0].claim.batch.microbatches
-        ]
-        ema_result = run_ema_check(
-            self._baselines,
-            published,
-            offset=self._ema_offset,
-            decode=lambda kind, index, codes: decode_published(kind, codes, shapes[index], self._config),
-        )
+        ema_result = self._run_ema_check(step)
         ema_log = log_step(self._ema_logs[step.replica], step.cursor, ema_result)
         if self._spec.audits_only_after_records:
             self._ema_logs[step.replica] = ema_log
@@ -211,6 +204,13 @@ class StepChecker:
                 number = number_step(self._spec, step.replica, step.cursor)
                 log.info("Step %d: flagged by the EMA check, but passed its audit (%s).", number, ema_result.flags[0])
         return None
+
+    def _run_ema_check(self, step: SignedStep) -> EmaResult:
+        claims = [update.claim for update in step.updates]
+        inputs = None
+        if self._pipeline is not None:
+            inputs = PipelineStep(self._pipeline, claims[0].batch, [claim.weights for claim in claims])
+        return run_ema_check(self._baselines, [claim.update for claim in claims], offset=self._ema_offset, step=inputs)
 
     def _check_local_steps(self, step: SignedStep, ema_result: EmaResult) -> StageFault | None:
         """Audit an update of local steps if it breaks a rule. Keep a flag of the EMA check for a later audit."""

@@ -9,12 +9,16 @@ const METRIC_NAMES = new Map([
   ["sign_flips", "sign flip ratio against the EMA"],
   ["sliced_wasserstein", "sliced Wasserstein distance to the EMA"],
   ["cosine", "cosine with the tensor received"],
+  ["token_cosine", "cosine with the EMA of the same tokens"],
+  ["target_cosine", "cosine with the head's rows of the targets"],
+  ["mean_share", "share of the mean token"],
+  ["checksum", "gradient checksum"],
   ["own_rows_cosine", "cosine with the gradient of its own rows"],
 ]);
 
 export const metricName = ({ metric }) => capitalize(METRIC_NAMES.get(metric) ?? metric);
 export const tensorName = ({ stage, tensor }) => `Stage ${stage}, ${tensor.replace("_", " ")}`;
-export const curveName = (ema) => tensorName(ema) + (ema.metric === "cosine" ? ", cosine" : "");
+export const curveName = (ema) => tensorName(ema) + (ema.metric.endsWith("cosine") ? ", cosine" : "");
 
 /** Return the chart of a `EmaView`. `rejected` has the points of the steps that have failed their audit. */
 export function emaChart(ema, rejected) {

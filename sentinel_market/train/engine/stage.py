@@ -41,7 +41,8 @@ from sentinel_market.train.engine.episodes import (
 from sentinel_market.train.engine.gradient import MicrobatchOutput, clip_gradient, present_tensors
 from sentinel_market.train.engine.tensors import NonFiniteError, is_finite
 from sentinel_market.train.models.initialization import make_initial_weights
-from sentinel_market.train.models.layout import ParameterSpec
+from sentinel_market.train.models.layout import ParameterSpec, embedding_and_head_names
+from sentinel_market.train.models.tensor_names import published_shapes
 
 
 class StageLayout:
@@ -79,6 +80,15 @@ class StageLayout:
     def initial_weights(self, seed: int) -> Tensor:
         """Return the weights before the first step: fp32, shape [N]. They have the same bits on every machine."""
         return make_initial_weights(self.section, self.stage, self.num_stages, seed)
+
+    def locate_head(self) -> ParameterSpec | str:
+        """Return the last stage's LM head [V, D]: its spec if it is trained, and otherwise its name in the store."""
+        _, head = embedding_and_head_names(self.section)
+        for spec in self.specs:
+            if spec.name == head:
+                return spec
+        [stored_name] = published_shapes(self.section, head)
+        return stored_name
 
 
 class Stage(StageLayout, ABC):

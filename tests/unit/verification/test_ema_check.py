@@ -14,14 +14,8 @@ from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.engine.codecs.gradients import BLOCK_SIZE, quantize_gradient
 from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.step import Update
-from sentinel_market.verification.ema_check import (
-    MAX_FENCE,
-    WARMUP_VALUES,
-    TensorStream,
-    run_ema_check,
-    update_baselines,
-)
-from sentinel_market.verification.ema_metrics import Baseline
+from sentinel_market.verification.ema_check import MAX_FENCE, WARMUP_VALUES, run_ema_check, update_baselines
+from sentinel_market.verification.ema_metrics import Baseline, TensorStream
 from tests.unit.support import HonestReplica
 
 Baselines = dict[TensorStream, Baseline]
@@ -288,3 +282,13 @@ def test_an_honest_update_may_grow_with_any_power_of_its_steps_from_a_half_to_on
     gradient = run_ema_check(baselines, local_update(steps, steps**power)).observations[-1]
     lower, upper = gradient.thresholds["norm"]
     assert lower < gradient.metrics["norm"] < upper
+
+
+def test_an_offset_is_flagged_in_gradients_whose_norm_varies_widely() -> None:
+    def step(scale: float, offset: float = 0.0) -> list[Update]:
+        gradient = scale * (torch.randn(2, 64, 32) + offset)
+        return [Update((MicrobatchOutput(input_gradient=gradient),), None)]
+
+    baselines, _ = learn([step(scale) for scale in (0.1, 1, 10) * 6])
+    assert not run_ema_check(baselines, step(1)).flags
+    assert [flag.metric for flag in run_ema_check(baselines, step(1, offset=1)).flags] == ["mean_share"]

@@ -14,16 +14,9 @@ from sentinel_market.train.engine.codecs.gradients import quantize_gradient
 from sentinel_market.train.engine.completions import Completions
 from sentinel_market.train.engine.gradient import MicrobatchOutput
 from sentinel_market.train.engine.step import Update
-from sentinel_market.verification.ema_check import (
-    WARMUP_VALUES,
-    EmaFlag,
-    EmaResult,
-    TensorStream,
-    run_ema_check,
-    update_baselines,
-)
+from sentinel_market.verification.ema_check import WARMUP_VALUES, EmaFlag, EmaResult, run_ema_check, update_baselines
 from sentinel_market.verification.ema_log import EmaLog, MetricValue, build_history, log_step, summarize_round
-from sentinel_market.verification.ema_metrics import METRICS, Baseline
+from sentinel_market.verification.ema_metrics import METRICS, Baseline, TensorStream
 
 ACTIVATION = torch.linspace(-1, 1, 2 * 8 * 16).reshape(2, 8, 16)
 
@@ -107,7 +100,8 @@ def test_a_vote_publishes_the_cosine_of_a_middle_stage() -> None:
     assert history.points == ((0, -1_000_000, None, None),)
 
 
-@pytest.mark.parametrize("name", METRICS)
+# test_pipeline_metrics.py covers the three metrics that need a pipeline's tokens or weights.
+@pytest.mark.parametrize("name", sorted(METRICS.keys() - {"token_cosine", "target_cosine", "checksum"}))
 @pytest.mark.parametrize("scale", [0.0, 1.0, 3e38])
 @pytest.mark.parametrize("activation", [ACTIVATION, ACTIVATION[:1, :1]], ids=["many tokens", "one token"])
 def test_each_metric_is_finite_and_fits_into_a_finding(name: str, scale: float, activation: Tensor) -> None:

@@ -18,7 +18,8 @@ from sentinel_market.train.engine.inputs import train_batch
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.errors import DeviceError, ProcessFailedError
 from sentinel_market.verification.draw import is_drawn
-from sentinel_market.verification.ema_check import EmaFlag, TensorStream
+from sentinel_market.verification.ema_check import EmaFlag
+from sentinel_market.verification.ema_metrics import TensorStream
 from tests.support.in_memory import JOB
 from tests.support.models import cpu_class
 from tests.support.scripted_job import (
@@ -172,13 +173,22 @@ def test_a_flag_leads_to_the_stage_that_has_lied(start_job: StartJob, stage: int
     assert finding.accused == LeaseId(stage, 1)
     assert finding.cursor == 6
     assert finding.trigger is Trigger.EMA_CHECK
-    assert f"{lie[0]} of stage {stage}" in finding.details
+    assert f"{lie[0].replace('_', ' ')} of stage {stage}" in finding.details
     assert finding.ema.stage == stage
     assert finding.ema.tensor == lie[0]
     assert finding.ema.points[-1][0] == 6
     assert job.dropped == {finding.accused}
     assert job.reported == [finding.accused]
     assert job.records[-1].work == ()
+
+
+def test_a_first_stage_that_keeps_all_statistics_is_flagged_by_its_tokens(start_job: StartJob) -> None:
+    job = start_job(stages=2, batch_size=4, rounds=LONG_ROUNDS)
+    job.train(6)
+    job.train(lies={0: ("activation", lambda activation: activation.roll(5, dims=1))})
+
+    assert causes(job) == [(FIRST, 6, Trigger.EMA_CHECK)]
+    assert job.findings[0].ema.metric == "token_cosine"
 
 
 def test_a_flag_audits_all_stages_and_costs_honest_workers_nothing(

@@ -29,7 +29,8 @@ from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.step import Update
 from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.blobs import digest_blob
-from sentinel_market.verification.ema_check import EmaFlag, EmaResult, TensorStream
+from sentinel_market.verification.ema_check import EmaFlag, EmaResult
+from sentinel_market.verification.ema_metrics import TensorStream
 from tests.support.in_memory import CONTACT_SECONDS, JOB, MemoryCoordinator
 from tests.support.scripted_job import FIRST, ROUNDS, ScriptedJob, StartJob, overflow, scale
 from verifier.steps.checker import StepChecker
