@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from http import HTTPStatus
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -34,7 +36,11 @@ def list_cases(context: CommandContext, name: str, number: int | None) -> None:
     """Show recent cases with their rulings. Without --job, NAME must be the network's owner or an admitted verifier."""
     from sentinel_market.network.chain.submitter import get_job
 
-    with _connect(context, name) as coordinator:
+    if number is None:
+        refusal = f"{name} is neither the network's owner nor an admitted verifier; name one of its jobs with --job"
+    else:
+        refusal = f"{name} takes no part in job {number}; name the key of its submitter, a worker or a verifier"
+    with explain_refusal(refusal), _connect(context, name) as coordinator:
         if number is None:
             jobs = [context.reader.market.get_job(job_id) for job_id in coordinator.get_reported_jobs()]
         else:
@@ -55,7 +61,8 @@ def pull(context: CommandContext, name: str, number: int, case_id: str, folder: 
 
     if folder.exists() and any(folder.iterdir()):
         raise ConfigError(f"{folder} is not empty; name a new folder")
-    with _connect(context, name) as coordinator:
+    refusal = f"{name} may not read evidence; name the key of the network's owner or of an admitted verifier"
+    with explain_refusal(refusal), _connect(context, name) as coordinator:
         entry = _find_case(context, coordinator, number, case_id)
         with show_transfer(coordinator, "Downloading the evidence"):
             pull_evidence(context.reader, coordinator, entry.report, folder)
@@ -83,6 +90,19 @@ def replay(context: CommandContext, folder: Path, device: str) -> int:
     result = {"case": entry.case, "key": entry.report.key, "outcome": ruling.outcome, "reason": ruling.reason}
     context.print_result(result, format_paragraph(text))
     return 0 if ruling.outcome == "upheld" else _UNPROVEN_EXIT_CODE
+
+
+@contextmanager
+def explain_refusal(message: str) -> Iterator[None]:
+    """Raise ConfigError with this message if the coordinator refuses a request because the key lacks a role."""
+    from sentinel_market.network.transport.client import RequestRefusedError
+
+    try:
+        yield
+    except RequestRefusedError as error:
+        if error.status != HTTPStatus.FORBIDDEN:
+            raise
+        raise ConfigError(message) from None
 
 
 def _connect(context: CommandContext, name: str) -> CoordinatorClient:
@@ -137,5 +157,7 @@ def _find_case(context: CommandContext, coordinator: CoordinatorClient, number: 
     digits = text.lower().removeprefix("0x")
     matches = [entry for entry in read_cases(context.reader, coordinator, job) if entry.id.startswith(digits)]
     if len(matches) != 1:
-        raise ConfigError(f"{len(matches)} cases of job {number} match {text}; `sentinel case list` shows the ids")
+        raise ConfigError(
+            f"{len(matches)} cases of job {number} match {text}; see `sentinel case list NAME --job {number}`"
+        )
     return matches[0]

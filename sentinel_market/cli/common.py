@@ -223,7 +223,9 @@ def command(
             run = click.option("--dry-run", is_flag=True, help=text)(run)
         if json_flag:
             run = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")(run)
-        result = click.command(name, command_class, epilog=_format_examples(example))(run)
+        description = " ".join((function.__doc__ or "").split())
+        summary = description.partition(". ")[0].removesuffix(".") + "."  # click would cut it off at the line's end.
+        result = click.command(name, command_class, short_help=summary, epilog=_format_examples(example))(run)
         if all(parameter.name != "yes" for parameter in result.params):  # All commands accept --yes, for scripts.
             result.params.append(click.Option(["--yes", "-y"], is_flag=True, hidden=True, expose_value=False))
         return result

@@ -94,7 +94,7 @@ def _join(
     if role == "verifier" and stake is not None:
         raise ConfigError(f"--stake {stake} is only for workers, because a verifier needs no stake; leave it out")
     context.shows_gas = False
-    use_join_line(context, line)
+    use_join_line(context, line, retry=False)  # `start_patiently` repeats all steps.
     load_libraries(context)
     options = parse_role_options(context, role, **flags)
     identity = ensure_identity(context, name)

@@ -20,11 +20,11 @@ CommandTable = dict[str, tuple[str, str]]
 """Each command's name, with its `module:attribute` and one line of help."""
 SECTIONS: Final[dict[str, CommandTable]] = {
     "Train a model": {
-        "tune": ("sentinel_market.cli.tune:tune", "Fine-tune or pretrain a model on your data."),
+        "tune": ("sentinel_market.cli.tune:tune", "Fine-tune or pretrain a model here, or post a job to a network."),
         "generate": ("sentinel_market.cli.result:generate", "Send a prompt to a trained model."),
         "evaluate": ("sentinel_market.cli.result:evaluate", "Measure a model's loss and metrics on a dataset."),
-        "job": ("sentinel_market.cli.job:job_group", "Post, follow and collect training jobs."),
-        "model": ("sentinel_market.cli.result:model", "Check a trained model, or add a base model to this machine."),
+        "job": ("sentinel_market.cli.job:job_group", "Follow, download, stop, resume and fund training jobs."),
+        "model": ("sentinel_market.cli.result:model", "Verify, merge, export or upload a model, or add a base model."),
     },
     "Earn with a machine": {
         "join": ("sentinel_market.cli.join:join", "Set up this machine as a worker or a verifier, and run it."),

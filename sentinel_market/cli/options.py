@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Final
@@ -11,12 +12,14 @@ import click
 
 from sentinel_market.train.config.fields import COMMON, DATA, Option, get_options, read_config, validate_values
 from sentinel_market.train.config.options import LENGTH_OPTIONS, TrainOptions
+from sentinel_market.utils.errors import ConfigError
 
 _TYPES: Final = {"integer": click.INT, "number": click.FLOAT}
 _MAIN_FLAGS: Final = """
---objective --epochs --steps --batch-size --learning-rate --out --merge --config --dry-run --yes --network
+--objective --epochs --steps --batch-size --learning-rate --out --merge --config --dry-run --yes --network --local
+--stages --replicas --audit
 --map --validation --seq-len --method --quantization --lora-rank --reward --device --budget --data --best
-""".split()  # noqa: SIM905 (a list would take 22 lines)
+""".split()  # noqa: SIM905 (a list would take 26 lines)
 """The flags that `--help` lists. Only `job continue` has the last two."""
 
 
@@ -105,11 +108,13 @@ class TrainCommand(click.Command):
         return self._make_flags(option for name, option in get_options(Options).items() if name not in shared)
 
     def _make_flags(self, options: Iterable[Option]) -> list[OptionFlag]:
-        return [
-            OptionFlag(option)
-            for option in options
-            if not self.is_continuation or option.inherit != "fixed" or option.group == DATA
-        ]
+        flags = []
+        for option in options:
+            if not self.is_continuation:
+                flags.append(OptionFlag(option))
+            elif option.inherit != "fixed" or option.group == DATA:
+                flags.append(OptionFlag(_describe_for_continuation(option)))
+        return flags
 
 
 class ContinueCommand(TrainCommand):
@@ -120,6 +125,9 @@ class ContinueCommand(TrainCommand):
 
 def collect_values(flags: Mapping[str, Any], config: Path | None, options_class: type[TrainOptions]) -> dict[str, Any]:
     """Return the options that the user has given. A flag overrides the file of `--config`. Raises ConfigError."""
+    for name, value in flags.items():
+        if value is not None and name not in get_options(options_class):
+            raise ConfigError(f"{name} is not an option of this run, which is local; remove it, or use --network LINE")
     given = validate_values(options_class, {name: value for name, value in flags.items() if value is not None})
     from_file = read_config(config, options_class) if config else {}
     if given.keys() & LENGTH_OPTIONS:  # A flag replaces the file's length, whatever its unit.
@@ -142,6 +150,13 @@ def format_flags(options: TrainOptions, names: Iterable[str]) -> list[str]:
             if item is not True:  # A switch takes no value.
                 words.append(str(item))
     return words
+
+
+def _describe_for_continuation(option: Option) -> Option:
+    """Remove a new run's default from the help of an option whose value follows from the earlier run."""
+    if option.inherit != "resolved" and option.name not in LENGTH_OPTIONS:
+        return option
+    return replace(option, default=None, description=option.description.partition(" Default: ")[0])
 
 
 def _parse_assignment(text: str) -> tuple[str, float]:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sentinel_market.cli.case import format_cases, read_cases
+from sentinel_market.cli.case import explain_refusal, format_cases, read_cases
 from sentinel_market.cli.common import CommandContext, command, yes_option
 from sentinel_market.cli.output import format_fields, format_table
 from sentinel_market.cli.prompts import confirm
@@ -100,7 +100,8 @@ def reports(context: CommandContext, key: str | None) -> None:
         home, identity = context.get_identity(key)
         account = identity.account
     signing_key = home.keystore.open_cold(identity.name, home.get_password(identity.name))
-    with connect_coordinator(chain, signing_key, account=account) as coordinator:
+    refusal = f"{identity.name} is neither the network's owner nor an admitted verifier; name one of them with --key"
+    with explain_refusal(refusal), connect_coordinator(chain, signing_key, account=account) as coordinator:
         jobs = sorted(map(chain.market.get_job, coordinator.get_reported_jobs()), key=lambda job: job.number)
         cases = [(job, case) for job in jobs for case in read_cases(chain, coordinator, job) if case.needs_review]
         audits = {verifier: totals.model_dump() for verifier, totals in coordinator.get_audit_totals().items()}

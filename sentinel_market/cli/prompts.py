@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from functools import partial
 from typing import TYPE_CHECKING
 
 import click
@@ -14,11 +15,14 @@ if TYPE_CHECKING:  # It is slow to import.
     from sentinel_market.network.keys import Identity
 
 
-def use_join_line(context: CommandContext, line: str) -> None:
+def use_join_line(context: CommandContext, line: str, *, retry: bool = True) -> None:
     """Join the line's network. Call it before anything reads `context.network`, which is cached."""
     from sentinel_market.network.join import join_network
+    from sentinel_market.network.retry import retry_outages
 
-    context.print_note(f"Using the network at {join_network(context.settings, line).coordinator}.")
+    join = partial(join_network, context.settings, line)
+    network = retry_outages(join) if retry else join()
+    context.print_note(f"Using the network at {network.coordinator}.")
 
 
 def ensure_identity(context: CommandContext, name: str) -> Identity:

@@ -2,28 +2,20 @@
 
 from __future__ import annotations
 
-import logging
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from sentinel_market.cli.common import CommandContext, combine_options
 from sentinel_market.train.compute.device import Devices, choose_device, describe_untested, is_cpu
-from sentinel_market.utils.errors import RecoverableError, SentinelError
-from sentinel_market.utils.files import disk_errors
 from sentinel_market.utils.logs import start_logging
 
 if TYPE_CHECKING:  # It is slow to import.
     from sentinel_market.cli.membership.roles import RoleOptions
     from sentinel_market.node.participant import Participant
     from sentinel_market.protocol.listing import ListedRole
-
-log = logging.getLogger(__name__)
-
-_RETRY_SECONDS: Final = 2.0
 
 
 shared_options = combine_options(
@@ -117,25 +109,12 @@ def load_libraries(context: CommandContext) -> None:
 
 
 def start_patiently(context: CommandContext, name: str, start: Callable[[], None]) -> None:
-    """Run an identity's program. If it has joined before, wait while the coordinator, the chain or the disk fails."""
+    """Run an identity's program, and wait out an outage as `retry_outages` does."""
     from sentinel_market.cli.membership.control import has_joined
-    from sentinel_market.network.retry import WarningLog
-    from sentinel_market.network.transport.client import RequestRefusedError
+    from sentinel_market.network.retry import retry_outages
 
     start_logging()
-    warnings = WarningLog(log)
-    while True:
-        try:
-            with disk_errors():
-                return start()
-        except SentinelError as error:
-            # Log the underlying error, because the outer error adds advice that suits only a first start.
-            failure = error.__cause__ if isinstance(error.__cause__, RecoverableError) else error
-            is_outage = isinstance(failure, RecoverableError) and not isinstance(failure, RequestRefusedError)
-            if not (is_outage and has_joined(context.settings, name)):
-                raise
-            warnings.warn(failure)
-        time.sleep(_RETRY_SECONDS)
+    retry_outages(start, has_joined=lambda: has_joined(context.settings, name))
 
 
 @contextmanager

@@ -121,7 +121,7 @@ def require_funds(chain: ChainClient, identity: Identity, *, money: int, needs_h
         try:
             use_faucet(chain, identity)
         except CoordinatorUnavailableError as error:
-            raise CoordinatorUnavailableError(f"{error}; or send {', and '.join(shortfalls)}") from None
+            raise CoordinatorUnavailableError(f"{error}; or send {', and '.join(shortfalls)}") from error
         shortfalls = find_shortfalls(chain, identity.account, money=money, hot_key=hot_key)
     if shortfalls:
         reason = "the faucet gives too little for this" if chain.network.faucet else "this network has no faucet"

@@ -8,12 +8,28 @@ import re
 import time
 from collections import Counter
 from collections.abc import Callable
-from typing import Final
+from time import sleep
+from typing import Final, TypeVar
 
+from sentinel_market.network.transport.client import RequestRefusedError
 from sentinel_market.protocol.market import Job
-from sentinel_market.utils.errors import JobLossError, JobUnavailableError, ProcessFailedError
+from sentinel_market.utils.errors import (
+    DiskError,
+    JobLossError,
+    JobUnavailableError,
+    ProcessFailedError,
+    RecoverableError,
+    SentinelError,
+)
+from sentinel_market.utils.files import disk_errors
 from sentinel_market.utils.text import escape_controls, format_duration
 
+log = logging.getLogger(__name__)
+
+_T = TypeVar("_T")
+_RETRY_SECONDS: Final = 2.0
+_FIRST_CONTACT_SECONDS: Final = 120
+"""A first contact gives up after this time, because its address may be wrong."""
 _FIRST_PAUSES: Final = {JobLossError: 3600, JobUnavailableError: 60, ProcessFailedError: 300}
 """The seconds for which a job is skipped after each kind of error that may pass. The first match counts."""
 _MAX_DOUBLINGS: Final = 4
@@ -45,6 +61,32 @@ class WarningLog:
         if self._repeat_at:
             self._repeat_at.clear()
             self._logger.info(sentence)
+
+
+def retry_outages(action: Callable[[], _T], *, has_joined: Callable[[], bool] = lambda: False) -> _T:
+    """Return the result of an action that is safe to repeat. While the coordinator or the chain is down, warn and wait.
+
+    Args:
+        has_joined: Tells whether the program has worked on this network before. It then waits without a limit, and
+            also for its disk. Otherwise the error is raised after two minutes.
+    """
+    warnings = WarningLog(log)
+    gives_up_at = math.inf
+    while True:
+        try:
+            with disk_errors():
+                return action()
+        except SentinelError as error:
+            # Log the underlying error, because the outer error adds advice that suits only the last attempt.
+            failure = error.__cause__ if isinstance(error.__cause__, RecoverableError) else error
+            if not isinstance(failure, RecoverableError) or isinstance(failure, RequestRefusedError):
+                raise
+            gives_up_at = min(gives_up_at, time.monotonic() + _FIRST_CONTACT_SECONDS)
+            needs_user = isinstance(failure, DiskError) or time.monotonic() >= gives_up_at
+            if needs_user and not has_joined():
+                raise
+            warnings.warn(failure)
+        sleep(_RETRY_SECONDS)
 
 
 class SkippedJobs:

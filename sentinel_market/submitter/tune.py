@@ -12,6 +12,7 @@ from typing import Any
 from sentinel_market.network.identity import choose_submitter, creating_keys
 from sentinel_market.network.join import join_network
 from sentinel_market.network.keys import Keystore
+from sentinel_market.network.retry import retry_outages
 from sentinel_market.submitter.books import describe_pool
 from sentinel_market.submitter.client import Client, JobRefusedError
 from sentinel_market.submitter.cost import Cost
@@ -47,7 +48,7 @@ def tune_on_network(
     if options.budget is None and not (dry_run or options.crowdfund):
         raise ConfigError('a job on a network is paid without a confirmation; limit its cost, as with budget="5"')
     if isinstance(network, str):
-        join_network(settings, network)
+        retry_outages(lambda: join_network(settings, network))
     with Client(key, settings) as client:
         quote = client.quote(model, data, options, dry_run=dry_run)
         if dry_run:

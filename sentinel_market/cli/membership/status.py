@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from sentinel_market.cli.membership.control import Program, read_program
 from sentinel_market.network.chain.client import ChainClient
-from sentinel_market.network.chain.staking import gas_reserve
+from sentinel_market.network.chain.staking import RESERVE_TRANSACTIONS, gas_reserve
 from sentinel_market.network.chain.vault import Account
 from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.keys import Identity
@@ -67,6 +67,10 @@ def read_status(chain: ChainClient, settings: Settings, accounts: Sequence[Ident
         account = owner if isinstance(owner, str) else owner.account
         vault = chain.vault.get_account(account, block=block)
         gas = {address: chain.gas_balance(address) for address in (account, vault.hot_key) if address is not None}
+        is_verifier = chain.registry.is_admitted(account, block=block)
+        needed_gas = dict.fromkeys(gas, reserve // 2)  # Below this, `join` and `tune` ask for gas too.
+        if is_verifier and vault.hot_key != account:
+            needed_gas[account] = reserve // RESERVE_TRANSACTIONS  # Its hot key sends all but a rare transaction.
         status = AccountStatus(
             account=account,
             identity=identity,
@@ -74,9 +78,9 @@ def read_status(chain: ChainClient, settings: Settings, accounts: Sequence[Ident
             wallet=chain.token.balance_of(account, block=block),
             vault=vault,
             slots=_list_slots(chain, account, block) if vault.reserved_stake else [],
-            is_verifier=chain.registry.is_admitted(account, block=block),
+            is_verifier=is_verifier,
             gas=gas,
-            low_on_gas=tuple(address for address, wei in gas.items() if wei < reserve),
+            low_on_gas=tuple(address for address, wei in gas.items() if wei < needed_gas[address]),
             program=None if identity is None else read_program(settings, identity.name),
             working=tuple(job for job in running_jobs if _holds_slot(account, job)),
             verifying=tuple(job for job in running_jobs if account in job.terms.verifiers),

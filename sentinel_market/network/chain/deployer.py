@@ -35,6 +35,10 @@ MAX_JOB_SLOTS: Final = 512
 """The most slots of a job. `Market.getJob` takes 30,000 gas per slot, and a transaction has at most 2^24 gas."""
 _CANCUN_PROBE: Final = bytes.fromhex("5f5f5d5f5f5f5e00")
 """This code runs TSTORE and MCOPY. The contracts need them, and older chains lack them."""
+_BLOCK_NUMBER_PROBE: Final = bytes.fromhex("435f5260205ff3")
+"""This code returns `block.number`."""
+_MAX_NODE_LAG: Final = 64
+"""The nodes behind one URL may differ by this many blocks."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -116,11 +120,11 @@ def deploy_contracts(
     With a journal and a plan, repeating the call after a crash continues the deployment, and pays for nothing twice.
 
     Raises:
-        ChainMismatchError: No node answers, or the chain is older than Cancun.
+        ChainMismatchError: No node answers, or see `require_suitable_chain`.
     """
     provider = FallbackProvider(rpc, retry_seconds=RETRY_SECONDS)
     chain_id = read_chain_id(provider)
-    _require_cancun(provider, chain_id)
+    require_suitable_chain(provider)
     reader = ChainReader(provider, {})
     journal = None
     if journal_dir is not None:
@@ -171,7 +175,12 @@ def deploy_contracts(
     )
 
 
-def _require_cancun(provider: FallbackProvider, chain_id: int) -> None:
+def require_suitable_chain(provider: FallbackProvider) -> None:
+    """Raise ChainMismatchError if the chain is older than Cancun, or its contracts see another chain's block numbers.
+
+    Programs find a job's records in the blocks whose numbers the contracts have stored.
+    """
+    chain_id = read_chain_id(provider)
     try:
         provider.w3.eth.call({"data": _CANCUN_PROBE})
     except (RpcError, RevertError) as error:
@@ -179,6 +188,14 @@ def _require_cancun(provider: FallbackProvider, chain_id: int) -> None:
             f"chain {chain_id} lacks opcodes that the contracts need ({error}); choose a chain with the EVM "
             "version Cancun or later"
         ) from None
+    before = provider.w3.eth.block_number
+    in_contract = int.from_bytes(provider.w3.eth.call({"data": _BLOCK_NUMBER_PROBE}))
+    after = provider.w3.eth.block_number
+    if not before - _MAX_NODE_LAG <= in_contract <= after + _MAX_NODE_LAG:
+        raise ChainMismatchError(
+            f"chain {chain_id} is at block {after}, but its contracts see the block.number {in_contract}, so no "
+            "record of a job could be found; choose a chain on which they agree, which rules out Arbitrum"
+        )
 
 
 def _measure_block_seconds(reader: ChainReader, newest: int) -> float:

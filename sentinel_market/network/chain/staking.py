@@ -9,7 +9,8 @@ from sentinel_market.network.chain.reverts import ignore_revert
 from sentinel_market.network.chain.vault import Account
 from sentinel_market.utils.errors import ConfigError
 
-_RESERVE_GAS: Final = 20 * 300_000
+RESERVE_TRANSACTIONS: Final = 20
+_RESERVE_GAS: Final = RESERVE_TRANSACTIONS * 300_000
 """The gas for twenty typical transactions."""
 
 

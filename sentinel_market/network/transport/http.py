@@ -191,7 +191,7 @@ class HttpClient:
         try:
             return self.send(method, path, headers=headers, body=body, max_bytes=max_bytes, wait=wait, pause=pause)
         except NETWORK_ERRORS as error:
-            reason = escape_controls(str(error)[:200]) or type(error).__name__
+            reason = _describe_failure(error)
             message = f"the coordinator at {self.url} does not answer{describe_route(self.url)}: {reason}"
             raise CoordinatorUnavailableError(message) from None
 
@@ -255,6 +255,15 @@ class HttpClient:
 
         body = join_blob(read())
         return None if size > max_bytes else body
+
+
+def _describe_failure(error: Exception) -> str:
+    cause = error.args[0] if error.args else None  # httpcore wraps the socket's error.
+    if isinstance(cause, ConnectionRefusedError):
+        return "it refuses the connection, so it may be down"
+    if isinstance(cause, (ssl.SSLEOFError, ssl.SSLZeroReturnError, ConnectionResetError)):
+        return "the connection was closed, so it may be down"
+    return escape_controls(str(error)[:200]) or type(error).__name__
 
 
 def _find_header(headers: list[tuple[bytes, bytes]], name: str) -> bytes:

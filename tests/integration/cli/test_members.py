@@ -26,6 +26,7 @@ from sentinel_market.cli.common import CommandContext
 from sentinel_market.coordinator.settings import GatewaySettings
 from sentinel_market.coordinator.wheel import build_wheel
 from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.chain.staking import gas_reserve
 from sentinel_market.network.chain.vault import StakeVault
 from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.hosting.certificate import leaf_certificate, make_certificate
@@ -223,8 +224,8 @@ def test_a_restart_waits_for_the_network_and_resumes_before_any_benchmark(
     member(*join)
     assert served[-1] == served[-2]
 
-    restarts = SimpleNamespace(sleep=lambda _: market.coordinator.start())
-    monkeypatch.setattr("sentinel_market.cli.roles.time", restarts, raising=False)
+    monkeypatch.setattr("sentinel_market.network.retry._FIRST_CONTACT_SECONDS", 0)
+    monkeypatch.setattr("sentinel_market.network.retry.sleep", lambda _: market.coordinator.start())
     monkeypatch.setattr("sentinel_market.cli.membership.roles.serve_role", interrupt)
     for command in (join, ("run", role, role)):
         market.coordinator.stop()
@@ -280,6 +281,7 @@ def test_without_a_faucet_it_says_what_to_send(start_market: StartMarket, member
 def test_a_wrong_line_gets_a_sentence(
     start_market: StartMarket, member: Member, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("sentinel_market.network.retry._FIRST_CONTACT_SECONDS", 0)
     market, impostor = start_market(), start_market(pinned=make_certificate())
     url, digest = market.line().split("#")
     for line, code, sentence in (
@@ -471,3 +473,29 @@ def test_verifiers_are_listed_with_their_offers(market: SharedMarket, member: Me
     output = member("network", "verifiers").output
     assert "1.00 TEST an hour" in output
     assert str(CLASSES["cpu"]) in output
+
+
+@pytest.mark.parametrize("words", [("join", "--yes"), ("job", "watch", "1", "--network")])
+def test_a_first_contact_waits_for_the_coordinator(market, member, monkeypatch, caplog, words):
+    market.coordinator.stop()
+    monkeypatch.setattr("sentinel_market.network.retry.sleep", lambda _: market.coordinator.start())
+    output = member(*words, market.line(), code=0 if "join" in words else 2).output
+    assert "trying again" in output + caplog.text
+    assert "Using the network" in output
+
+
+def test_a_refusal_for_a_missing_role_names_the_way_out(market: SharedMarket, member: Member) -> None:
+    member("join", market.line(), "--yes")
+    post_job(market.net, market.verifier, [market.verifier])
+    assert "--job" in member("case", "list", "worker", code=2).output
+    assert "submitter" in member("case", "list", "worker", "--job", 1, code=2).output
+    assert "admitted verifier" in member("case", "pull", "worker", 1, "ab", member.home / "case", code=2).output
+    assert "--key" in member("network", "reports", "--key", "worker", code=2).output
+
+
+def test_gas_is_not_low_just_after_the_requested_amount_was_sent(market: SharedMarket, member: Member) -> None:
+    member("join", market.line(), "--yes")
+    reserve = gas_reserve(market.net.reader)
+    for key in ("account", "hot"):
+        market.net.chain.rpc("hardhat_setBalance", member.status()[key], hex(reserve * 9 // 10))
+    assert member.status()["low_on_gas"] == []

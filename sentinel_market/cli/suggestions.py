@@ -1,0 +1,64 @@
+"""Answers an unknown option or command with our name for it. click's own guesses are often unrelated."""
+
+from __future__ import annotations
+
+import re
+from difflib import get_close_matches
+from typing import Final
+
+import click
+
+from sentinel_market.cli.options import ContinueCommand, TrainCommand
+from sentinel_market.train.config.fields import SYNONYMS, get_options
+from sentinel_market.train.config.options import TrainOptions
+
+_COMMANDS: Final = {
+    "cancel": "job close",
+    "download": "job pull",
+    "eval": "evaluate",
+    "export": "model export",
+    "finetune": "tune",
+    "logs": "job watch",
+    "merge": "model merge",
+    "post": "tune",
+    "pull": "job pull",
+    "push": "model push",
+    "resume": "job continue",
+    "submit": "tune",
+    "train": "tune",
+}
+"""Our command for a word that users try after `sentinel` or `sentinel job`."""
+
+
+def suggest_command(name: str, context: click.Context) -> str:
+    """Return the way out for a subcommand that the context's group lacks."""
+    group = context.command
+    assert isinstance(group, click.Group)
+    if name in _COMMANDS and group.name in ("sentinel", "job"):
+        return f"Use `sentinel {_COMMANDS[name]}`."
+    similar = get_close_matches(name, group.list_commands(context), cutoff=0.75)
+    return f"Did you mean {similar[0]}?" if similar else "--help lists the commands."
+
+
+def suggest_option(flag: str, context: click.Context) -> str:
+    """Return the way out for a flag that the context's command lacks."""
+    command = context.command
+    flags = {}
+    for parameter in command.get_params(context):
+        if isinstance(parameter, click.Option):
+            flags[parameter.name] = max(parameter.opts, key=len)
+
+    name = flag.lstrip("-").replace("-", "_")
+    advice = SYNONYMS.get(name, name)
+    # A word after "the" is prose, and no keyword.
+    with_flags = re.sub(r"(?<!the )\b\w+", lambda word: flags.get(word[0], word[0]), advice)
+    if with_flags != advice:
+        return f"Use {with_flags}."
+    if isinstance(command, ContinueCommand) and advice in get_options(TrainOptions):
+        return "A continued run cannot change it. Remove it, or start a new run with `sentinel tune --adapter`."
+    if isinstance(command, TrainCommand) and name in SYNONYMS:
+        return f"Use {advice}."
+    similar = get_close_matches(flag, list(flags.values()), cutoff=0.8)
+    if similar:
+        return f"Did you mean {similar[0]}?"
+    return "--help-all lists the options." if isinstance(command, TrainCommand) else "--help lists the options."

@@ -1,0 +1,26 @@
+"""The errors of the HTTP client."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from contextlib import closing
+
+import pytest
+
+from sentinel_market.network.transport.http import HttpClient
+from sentinel_market.utils.errors import CoordinatorUnavailableError
+
+
+def test_a_proxy_without_its_coordinator_gives_no_ssl_jargon() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as proxy:
+
+        def hang_up() -> None:
+            with proxy.accept()[0] as connection:
+                connection.recv(1 << 16)
+
+        threading.Thread(target=hang_up, daemon=True).start()
+        client = HttpClient(f"https://127.0.0.1:{proxy.getsockname()[1]}", timeout=60)
+        with closing(client), pytest.raises(CoordinatorUnavailableError, match="down") as raised:
+            client.request("GET", "/manifest", headers={})
+    assert "SSL" not in str(raised.value)
