@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
+import sys
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
@@ -117,6 +118,18 @@ def _choose_group(item: pytest.Function) -> str:
     if hasattr(item.module, "on_gpu") or hasattr(item.module, "call_on_gpu"):
         return "simulated-cuda"  # They share one fork server, which has to import torch.
     return item.nodeid.partition("::")[0]  # The tests of a file share their fixtures.
+
+
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    """Fail a run of the quick tests that has warnings, on the Python of CI. On later ones, libraries may have more.
+
+    `-W error` would raise inside the code under test, which may catch that, and in all processes forked from it.
+    """
+    reporter = session.config.pluginmanager.get_plugin("terminalreporter")
+    is_strict = session.config.getoption("slow") == "exclude" and sys.version_info[:2] == (3, 11)
+    if is_strict and reporter is not None and reporter.stats.get("warnings"):
+        reporter.write_line("\nThis run fails, because the quick tests must have no warnings.", red=True)
+        session.exitstatus = session.exitstatus or pytest.ExitCode.TESTS_FAILED
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
