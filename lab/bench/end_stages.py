@@ -63,7 +63,7 @@ def record_run(workload: Workload, num_stages: int) -> list[RecordedStep]:
     """Train honestly, and print the false alarms and the range of each end's metric."""
     steps = []
     baselines: Baselines = {}
-    values: dict[str, list[float]] = {"token_cosine": [], "target_cosine": [], "mean_share": []}
+    values: dict[str, list[float]] = {"token_cosine": [], "target_cosine": []}
     num_flagged = 0
     for inputs, claims in train(workload, num_stages):
         updates = [claim.update for claim in claims]
@@ -109,7 +109,7 @@ def print_trials(steps: Sequence[RecordedStep]) -> None:
     last_stage = len(steps[0].updates) - 1
     ends = {
         TensorStream(0, "activation"): ["token_cosine"],
-        TensorStream(last_stage, "input_gradient"): ["target_cosine", "mean_share"],
+        TensorStream(last_stage, "input_gradient"): ["target_cosine", "coherence"],
     }
     starts = range(FIRST_TRIAL, len(steps) - TRIAL_STEPS, TRIAL_INTERVAL)
 
@@ -131,7 +131,7 @@ def print_trials(steps: Sequence[RecordedStep]) -> None:
 
 @contextmanager
 def _time_pipeline_metrics() -> Iterator[list[float]]:
-    """Collect the CPU seconds of each call that `pipeline_metrics` and the mean share add."""
+    """Collect the CPU seconds of each call that `pipeline_metrics` and the coherence add."""
     seconds: list[float] = []
 
     def timed(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -146,8 +146,8 @@ def _time_pipeline_metrics() -> Iterator[list[float]]:
     with ExitStack() as stack:
         for owner, name in ((PipelineStep, "extend_summary"), (TokenTable, "compare"), (TokenTable, "update")):
             stack.enter_context(mock.patch.object(owner, name, timed(getattr(owner, name))))
-        mean_share = replace(METRICS["mean_share"], compute=timed(METRICS["mean_share"].compute))
-        stack.enter_context(mock.patch.dict(METRICS, mean_share=mean_share))
+        coherence = replace(METRICS["coherence"], compute=timed(METRICS["coherence"].compute))
+        stack.enter_context(mock.patch.dict(METRICS, coherence=coherence))
         yield seconds
 
 
@@ -175,7 +175,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--stages", type=int, default=4)
     parser.add_argument("--steps", type=int, default=108)
-    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--seed", type=int, default=2)
     parser.add_argument("--cost", action="store_true", help="measure only the CPU time of the metrics, in a few steps")
     arguments = parser.parse_args()
     torch.manual_seed(arguments.seed)

@@ -323,7 +323,7 @@ def _compute_thresholds(
     """Return the paper's Tukey fences: Q1 - k * IQR and Q3 + k * IQR."""
     first_quartile, third_quartile = quartiles
     margin = metric.fence_share * fence * max(third_quartile - first_quartile, metric.min_range)
-    shrinkage = _GRADIENT_SHRINKAGE if stream.is_backward and metric.is_logarithm else 0.0
+    shrinkage = _GRADIENT_SHRINKAGE if stream.is_backward and metric.measures_size else 0.0
     return first_quartile - margin - shrinkage, third_quartile + margin
 
 

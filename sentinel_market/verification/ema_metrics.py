@@ -30,6 +30,7 @@ _LOSS_OFFSET = 1.0
 # These kinds of tensor have one number for each target or completion.
 _LISTS = ("losses", "rewards", "lengths")
 MAX_ROWS = 1024
+_COHERENCE_TOKENS = 256
 _NUM_PROJECTIONS = 8
 _NUM_QUANTILES = 9
 
@@ -107,6 +108,7 @@ class Metric:
         uses_baseline: Whether `compute` reads the baseline. Such a metric skips the first tensor of a stream.
         is_logarithm: Whether the EMA check takes the natural logarithm. Then thresholds follow a gradient that shrinks.
             A metric that can be negative must set this to False.
+        measures_size: Whether the metric is proportional to the tensor. A gradient then gets a far lower threshold.
         min_range: The smallest interquartile range that the thresholds assume, after the logarithm. A short window
             can be tighter than the next honest value.
         fence_share: The share of `Baseline.fence` that the thresholds use.
@@ -116,6 +118,7 @@ class Metric:
     kinds: Collection[str] = ("activation", "input_gradient", "gradient")
     uses_baseline: bool = False
     is_logarithm: bool = True
+    measures_size: bool = False
     min_range: float = 0.1
     fence_share: float = 1.0
 
@@ -162,13 +165,19 @@ def _cosine_with_received(summary: TensorSummary, _baseline: Baseline) -> Tensor
     return (summary.directions * summary.received).sum() / num_tokens
 
 
-def _mean_share(summary: TensorSummary, _baseline: Baseline) -> Tensor:
-    """Return the norm of the mean token, as a share of the tokens' mean norm. A common offset raises it toward 1.
+def _coherence(summary: TensorSummary, _baseline: Baseline) -> Tensor | None:
+    """Return the root mean square of the cosines between different tokens, or None for a single token.
 
-    The norm of an honest gradient varies so much in fine-tuning that the L1 distance misses such an offset.
+    The tokens of a true gradient share a few directions. Noise or random signs lower the coherence toward
+    1 / sqrt(width), and a common offset raises it toward 1.
     """
-    share: Tensor = summary.mean.norm() / summary.rows.norm(dim=1).mean().clamp(min=1e-60)
-    return share
+    tokens = sample_rows(summary.rows, 0, limit=_COHERENCE_TOKENS)
+    num_pairs = len(tokens) * (len(tokens) - 1)
+    if num_pairs == 0:
+        return None
+    directions = functional.normalize(tokens, dim=1, eps=1e-60)
+    cosines = (directions @ directions.T).fill_diagonal_(0)
+    return (cosines.square().sum() / num_pairs).sqrt()
 
 
 def _token_cosine(summary: TensorSummary, baseline: Baseline) -> Tensor | None:
@@ -186,15 +195,15 @@ def _checksum(summary: TensorSummary, _baseline: Baseline) -> Tensor | None:
 
 
 METRICS: Final[Mapping[str, Metric]] = {
-    "l1": Metric(_l1_distance, uses_baseline=True),
+    "l1": Metric(_l1_distance, uses_baseline=True, measures_size=True),
     "l2": Metric(
         _normalized_l2_distance, kinds=("activation",), uses_baseline=True, is_logarithm=False, min_range=0.04
     ),
     "sign_flips": Metric(
         _sign_flip_ratio, kinds=("activation", "gradient"), uses_baseline=True, is_logarithm=False, min_range=0.03
     ),
-    "sliced_wasserstein": Metric(_sliced_wasserstein_distance, uses_baseline=True),
-    "norm": Metric(_root_mean_square),
+    "sliced_wasserstein": Metric(_sliced_wasserstein_distance, uses_baseline=True, measures_size=True),
+    "norm": Metric(_root_mean_square, measures_size=True),
     "mean": Metric(_mean_loss, kinds=_LISTS),
     # The gradients of a pretrained model have a cosine of only about 0.2. The whole fence would let 0 pass.
     "cosine": Metric(
@@ -207,11 +216,10 @@ METRICS: Final[Mapping[str, Metric]] = {
     "token_cosine": Metric(
         _token_cosine, kinds=("activation",), uses_baseline=True, is_logarithm=False, min_range=0.08, fence_share=0.5
     ),
-    # Flipping 30 % of the signs only lowers this cosine from about 0.17 to 0.07, so its fences are the tightest.
     "target_cosine": Metric(
-        _target_cosine, kinds=("input_gradient",), is_logarithm=False, min_range=0.04, fence_share=0.45
+        _target_cosine, kinds=("input_gradient",), is_logarithm=False, min_range=0.04, fence_share=0.5
     ),
-    "mean_share": Metric(_mean_share, kinds=("input_gradient",), is_logarithm=False, min_range=0.15, fence_share=0.5),
+    "coherence": Metric(_coherence, kinds=("input_gradient",), fence_share=0.75),
     "checksum": Metric(_checksum, kinds=("gradient",), is_logarithm=False, min_range=0.04),
 }
 """All metrics, by name. A name has at most 24 characters of a-z, 0-9 and _.

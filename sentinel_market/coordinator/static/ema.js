@@ -11,7 +11,7 @@ const METRIC_NAMES = new Map([
   ["cosine", "cosine with the tensor received"],
   ["token_cosine", "cosine with the EMA of the same tokens"],
   ["target_cosine", "cosine with the head's rows of the targets"],
-  ["mean_share", "share of the mean token"],
+  ["coherence", "coherence of the tokens"],
   ["checksum", "gradient checksum"],
   ["own_rows_cosine", "cosine with the gradient of its own rows"],
 ]);

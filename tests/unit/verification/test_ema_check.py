@@ -9,6 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from lab.attacks.updates import PAPER_ATTACKS, TensorHistory
 from lab.harness.pipeline import Lie
 from sentinel_market.train.config.spec import ModelSection
 from sentinel_market.train.engine.codecs.gradients import BLOCK_SIZE, quantize_gradient
@@ -284,11 +285,15 @@ def test_an_honest_update_may_grow_with_any_power_of_its_steps_from_a_half_to_on
     assert lower < gradient.metrics["norm"] < upper
 
 
-def test_an_offset_is_flagged_in_gradients_whose_norm_varies_widely() -> None:
-    def step(scale: float, offset: float = 0.0) -> list[Update]:
-        gradient = scale * (torch.randn(2, 64, 32) + offset)
-        return [Update((MicrobatchOutput(input_gradient=gradient),), None)]
+@pytest.mark.parametrize("attack", ["bias", "random signs"])
+def test_the_coherence_flags_false_gradients_although_honest_norms_vary_widely(attack: str) -> None:
+    def gradient(scale: float) -> Tensor:
+        return scale * torch.randn(2, 64, 48) @ torch.randn(48, 512)
 
-    baselines, _ = learn([step(scale) for scale in (0.1, 1, 10) * 6])
-    assert not run_ema_check(baselines, step(1)).flags
-    assert [flag.metric for flag in run_ema_check(baselines, step(1, offset=1)).flags] == ["mean_share"]
+    def step(tensor: Tensor) -> list[Update]:
+        return [Update((MicrobatchOutput(input_gradient=tensor),), None)]
+
+    baselines, _ = learn([step(gradient(scale)) for scale in (0.1, 1, 10) * 6])
+    assert not run_ema_check(baselines, step(gradient(1))).flags
+    false = PAPER_ATTACKS[attack](gradient(1), TensorHistory(history=[]))
+    assert [flag.metric for flag in run_ema_check(baselines, step(false)).flags] == ["coherence"]

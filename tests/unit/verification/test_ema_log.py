@@ -116,6 +116,9 @@ def test_each_metric_is_finite_and_fits_into_a_finding(name: str, scale: float, 
 
     for kind in metric.kinds:
         stream = TensorStream(0 if kind in ("rewards", "lengths") else 1, kind)
+        if name == "coherence" and activation is not ACTIVATION:  # It needs two tokens.
+            assert (stream, name) not in log[1]
+            continue
         assert math.isfinite(log[1][stream, name].value)
         flag = EmaFlag(stream=stream, microbatch=0, metric=name, value=0, lower=0, upper=0)
         assert build_history(log, 0, flag).is_logarithm == metric.is_logarithm
