@@ -111,6 +111,8 @@ def _join(
         # A running participant catches Ctrl-C, so it must be closed before the confirmation prompt.
         with running_participant(context, identity.name, options.devices) as participant:
             policy = measure_job_policy(participant, options)
+        if participant.stopping.is_set():
+            return
     hourly_price = options.min_pay if policy is None else policy.hourly_price
     machine = None if policy is None else policy.machine
     if not _ask_consent(context, consent, hourly_price=hourly_price, machine=machine, yes=yes):

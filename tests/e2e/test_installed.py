@@ -9,9 +9,9 @@ import json
 import os
 import re
 import shutil
-import signal
 import subprocess
 import sys
+import time
 import zipfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -79,6 +79,21 @@ def run_network(*options: str) -> Iterator[str]:
         sentinel("network", "down")
 
 
+@contextmanager
+def run_worker(join_line: str) -> Iterator[None]:
+    """Join as a worker, and wait until it is online."""
+    log = Path("worker.log")
+    with log.open("w") as output, subprocess.Popen(["sentinel", "join", join_line, "--yes"], stderr=output) as worker:
+        try:
+            while "Waiting for a job" not in log.read_text():
+                assert worker.poll() is None
+                time.sleep(0.2)
+            yield
+        finally:
+            worker.kill()
+            sys.stderr.write(log.read_text())  # pytest shows it after a failure.
+
+
 def download(join_line: str, path: str) -> bytes:
     with urlopen(join_line.partition("#")[0] + path, timeout=60) as response:
         return response.read()
@@ -108,11 +123,7 @@ def test_a_network_starts_on_hardhat_and_serves_its_page(folder: Path) -> None:
 @pytest.mark.live
 def test_a_worker_joins_a_network_on_anvil_and_finishes_a_job(folder: Path) -> None:
     shutil.copy(ROOT / "examples" / "commands" / "train.jsonl", folder)
-    with run_network() as join_line, subprocess.Popen(["sentinel", "join", join_line, "--yes"]) as worker:
-        try:
-            options = ["--offline", "--steps", "4", "--auction-seconds", "10", "--yes", "--out", "my-model"]
-            sentinel("tune", "tiny", "train.jsonl", "--network", join_line, *options)
-            sentinel("model", "verify", "my-model", "--chain")
-        finally:
-            worker.send_signal(signal.SIGTERM)
-    assert worker.returncode == 0
+    with run_network() as join_line, run_worker(join_line):
+        options = ["--offline", "--steps", "4", "--auction-seconds", "10", "--yes", "--out", "my-model"]
+        sentinel("tune", "tiny", "train.jsonl", "--network", join_line, *options)
+        sentinel("model", "verify", "my-model", "--chain")

@@ -172,6 +172,15 @@ def test_joining_goes_on_after_a_crash(
     assert member.status()["wallet"] == member.status()["free_stake"] == str(50 * UNIT)
 
 
+def test_a_signal_during_the_benchmark_ends_the_join(
+    market: SharedMarket, member: Member, served: list[JobPolicy], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    benchmark = "sentinel_market.cli.membership.roles.measure_job_policy"
+    monkeypatch.setattr(benchmark, lambda participant, _: participant.stopping.set())
+    member("join", market.line(), "--yes")
+    assert not served
+
+
 def test_a_join_that_cannot_work_moves_no_money(market: SharedMarket, member: Member) -> None:
     member("join", market.line(), "--yes")
     before = member.status()
