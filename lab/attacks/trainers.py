@@ -19,7 +19,6 @@ from sentinel_market.train.engine.episodes import EnvironmentResponder, MakeResp
 from sentinel_market.train.engine.gradient import MicrobatchOutput
 from worker.trainer import StageTrainer
 
-_ACTIVATION_SCALE: Final = 32.0
 _GRADIENT_ATTACKS: Final[dict[str, Callable[[Tensor], Tensor]]] = {
     "nudge-gradient": lambda gradient: 1.01 * gradient,
     "flip-gradient": torch.neg,
@@ -48,17 +47,19 @@ class _FalseGradient(_CheatingTrainer):
         return _GRADIENT_ATTACKS[self.attack](change) if self.is_lying else change
 
 
-class _ScaledActivations(_CheatingTrainer):
+class _FlippedActivations(_CheatingTrainer):
+    """Flips the sign of the activations. This attack of the SENTINEL paper keeps their norm."""
+
     def compute_outputs(
         self, microbatches: Sequence[Microbatch], config: TrainingConfig, num_targets: int | None
     ) -> list[MicrobatchOutput]:
         outputs = super().compute_outputs(microbatches, config, num_targets)
-        return [self._scale(output) for output in outputs] if self.is_lying else outputs
+        return [self._flip(output) for output in outputs] if self.is_lying else outputs
 
-    def _scale(self, output: MicrobatchOutput) -> MicrobatchOutput:
+    def _flip(self, output: MicrobatchOutput) -> MicrobatchOutput:
         if output.activation is None:
             return output
-        return replace(output, activation=_ACTIVATION_SCALE * output.activation)
+        return replace(output, activation=-output.activation)
 
 
 _COMPLETION_ATTACKS: Final = {**SAMPLING_ATTACKS, **EPISODE_ATTACKS}
@@ -82,7 +83,7 @@ class _FalseCompletions(_CheatingTrainer):
 
 CHEATING_TRAINERS: Final[dict[str, type[_CheatingTrainer]]] = {
     **dict.fromkeys(_GRADIENT_ATTACKS, _FalseGradient),
-    "scale-activations": _ScaledActivations,
+    "flip-activations": _FlippedActivations,
     **dict.fromkeys(_COMPLETION_ATTACKS, _FalseCompletions),
 }
 

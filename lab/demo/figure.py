@@ -6,12 +6,14 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from html import escape
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from lab.demo.events import EmaPoint, find_slashes, first_findings, get_metric_title, read_ema_points
 from sentinel_market.protocol.causes import Trigger
+from sentinel_market.protocol.messages import EmaHistory
 from sentinel_market.submitter.history import JobHistory
+from sentinel_market.submitter.incidents import first_findings
 from sentinel_market.utils.amounts import show_amount
+from sentinel_market.verification.ema_check import get_metric_title
 
 _WIDTH, _HEIGHT = 880, 380
 _TOP, _BOTTOM = 70, 330
@@ -26,6 +28,29 @@ text { font: 13px sans-serif; fill: #444 }
 .threshold { fill: none; stroke: #a85f00; stroke-width: 1.8; stroke-dasharray: 6 4 }
 .marker { fill: none; stroke: #c62828; stroke-width: 1.5; stroke-dasharray: 3 3 }
 """
+
+
+class EmaPoint(NamedTuple):
+    """A metric of the EMA check in one step, which counts from 1. `threshold` is None in the warm-up."""
+
+    step: int
+    value: float
+    threshold: float | None
+
+
+def read_ema_points(ema: EmaHistory) -> list[EmaPoint]:
+    """Return the points of a finding without the logarithm, with the threshold that its last step has crossed."""
+
+    def decode(millionths: int) -> float:
+        return math.exp(millionths / 1e6) if ema.is_logarithm else millionths / 1e6
+
+    _, last_value, last_lower, _ = ema.points[-1]
+    has_fallen = last_lower is not None and last_value < last_lower
+    points = []
+    for cursor, value, lower, upper in ema.points:
+        threshold = lower if has_fallen else upper
+        points.append(EmaPoint(cursor + 1, decode(value), None if threshold is None else decode(threshold)))
+    return points
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,7 +81,7 @@ def read_figure(history: JobHistory, names: Mapping[str, str]) -> Figure | None:
     flagged = next((finding for finding in findings.values() if finding.trigger is Trigger.EMA_CHECK), None)
     if flagged is None or flagged.ema is None:
         return None
-    slashed = find_slashes(history)
+    slashed = history.slashes
     slashes = [
         Slash(
             step=finding.cursor + 1,
@@ -71,7 +96,7 @@ def read_figure(history: JobHistory, names: Mapping[str, str]) -> Figure | None:
         model=history.spec.model.name.rpartition("/")[2],
         losses=[metrics["loss"] for _, metrics in sorted(history.metrics.items()) if "loss" in metrics],
         slashes=slashes,
-        metric=get_metric_title(flagged.ema),
+        metric=get_metric_title(flagged.ema.metric),
         points=read_ema_points(flagged.ema),
         flagged=names[history.leases[flagged.accused].worker],
     )
@@ -150,15 +175,16 @@ def _draw_loss(figure: Figure) -> list[str]:
 
 
 def _draw_ema(figure: Figure) -> list[str]:
-    """Draw the metric on a logarithmic axis."""
-    values = {point.step: math.log10(point.value) for point in figure.points}
-    thresholds = {point.step: math.log10(point.threshold) for point in figure.points if point.threshold is not None}
-    exponents = [*values.values(), *thresholds.values()]
-    lowest, highest = math.floor(min(exponents)), math.ceil(max(exponents) + 0.2)  # This leaves room for a label.
+    values = {point.step: point.value for point in figure.points}
+    thresholds = {point.step: point.threshold for point in figure.points if point.threshold is not None}
+    heights = [0, *values.values(), *thresholds.values()]
+    spacing = float(f"{(max(heights) - min(heights)) / 4:.1g}")
+    first_tick = math.floor(min(heights) / spacing)
+    last_tick = math.ceil(1.1 * max(heights) / spacing)  # This leaves room for a label.
+    ticks = {index * spacing: f"{index * spacing:g}" for index in range(first_tick, last_tick + 1)}
     last_step = max(values)
-    panel = Panel(left=570, right=860, last_step=last_step, lowest=lowest, highest=highest)
-    ticks = {float(exponent): f"{10.0**exponent:g}" for exponent in range(lowest, highest + 1)}
-    subtitle = f"{figure.metric} of the activations from their EMA"
+    panel = Panel(left=570, right=860, last_step=last_step, lowest=min(ticks), highest=max(ticks))
+    subtitle = f"{figure.metric} of its activations"
     x, y = panel.x(last_step), panel.y(values[last_step])
     return [
         *panel.draw_axes(f"The EMA check flags {figure.flagged}", subtitle, ticks=ticks, stride=2),

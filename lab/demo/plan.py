@@ -14,8 +14,11 @@ DATA: Final = Path(__file__).parents[2] / "examples" / "commands"
 NUM_STAGES: Final = 2
 NUM_VERIFIERS: Final = 3
 """The job names all of them, and two sign a record. So training goes on while one is killed."""
-FUNDS: Final = "10"
-"""The submitter's money, and the stake of each worker."""
+FUNDS: Final = "30"
+"""The submitter's money."""
+STAKE: Final = "12"
+"""The stake of each worker, all of which the job reserves. It is the pay for all steps of a stage."""
+STEP_PRICE: Final = "0.5"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,7 +53,7 @@ def plan_demo(seed: int) -> DemoPlan:
     """Return a plan with one cheat for each way of finding it. Both qualify with an honest first step.
 
     worker-2 changes its gradient by 1 % from step 2 on. The EMA check is still in its warm-up then, and the audit
-    before the first record can only draw a false step. worker-1 scales its activations once the EMA check is past its
+    before the first record can only draw a false step. worker-1 negates its activations once the EMA check is past its
     warm-up, and is flagged before its round ends.
 
     Each cheat voids one round, so the worker of the other stage loses its unpaid steps too. A worker tolerates that
@@ -58,7 +61,7 @@ def plan_demo(seed: int) -> DemoPlan:
     """
     generator = random.Random(seed)
     cheats = (
-        WorkerPlan(name="worker-1", slot=0, attack="scale-activations", first_false_step=generator.randint(10, 12)),
+        WorkerPlan(name="worker-1", slot=0, attack="flip-activations", first_false_step=generator.randint(10, 12)),
         WorkerPlan(name="worker-2", slot=1, attack="nudge-gradient", first_false_step=2),
     )
     honest_workers = (WorkerPlan(name="worker-3", slot=0), WorkerPlan(name="worker-4", slot=1))
@@ -89,9 +92,11 @@ def job_options(seed: int, verifiers: tuple[str, ...]) -> Options:
         compute_class="native",
         bits=8,
         activation_bits=8,
-        # The honest workers measure a machine that is busy with the job. So they seem slow, and ask for more.
-        highest_price="0.01",
-        auction_seconds=60,
+        # At the market price of a few CPU minutes, gas and fees would take most of the budget.
+        opening_price=STEP_PRICE,
+        highest_price=STEP_PRICE,
+        verifier_price="0.03",
+        stake=STAKE,
         step_seconds=120,
         timeout_seconds=600,
     )

@@ -12,7 +12,6 @@ from typing import Final
 
 from pydantic import BaseModel
 
-from lab.demo.events import describe_events, find_slashes
 from lab.demo.figure import draw_figure, read_figure
 from lab.demo.outage import Outage
 from lab.demo.plan import (
@@ -21,6 +20,7 @@ from lab.demo.plan import (
     MODEL,
     NUM_STAGES,
     NUM_VERIFIERS,
+    STAKE,
     DemoPlan,
     WorkerPlan,
     job_options,
@@ -30,11 +30,13 @@ from lab.demo.report import write_report
 from lab.demo.summary import Summary, TaskScore, find_failures, get_party_names, read_summary
 from lab.harness.network import LabNetwork
 from sentinel_market.cli.common import CommandContext
-from sentinel_market.cli.output import format_table
+from sentinel_market.cli.output import format_fields, format_table
 from sentinel_market.cli.tuning import choose_model, open_terminal
 from sentinel_market.node.evidence import pull_evidence
 from sentinel_market.submitter import Client, JobProgress
 from sentinel_market.submitter.history import JobHistory
+from sentinel_market.submitter.incidents import describe_incidents
+from sentinel_market.submitter.quoting.quote import Quote
 from sentinel_market.train.evaluation.task_metrics import AnswerComparison, choose_shown, evaluate_result
 from sentinel_market.train.terminal import ProgressPrinter, Terminal
 from sentinel_market.utils.amounts import currency_symbol, parse_amount, show_amount
@@ -79,17 +81,26 @@ def run_demo(context: CommandContext, folder: Path, *, seed: int, offline: bool,
     plan = plan_demo(seed)
     model_folder = folder / "model"
     terminal = open_terminal(context)
-    terminal.print("Starting a network on this machine ...")
+    terminal.print("Starting a network on a Hardhat node ...")
     network = LabNetwork(
-        folder, verifiers=NUM_VERIFIERS, workers=NUM_STAGES, funds=parse_amount(FUNDS), min_pay=None, options={}
+        folder,
+        verifiers=NUM_VERIFIERS,
+        workers=NUM_STAGES,
+        funds=parse_amount(FUNDS),
+        stake=parse_amount(STAKE),
+        min_pay=None,
+        options={},
     )
     with network, Client(settings=network.submitter_settings) as client:
+        contracts = network.network.contracts
+        terminal.print(f"The Market contract is at {contracts['Market']}.")
+        terminal.print(f"The Court contract is at {contracts['Court']}.")
         terminal.print("Workers and verifiers measure this machine and list their prices ...")
         _start_first_parties(network, plan)
         options = job_options(seed, network.verifier_accounts)
         with choose_model(context, MODEL, offline=offline) as model:
             quote = client.quote(model, str(DATA / "train.jsonl"), options)
-        terminal.print(f"\n{quote}\n\nTwo workers will cheat. The verifiers are not told.")
+        terminal.print(f"\n{_describe_quote(quote)}\n\nTwo workers will cheat. The verifiers are not told.")
         number = client.post(quote, wait=False)
         terminal.print(f"Job {number} is posted. Watch it in a browser: {network.url}/")
 
@@ -102,7 +113,7 @@ def run_demo(context: CommandContext, folder: Path, *, seed: int, offline: bool,
         if figure:
             write_atomically(figure_file or folder / "figure.svg", draw_figure(figure))
         with network.connect_as_owner() as coordinator:
-            for slash in find_slashes(history).values():
+            for slash in history.slashes.values():
                 pull_evidence(client.chain, coordinator, slash.report, folder / "evidence" / names[slash.worker])
 
         comparisons = evaluate_result(
@@ -123,14 +134,21 @@ def run_demo(context: CommandContext, folder: Path, *, seed: int, offline: bool,
             f"{names[steps.account]} was paid for steps before it was caught."
         )
     terminal.print(f"\n{describe_summary(summary)}")
-    if summary.job.paid + summary.job.fee > quote.cost.total:
-        terminal.print_paragraph(
-            f"The job cost more than the quoted {show_amount(quote.cost.total)}, because the price of a vacant slot "
-            "rises until a worker takes it, and workers on a busy machine claim late and ask more."
-        )
     terminal.print(f"The report, the summary, the evidence and the logs are in {folder}")
     conclude(context, folder, summary, failures=find_failures(summary))
     terminal.print("The chain confirms it: both cheats are slashed, nobody else, and all are paid.")
+
+
+def _describe_quote(quote: Quote) -> str:
+    """Return the few lines of a quote that the demo's story needs."""
+    terms = quote.terms
+    fields = {
+        "Model": quote.spec.model.name,
+        "Training": f"{terms.steps} steps in {terms.stages} pipeline stages, with {len(terms.verifiers)} verifiers",
+        "Budget": f"{show_amount(quote.budget)}, of which a worker earns {show_amount(terms.opening_price)} a step",
+        "Stake": f"{show_amount(terms.stake)} for each stage, of which a slash takes half",
+    }
+    return format_fields(fields)
 
 
 def _start_first_parties(network: LabNetwork, plan: DemoPlan) -> None:
@@ -181,8 +199,9 @@ def _have_all_joined(network: LabNetwork, history: JobHistory, workers: Iterable
 
 
 def _describe_progress(network: LabNetwork, history: JobHistory, progress: JobProgress) -> JobProgress:
-    """Add the demo's events to the progress. Count only recorded steps, because a cheat's steps are rolled back."""
-    notes = describe_events(history, get_party_names(network))
+    """Show the parties by their names. Count only recorded steps, because a cheat's steps are rolled back."""
+    advice = history.describe_unaudited()  # Its commands need a network that outlives the job.
+    notes = [note for note in describe_incidents(history, get_party_names(network)) if note not in advice]
     step = history.job.recorded_steps
     loss = history.metrics.get(step - 1, {}).get("loss")
     progress = replace(progress, perplexity=None, tokens=0, tokens_per_second=None)

@@ -7,7 +7,6 @@ from typing import Annotated
 
 from pydantic import BaseModel, PlainSerializer
 
-from lab.demo.events import find_slashes
 from lab.demo.outage import KilledProcess
 from lab.demo.plan import DemoPlan, WorkerPlan
 from lab.harness.network import SUBMITTER, LabNetwork
@@ -219,11 +218,11 @@ def _read_worker(balances: _BalanceReader, history: JobHistory, plan: WorkerPlan
         for finding in history.findings
         if finding.accused in leases
     ]
-    slashes = [slash for slash in find_slashes(history).values() if slash.worker == address]
+    slashes = [slash for slash in history.slashes.values() if slash.worker == address]
     signers = [account for slash in slashes for account in (slash.report.reporter, *slash.countersigners)]
     names = get_party_names(balances.network)
     paid = sum(work.steps * leases[work.worker].price for work in paid_work)
-    party = balances.read_party(plan.name, stake_before=balances.network.funds, paid=paid)
+    party = balances.read_party(plan.name, stake_before=balances.network.stake, paid=paid)
     return WorkerSummary(
         **dict(party),
         stage=plan.slot,

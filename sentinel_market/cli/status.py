@@ -38,9 +38,12 @@ def status(context: CommandContext, name: str | None) -> None:
 
     if name is None:
         statuses = read_status(context.reader, context.settings, context.keystore.identities())
+    elif name.startswith("0x"):
+        address = parse_address(name)
+        statuses = read_status(context.reader, context.settings, [address])
     else:
-        owner = parse_address(name) if name.startswith("0x") else context.keystore.get(name)
-        statuses = read_status(context.reader, context.settings, [owner])
+        home, identity = context.get_identity(name)
+        statuses = read_status(context.reader, home.settings, [identity])
     text = "\n\n".join(format_fields(describe_status(status, context.network)) for status in statuses)
     no_keys = f"There are no keys in {context.keystore.directory}. `sentinel join` and `sentinel tune` make them."
     context.print_result([status_to_json(status) for status in statuses], text or no_keys)

@@ -337,6 +337,7 @@ class Slash:
         worker: The account that was slashed and banned.
         countersigners: The other verifiers that have signed the report.
         amount: The stake that was taken.
+        transaction: The hash of the transaction, with `0x`.
     """
 
     case: str
@@ -344,6 +345,7 @@ class Slash:
     worker: str
     countersigners: tuple[str, ...]
     amount: int
+    transaction: str
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -195,6 +195,11 @@ class JobHistory:
         return list(self._findings.values())
 
     @property
+    def slashes(self) -> dict[LeaseId, Slash]:
+        """The slash of each lease that has one."""
+        return {slash.report.accused: slash for slash in self._slashes}
+
+    @property
     def checkpoint_records(self) -> list[int]:
         """The numbers of the records that name a checkpoint. The acceptance has none."""
         return [round_.number for round_ in self.rounds if round_.record.checkpoint != NO_CHECKPOINT]

@@ -3,18 +3,28 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
+from typing import Final
 
 from sentinel_market.protocol.market import LeaseId, RoundRecord
+from sentinel_market.protocol.messages import FindingMessage
 from sentinel_market.submitter.history import JobHistory
 from sentinel_market.submitter.records import describe_steps
+from sentinel_market.utils.amounts import show_amount
 from sentinel_market.utils.text import format_count, short_address
 from sentinel_market.verification.events import describe_case, describe_event, describe_finding
 
+_PARTY: Final = re.compile(r"(?P<role>[Ww]orker |[Vv]erifier )?(?P<account>0x\w{40})\b")
 
-def describe_incidents(history: JobHistory) -> list[str]:
-    """Return one line for each event so far. Their wording is stable, so a caller can skip the lines it has shown."""
-    notes = []
-    for finding in history.findings:
+
+def describe_incidents(history: JobHistory, names: Mapping[str, str] | None = None) -> list[str]:
+    """Return one line for each event so far. Their wording is stable, so a caller can skip the lines it has shown.
+
+    Args:
+        names: The names to show for some accounts. Any other account appears as a short address.
+    """
+    notes = _describe_stages(history)
+    for finding in first_findings(history).values():
         step = describe_steps([(finding.replica, finding.cursor)], history.spec).capitalize()
         notes += [f"{step}: {line}" for line in describe_finding(finding, history.leases[finding.accused].worker)]
     for round_ in history.rounds:
@@ -23,7 +33,11 @@ def describe_incidents(history: JobHistory) -> list[str]:
     notes += _describe_first_cut(history)
     for case in history.cases:
         worker = history.leases[case.report.accused].worker
-        notes += [f"Case {case.id[:8]}: {line}" for line in describe_case(case, worker)]
+        if case.outcome == "open" and not case.blind_judges:
+            # Each of a job's verifiers reports a cheat, but only one of these reports leads to the slash.
+            notes.append(describe_event("open", worker))
+        else:
+            notes += [f"Case {case.id[:8]}: {line}" for line in describe_case(case, worker)]
     for tally in history.audits:
         if tally.overdue:  # The line has no counts, because it would be shown again with each record.
             notes.append(
@@ -32,18 +46,51 @@ def describe_incidents(history: JobHistory) -> list[str]:
             )
     if not history.is_training:
         notes += history.describe_unaudited()
-    # Several verifiers can publish the same finding, so equal lines are shown once.
-    return [re.sub(r"0x\w{40}", lambda address: short_address(address[0]), note) for note in dict.fromkeys(notes)]
+    return [_name_parties(note, names or {}) for note in dict.fromkeys(notes)]
+
+
+def first_findings(history: JobHistory) -> dict[LeaseId, FindingMessage]:
+    """Return the first finding against each worker, in the order of the feed. Other verifiers follow it up."""
+    findings: dict[LeaseId, FindingMessage] = {}
+    for finding in history.findings:
+        findings.setdefault(finding.accused, finding)
+    return findings
+
+
+def _name_parties(note: str, names: Mapping[str, str]) -> str:
+    def name_party(match: re.Match[str]) -> str:
+        account = match["account"]
+        if account in names:
+            return names[account]
+        return (match["role"] or "") + short_address(account)
+
+    return _PARTY.sub(name_party, note)
+
+
+def _describe_stages(history: JobHistory) -> list[str]:
+    """Say who has taken each stage of a single pipeline. A swarm's workers would flood the terminal."""
+    terms = history.job.terms
+    if terms.stages == 1 or terms.replicas > 1:
+        return []
+    stake = show_amount(terms.stake)
+    lines = []
+    for lease in history.leases.values():
+        lines.append(f"Worker {lease.worker} took stage {lease.id.slot} with a stake of {stake}.")
+    return lines
 
 
 def _describe_drop(history: JobHistory, record: RoundRecord, lease: LeaseId) -> str:
     """Describe a record's drop of a lease, and the unrecorded steps that are lost with the worker's refused step."""
+    reason = history.drop_reason(lease) or ""
+    first_finding = first_findings(history).get(lease)
+    if first_finding and first_finding.reason in reason:  # An earlier line has said it.
+        reason = ""
     text = describe_event(
         "dropped",
         history.leases[lease].worker,
         slot=lease.slot,
         amount=history.burnt_deposits.get(lease, 0),
-        reason=history.drop_reason(lease) or "",
+        reason=reason,
     )
     for finding in history.findings:
         if finding.accused == lease and finding.replica < len(record.cursors):

@@ -34,7 +34,8 @@ _SENTENCES: Final[dict[str, str]] = {
     Trigger.FOLLOW_UP: "Worker {account} was audited to follow up on another check",
     "finding": "A verifier refused the result of worker {account}",
     # A case: the report, and each outcome of a ruling
-    "report": "Verifier {account} reported worker {worker}",
+    "report": "Verifier {account} signed a report against worker {worker}",
+    "open": "A report against worker {account} awaits another verifier's replay",
     "upheld": "Verifier {account} replayed the step, and countersigned",
     "refused": "Verifier {account} refused the report",
     "undecided": "Verifier {account} could not decide",
@@ -72,8 +73,11 @@ def describe_finding(finding: FindingMessage, worker: str) -> list[str]:
 def describe_case(case: Case, worker: str) -> list[str]:
     """Return a sentence for the report against this worker, for each ruling, and for the slash if there is one."""
     sentences = [describe_event("report", case.report.reporter, worker=worker)]
-    sentences += [describe_event(ruling.outcome, ruling.verifier, reason=ruling.reason) for ruling in case.rulings]
+    for ruling in case.rulings:
+        reason = "" if ruling.outcome == "upheld" else ruling.reason  # A judge that agrees only repeats the finding.
+        sentences.append(describe_event(ruling.outcome, ruling.verifier, reason=reason))
     sentences += [describe_event("blind", judge) for judge in case.blind_judges]
     if case.slash is not None:
         sentences.append(describe_event("slashed", case.slash.worker, amount=case.slash.amount))
+        sentences.append(f"The slash is transaction {case.slash.transaction}.")
     return sentences

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -101,7 +102,8 @@ def test_both_cheats_are_found_slashed_and_replaced_and_the_killed_come_back(dem
     assert first_stage.steps == summary.steps - 2 * ROUND_STEPS
     assert early_cheat.steps == 0
     assert last_stage.steps == summary.steps
-    assert first_stage.paid > 0 < last_stage.paid
+    assert first_stage.paid + last_stage.paid > summary.job.budget / 2
+    assert late_cheat.slashed > late_cheat.paid
     assert summary.job.fee > coordinator_fee(summary.job.paid, ShareOptions().fee_bps), "storage is paid for"
     assert min(verifier.paid for verifier in summary.verifiers) > parse_amount(ShareOptions().gas_price)
 
@@ -114,9 +116,13 @@ def test_both_cheats_are_found_slashed_and_replaced_and_the_killed_come_back(dem
 
 
 def test_the_output_names_each_event_once_and_the_logs_hold_no_secret(demo: FinishedDemo) -> None:
-    for event in ("the EMA check flagged worker-1", "worker-1 is slashed", "worker-2 is slashed"):
+    for event in ("The EMA check flagged worker-1", "worker-1 was slashed", "worker-2 was slashed"):
         assert demo.output.count(event) == 1
-    assert [line for line in demo.output.splitlines() if len(line) > 80 and str(demo.folder) not in line] == []
+    assert re.search(r"The Court contract is at 0x\w{40}", demo.output)
+    for cheat in demo.summary.workers[:2]:
+        reporters = re.findall(rf"(\S+) signed a report against {cheat.name}", demo.output)
+        assert reporters == cheat.signers[:1]
+    assert len(set(re.findall(r"transaction 0x[0-9a-f]{64}", demo.output))) == 2
     assert "Exact answers to 40 validation requests: 0 % before" in demo.output
     # worker-1 was paid for two rounds before it cheated. The model card has the way back, and the terminal the reason.
     assert "job pull" in (demo.folder / "model" / "README.md").read_text()
@@ -139,9 +145,9 @@ def test_the_files_are_of_use_without_the_network(demo: FinishedDemo, tmp_path: 
     figure = ElementTree.parse(demo.folder / "figure.svg").getroot()
     loss, threshold, metric = (line.attrib["points"].split() for line in figure.iterfind("{*}polyline"))
     assert len(loss) == demo.summary.steps
-    heights = [-float(line[-1].split(",")[1]) for line in (threshold, metric)]
-    assert heights[0] < heights[1]
-    assert sum("is slashed 0.50 TEST" in text for text in figure.itertext()) == 2
+    honest, limit, false = (float(point.split(",")[1]) for point in (metric[-2], threshold[-1], metric[-1]))
+    assert min(honest, false) < limit < max(honest, false)
+    assert sum("is slashed 6.00 TEST" in text for text in figure.itertext()) == 2
 
     run = {"summary": json.loads((demo.folder / "summary.json").read_text()), "failed": [], "seconds": 1}
     assert describe_runs([run]).startswith("cheats banned 2/2, 1 by the EMA check  honest harmed 0/2")

@@ -28,6 +28,7 @@ from sentinel_market.utils.settings import environment_without_settings
 from tests.support.models import write_model
 from tests.support.pages import Step, Terminal, read_steps
 from tests.support.shared_network import assert_no_verifier_has_crashed
+from tests.support.tutorial import TUTORIAL
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800)]
 
@@ -40,6 +41,7 @@ ADDRESS = "0x" + "12" * 20
 def list_pages() -> list[Any]:
     """Return all pages that have commands. Those that CI leaves out have the mark `docs`."""
     paths = sorted([*ROOT.glob("docs/*.md"), *ROOT.glob("docs/reference/*.md")])
+    paths.remove(TUTORIAL)  # test_tutorial.py runs it.
     with_commands = [path for path in paths if re.search(r"^```(sh|python)$", path.read_text(), re.MULTILINE)]
     names = [path.relative_to(ROOT).as_posix() for path in with_commands]
     readme = pytest.param("README.md", marks=pytest.mark.quick)

@@ -242,7 +242,9 @@ class MemoryChain:
         self._leases[lease.id] = replace(lease, slashed=True)
         countersigners = tuple(countersignatures)
         self.slashes.append(
-            Slash(case=case, report=report, worker=lease.worker, countersigners=countersigners, amount=0)
+            Slash(
+                case=case, report=report, worker=lease.worker, countersigners=countersigners, amount=0, transaction="0x"
+            )
         )
 
     def list_slashes(self, job: Job) -> list[Slash]:

@@ -155,6 +155,16 @@ class Terminal:
             self._background.remove(process)
             process.require_success()
 
+    @property
+    def page_url(self) -> str:
+        """The address of the newest network's web page."""
+        return self._environment["LINE"].partition("#")[0]
+
+    def read_output(self, words: str) -> str:
+        """Return what the one command with these words has printed so far."""
+        (process,) = (process for process in self._processes if words in process.command)
+        return process.log.read_text(errors="replace")
+
     def stop_background(self) -> None:
         """Press Ctrl-C in all commands that still run, the newest first."""
         while self._background:

@@ -140,7 +140,7 @@ def _interpret_round(
 
 
 def _interpret_slash(log: ChainEvent, credits: Sequence[tuple[str, int]]) -> Iterator[dict[str, Any]]:
-    slash = decode_slash(log.args)
+    slash = decode_slash(log.args, log.transaction)
     place = {"case": slash.case, **vars(slash.report.accused)}
     yield {"kind": "slashed", "account": slash.worker, "amount": slash.amount, "details": slash, **place}
     rewards = dict(credits)

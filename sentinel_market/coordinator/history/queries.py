@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
@@ -209,8 +210,12 @@ class History:
     def list_cases(self, job_id: str) -> list[JobCase]:
         """Return a job's cases, oldest first. Those without a slash are deleted with the job's feed."""
         jobs = self._list_jobs(INDEX_JOBS.c.job == job_id, limit=1)
-        query = select(INDEX_EVENTS.c.details).filter_by(job=job_id, kind="slashed").order_by(INDEX_EVENTS.c.id)
-        slashes = [_SLASH.validate_json(row.details) for row in self._fetch(query)]
+        query = select(INDEX_EVENTS).filter_by(job=job_id, kind="slashed").order_by(INDEX_EVENTS.c.id)
+        slashes = []
+        for row in self._fetch(query):
+            details = json.loads(row.details)
+            details["transaction"] = row.transaction  # Version 0.28 stored it only in this column.
+            slashes.append(_SLASH.validate_json(json.dumps(details)))
         messages = self._database.progress.list_case_messages(job_id, _MAX_CASE_MESSAGES)
         cases = []
         for case in collect_cases(messages, slashes, self._domain):

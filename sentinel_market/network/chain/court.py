@@ -56,7 +56,7 @@ class Court(ContractClient):
     def _fetch_slash(self, job: Job, accused: LeaseId, block: int) -> Slash:
         stake_slashed = self._reader.get_contract(self.NAME).events.StakeSlashed
         for event in self._reader.logs.fetch([stake_slashed], first_block=block, last_block=block, indexed=[job.id]):
-            slash = decode_slash(event.args)
+            slash = decode_slash(event.args, event.transaction)
             if slash.report.accused == accused and slash.case == self._domain.report_digest(slash.report):
                 return slash
         raise self._reader.provider.reject_answer(f"it lacks the slash of {accused} in block {block}")

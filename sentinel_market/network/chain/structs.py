@@ -54,10 +54,10 @@ def decode_pool(result: Struct, *, number: int, job: Job | None, time: int) -> P
     return _decode(Pool, result["pool"], number=number, terms=terms, num_backers=result["backers"], job=job, time=time)
 
 
-def decode_slash(event: Mapping[str, Any]) -> Slash:
-    """Decode the arguments of the event `Court.StakeSlashed`."""
+def decode_slash(event: Mapping[str, Any], transaction: str) -> Slash:
+    """Decode the arguments of the event `Court.StakeSlashed`, which the transaction with this hash has emitted."""
     report = _decode(Report, event["report"], accused=LeaseId(**event["report"]["accused"]))
-    return _decode(Slash, event, case=event["caseId"].hex(), report=report)
+    return _decode(Slash, event, case=event["caseId"].hex(), report=report, transaction=transaction)
 
 
 def _decode(cls: type[T], struct: Mapping[str, Any], **values: Any) -> T:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 
 import pytest
+from eth_typing import HexStr
 
 from sentinel_market.protocol.market import GAP, LeaseId, Report, RoundRecord, Work
 from sentinel_market.utils.amounts import show_amount
@@ -80,6 +81,8 @@ def test_a_slash_is_listed_after_its_slot_has_a_new_worker(localnet: LocalNet) -
     assert found.report == report
     assert found.worker == worker.account
     assert found.amount == UNIT
+    receipt = net.reader.reader.provider.w3.eth.get_transaction_receipt(HexStr(found.transaction))
+    assert "StakeSlashed" in [event.name for event in net.reader.reader.logs.decode(receipt["logs"])]
     assert set(found.countersigners) == {party.account for party in others}
     successor.chain.market.claim_slot(job_id, 0, successor.account)
     assert net.reader.court.list_slashes(net.reader.market.get_job(job_id)) == [found]

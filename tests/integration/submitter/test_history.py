@@ -201,6 +201,7 @@ def test_a_cheats_drop_and_its_steps_without_proofs_are_described(script: Script
     script.prove(second, 2, 3)
     script.prove(third, 0, 2)
     script.accuse(first, "<script>")
+    script.accuse(second, "only the first finding is shown")
     script.vote(
         first,
         script.record(0, work=(), dropped=(script.lease,), faulty=(script.lease,), last=True),
@@ -219,6 +220,8 @@ def test_a_cheats_drop_and_its_steps_without_proofs_are_described(script: Script
         f"Record 5: Worker {name} was dropped from slot 0 (it lied), and lost its deposit of 0.010 TEST. "
         "That discards 1 earlier step without pay.",
     ]
+    names = {history.leases[script.lease].worker: "mallory"}
+    assert describe_incidents(history, names)[0].startswith("Step 5: The EMA check flagged mallory (")
     write_report(history, tmp_path / "report.html")
     assert "&lt;script&gt;" in (tmp_path / "report.html").read_text()
     assert "<script>" not in (tmp_path / "report.html").read_text()

@@ -146,6 +146,7 @@ def test_the_result_of_two_stages_with_two_replicas_names_each_workers_share(
     assert "does not have this job" in " ".join(check.sentences)
 
 
+@pytest.mark.soak
 @pytest.mark.usefixtures("no_audit_before_records")
 def test_the_unaudited_steps_of_a_refuted_worker_are_named(market: Market, base: ModelSection, tmp_path: Path) -> None:
     verifier, cheat = market.start_verifier(), market.start_worker(trainer=LateCheat)

@@ -25,7 +25,9 @@ REPORT = Report(
     evidence=JOB,
 )
 CASE = DOMAIN.report_digest(REPORT)
-SLASH = Slash(case=CASE, report=REPORT, worker=OTHER.address, countersigners=(JUDGE.address,), amount=1)
+SLASH = Slash(
+    case=CASE, report=REPORT, worker=OTHER.address, countersigners=(JUDGE.address,), amount=1, transaction="0x"
+)
 
 
 def sign(key: SigningKey, report: Report) -> str:
