@@ -72,7 +72,7 @@ def describe_checks(run: VerifiedRun) -> dict[str, object]:
     return {
         "cheats convicted": f"{len(convicted)} of {len(run.cheats)}",
         "found by": ", ".join(f"{cause} {count}" for cause, count in causes.most_common()),
-        "honest accused": len(accused - run.cheats.keys()),
+        "honest accused or dropped": len(accused - run.cheats.keys()),
         "rounds with a false alarm": f"{len(false_alarms)} of {run.rounds}",
         "replays / updates": f"{run.replays} / {run.num_updates}",
     }

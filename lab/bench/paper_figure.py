@@ -84,11 +84,12 @@ def _draw_curves(*, clean: Run, undefended: Run, defended: Run) -> list[str]:
 def _draw_mesh(run: VerifiedRun) -> list[str]:
     """Draw each replica as a row of workers. A caught cheat shows the number of rounds in which it has lied."""
     setup = run.setup
-    accused = {finding.accused for finding in run.job.findings}
-    caught = accused & run.cheats.keys()
+    found = {finding.accused for finding in run.job.findings}
+    caught = found & run.cheats.keys()
+    wronged = (found | run.job.dropped) - run.cheats.keys()
     parts = [
         draw_text(_MESH_LEFT, 28, f"{len(caught)} of {len(run.cheats)} are caught", style="title"),
-        draw_text(_MESH_LEFT, 48, f"Honest workers accused: {len(accused - caught)}"),
+        draw_text(_MESH_LEFT, 48, f"Honest workers accused or dropped: {len(wronged)}"),
     ]
     columns = [_MESH_LEFT + (stage + 0.5) * _MESH_WIDTH / setup.stages for stage in range(setup.stages)]
     for stage, x in enumerate(columns):

@@ -22,7 +22,8 @@ def test_the_ema_check_finds_the_cheats_and_without_it_the_verifier_changes_noth
     defended = runs["ema"]
     assert isinstance(defended, VerifiedRun)
     checks = describe_checks(defended)
-    assert (checks["cheats convicted"], checks["found by"], checks["honest accused"]) == ("2 of 2", "EMA check 2", 0)
+    assert (checks["cheats convicted"], checks["found by"]) == ("2 of 2", "EMA check 2")
+    assert checks["honest accused or dropped"] == 0
     assert runs["control"].losses == pytest.approx(runs["undefended"].losses, abs=1e-5)
     assert runs["control"].merged_lies == runs["undefended"].merged_lies == 30
     assert "2 of 2 are caught" in draw_losses(clean=runs["clean"], undefended=runs["undefended"], defended=defended)

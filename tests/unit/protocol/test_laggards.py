@@ -44,3 +44,21 @@ def test_a_round_in_which_nobody_delivers_does_not_count() -> None:
 @pytest.mark.parametrize("batches_left", [0, 3])
 def test_a_worker_that_runs_out_of_batches_is_no_laggard(batches_left: int) -> None:
     assert not is_first_a_laggard([(1, 50, 50)] * 3, first_cursor=SHARE - batches_left)
+
+
+def test_a_worker_whose_neighbours_cheat_is_no_laggard() -> None:
+    """The first pipeline loses each round to a new cheat, the second is silent, and the third delivers."""
+    spec = make_spec(stages=2, replicas=3)
+    roster = list(first_leases(*range(6)))
+    fields = {"checkpoint": DIGEST, "last": False}
+    records = [
+        RoundRecord(job=DIGEST, parent=DIGEST, work=(), cursors=(0, 0, 0), roster=tuple(roster), dropped=(), **fields)
+    ]
+    for _ in range(3):
+        plan = plan_round(DIGEST, spec, records[-1], DIGEST)
+        result = ReplicaResult(plan=plan.replicas[2], steps=1, newest_updates=(DIGEST, DIGEST))
+        cheat = roster[1]
+        roster[1] = replace(cheat, lease=cheat.lease + 1)
+        records.append(build_record(plan, [result], roster=tuple(roster), dropped=[cheat], faulty=[cheat], **fields))
+
+    assert find_laggards(spec, records) == set(first_leases(2, 3))
