@@ -225,9 +225,10 @@ def test_the_case_shows_the_ema_check_the_ruling_and_the_money_that_the_chain_mo
     assert view["ema"]["points"] == [[3, 1.0, None, None], [4, 9.1, 0.5, 1.2]]
     assert "9.1" in view["audit"][0]
     assert "80 %" in view["audit"][1]
-    report, ruling, loss = view["ruling"]
+    report, ruling, loss, transaction = view["ruling"]
+    assert "transaction 0x" in transaction
     assert slashed.cheat.account in report
-    assert ruling == f"Verifier {parties.judge.account} replayed the step, and countersigned (Replayed)."
+    assert ruling == f"Verifier {parties.judge.account} replayed the step, and countersigned."
     assert get_json(slashed.server, f"cases/{slashed.number}-1") == view
     assert get_json(slashed.server, f"cases/{slashed.number}-2")["rewards"] == []
 
