@@ -29,7 +29,7 @@ from sentinel_market.verification.claims import StepClaim, digest_update
 from sentinel_market.verification.draw import is_drawn
 from sentinel_market.verification.ema_check import EmaResult, run_ema_check, update_baselines
 from sentinel_market.verification.ema_metrics import Baseline, TensorStream
-from sentinel_market.verification.pipeline_metrics import Pipeline, PipelineStep
+from sentinel_market.verification.pipeline_metrics import Pipeline, PipelineInputs
 
 PRECISIONS: tuple[Precision, ...] = ("fp32", "bf16")
 _STEPS = 60
@@ -69,10 +69,10 @@ class AttackedJob:
 
     def screen(self, claims: Sequence[StepClaim]) -> EmaResult:
         """Run the EMA check on the claims of the next step."""
-        step = None
+        inputs = None
         if self.pipeline is not None:
-            step = PipelineStep(self.pipeline, claims[0].batch, [claim.weights for claim in claims])
-        return run_ema_check(self.baselines, [claim.update for claim in claims], step=step)
+            inputs = PipelineInputs.from_claims(self.pipeline, claims)
+        return run_ema_check(self.baselines, [claim.update for claim in claims], inputs=inputs)
 
     def train_step(self, attack: str | None = None) -> EmaResult:
         """Let a step enter the model and the baselines without an audit, and return the result of its EMA check."""

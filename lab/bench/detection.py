@@ -31,7 +31,7 @@ from sentinel_market.train.engine.inputs import train_batch, training_config
 from sentinel_market.train.engine.step import Update, compute_pipeline_updates
 from sentinel_market.verification.ema_check import FALSE_ALARMS_PER_ROUND, run_ema_check, update_baselines
 from sentinel_market.verification.ema_metrics import METRICS, Baseline, TensorStream
-from sentinel_market.verification.pipeline_metrics import Pipeline, PipelineStep
+from sentinel_market.verification.pipeline_metrics import Pipeline, PipelineInputs
 from tests.support.scripted_job import LocalStage
 
 STRIKES: Final = 5
@@ -105,7 +105,7 @@ class Swarm:
                 updates = compute_pipeline_updates(self._stages, weights, batch, config=self._config)
                 if cursor < WARMUP_ROUNDS:
                     _remember_tensors(state, replica, updates)
-                if _screen(state, replica, updates, PipelineStep(self._pipeline, batch, weights)):
+                if _screen(state, replica, updates, PipelineInputs(self._pipeline, batch, weights)):
                     accepted.append(updates)
             self._apply_mean(state, accepted, position=cursor * SETUP.replicas)
             if cheats and cheats.keys() <= state.banned.keys():
@@ -130,9 +130,9 @@ def _remember_tensors(state: State, replica: int, updates: Sequence[Update]) -> 
             state.sent[key] = [*state.sent.get(key, []), tensor][-HISTORY_SIZE:]
 
 
-def _screen(state: State, replica: int, updates: Sequence[Update], step: PipelineStep) -> bool:
+def _screen(state: State, replica: int, updates: Sequence[Update], inputs: PipelineInputs) -> bool:
     """Screen a step, deal its strikes, and return whether it is accepted. The warm-up is trusted, as in the paper."""
-    ema_result = run_ema_check(state.baselines, updates, step=step)
+    ema_result = run_ema_check(state.baselines, updates, inputs=inputs)
     if ema_result.flags:
         state.num_flagged[-1] += 1
     rounds_after_warmup = len(state.num_flagged) - WARMUP_ROUNDS

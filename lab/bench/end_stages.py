@@ -27,7 +27,7 @@ from sentinel_market.verification.audit import audit_claim
 from sentinel_market.verification.claims import StepClaim
 from sentinel_market.verification.ema_check import WARMUP_VALUES, run_ema_check, update_baselines
 from sentinel_market.verification.ema_metrics import METRICS, Baseline, TensorStream
-from sentinel_market.verification.pipeline_metrics import Pipeline, PipelineStep
+from sentinel_market.verification.pipeline_metrics import Pipeline, PipelineInputs
 from sentinel_market.verification.token_table import TokenTable
 
 TRIAL_STEPS: Final = 5
@@ -41,12 +41,12 @@ Baselines = dict[TensorStream, Baseline]
 class RecordedStep(NamedTuple):
     """An honest step, and the baselines before it."""
 
-    inputs: PipelineStep
+    inputs: PipelineInputs
     updates: Sequence[Update]
     baselines: Baselines
 
 
-def train(workload: Workload, num_stages: int) -> Iterator[tuple[PipelineStep, list[StepClaim]]]:
+def train(workload: Workload, num_stages: int) -> Iterator[tuple[PipelineInputs, list[StepClaim]]]:
     """Yield the inputs and the claims of each step of an honest run."""
     config = workload.config
     stages = build_stages(workload.section, num_stages)
@@ -55,7 +55,7 @@ def train(workload: Workload, num_stages: int) -> Iterator[tuple[PipelineStep, l
     for index in range(config.steps):
         batch = load_batch(workload.corpus.train, index, config)
         claims = compute_claims(stages, checkpoints, batch, config=config)
-        yield PipelineStep(pipeline, batch, [claim.weights for claim in claims]), claims
+        yield PipelineInputs.from_claims(pipeline, claims), claims
         checkpoints = apply_claims(stages, checkpoints, claims, config=config)
 
 
@@ -69,7 +69,7 @@ def record_run(workload: Workload, num_stages: int) -> list[RecordedStep]:
         updates = [claim.update for claim in claims]
         # The trials need no weight gradients.
         steps.append(RecordedStep(inputs, [replace(update, gradient=None) for update in updates], baselines))
-        result = run_ema_check(baselines, updates, step=inputs)
+        result = run_ema_check(baselines, updates, inputs=inputs)
         baselines = update_baselines(baselines, result.observations)
         if result.flags:
             num_flagged += 1
@@ -95,7 +95,7 @@ def count_steps_to_flag(steps: Sequence[RecordedStep], start: int, stream: Tenso
         updates = list(steps[index].updates)
         output = replace(updates[stream.stage].outputs[0], **{stream.kind: false})
         updates[stream.stage] = replace(updates[stream.stage], outputs=(output,))
-        result = run_ema_check(baselines, updates, step=steps[index].inputs)
+        result = run_ema_check(baselines, updates, inputs=steps[index].inputs)
         if any(flag.stream == stream for flag in result.flags):
             return index - start + 1
         # The other stages have not computed from the lie, so only the liar's own baseline learns it.
@@ -144,7 +144,7 @@ def _time_pipeline_metrics() -> Iterator[list[float]]:
         return call
 
     with ExitStack() as stack:
-        for owner, name in ((PipelineStep, "extend_summary"), (TokenTable, "compare"), (TokenTable, "update")):
+        for owner, name in ((PipelineInputs, "extend_summary"), (TokenTable, "compare"), (TokenTable, "update")):
             stack.enter_context(mock.patch.object(owner, name, timed(getattr(owner, name))))
         coherence = replace(METRICS["coherence"], compute=timed(METRICS["coherence"].compute))
         stack.enter_context(mock.patch.dict(METRICS, coherence=coherence))
@@ -158,7 +158,7 @@ def print_cost(name: str, workload: Workload, num_stages: int) -> None:
     replay_seconds = 0.0
     with _time_pipeline_metrics() as seconds:
         for inputs, claims in train(workload, num_stages):
-            result = run_ema_check(baselines, [claim.update for claim in claims], step=inputs)
+            result = run_ema_check(baselines, [claim.update for claim in claims], inputs=inputs)
             baselines = update_baselines(baselines, result.observations)
             checksums += [seen.metrics["checksum"] for seen in result.observations if "checksum" in seen.metrics]
             began = time.process_time()

@@ -256,7 +256,10 @@ class VerifiedRun(Run):
             while job.records[-1].last and job.verifiers[0].is_active:
                 job.settle()
         self.steps = job.records[-1].total_steps
-        self.losses = {message.steps: message.to_point().loss for message in job.messages(ValidationLossMessage)}
+        for message in job.messages(ValidationLossMessage):
+            loss = message.to_point().loss
+            assert loss is not None
+            self.losses[message.steps] = loss
         if job.records[-1].last and not self.is_done:
             raise FatalError(f"the job has ended after {self.steps} steps: {job.failure}")
 

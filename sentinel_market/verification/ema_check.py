@@ -44,7 +44,7 @@ from sentinel_market.verification.ema_metrics import (
     sample_rows,
     summarize_tensor,
 )
-from sentinel_market.verification.pipeline_metrics import PipelineStep
+from sentinel_market.verification.pipeline_metrics import PipelineInputs
 from sentinel_market.verification.token_table import TokenTable
 
 WARMUP_VALUES = 8
@@ -157,7 +157,7 @@ def run_ema_check(
     updates: Sequence[Update],
     *,
     offset: int = 0,
-    step: PipelineStep | None = None,
+    inputs: PipelineInputs | None = None,
 ) -> EmaResult:
     """Run the EMA check on the well-formed updates of one step of one replica.
 
@@ -169,7 +169,7 @@ def run_ema_check(
         updates: The update of each stage, in the order of the stages.
         offset: Only every n-th row of a large tensor is read, starting at row `offset % n`. A verifier draws a large
             number in secret. The number must not change, because the baselines average the rows that it selects.
-        step: The inputs of a pipeline's step. Without them, the metrics of `pipeline_metrics` are left out, and the
+        inputs: A pipeline's batch and weights. Without them, the metrics of `pipeline_metrics` are left out, and the
             outputs must be floats. A job of one stage has none.
     """
     flags = []
@@ -177,12 +177,14 @@ def run_ema_check(
     tainted: set[int] = set()
     previous: dict[tuple[str, int | None], Tensor | None] = {}
     for stream, microbatch, tensor in _tensors_in_causal_order(updates, offset):
-        values = tensor.float() if step is None or microbatch is None else step.decode(stream.kind, microbatch, tensor)
+        values = (
+            tensor.float() if inputs is None or microbatch is None else inputs.decode(stream.kind, microbatch, tensor)
+        )
         # If the previous tensor has the same kind and microbatch, this stage has received it. No other one is kept.
         summary = summarize_tensor(stream.kind, values, offset=offset, received=previous.get((stream.kind, microbatch)))
         previous = {(stream.kind, microbatch): summary.directions}
-        if step is not None:
-            summary = step.extend_summary(summary, stream, microbatch, values=values, updates=updates, offset=offset)
+        if inputs is not None:
+            summary = inputs.extend_summary(summary, stream, microbatch, values=values, updates=updates, offset=offset)
         observation = _observe(stream, summary, baselines.get(stream), steps=updates[stream.stage].num_steps)
         observations.append(observation)
         # The gradient of the whole step has no microbatch. Any tainted microbatch taints it.

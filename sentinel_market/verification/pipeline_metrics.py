@@ -8,7 +8,7 @@ The SENTINEL paper trusts the first and the last stage, and ignores weight gradi
 | `target_cosine` | the last stage's input gradient | the head's rows of the targets |
 | `checksum` | a weight gradient in full training | the stage's boundary tensors (`checksum`) |
 
-Make one `Pipeline` for a job, and pass a `PipelineStep` to each call of `ema_check.run_ema_check`.
+Make one `Pipeline` for a job, and pass each step's `PipelineInputs` to `ema_check.run_ema_check`.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from sentinel_market.train.engine.stage import Stage
 from sentinel_market.train.engine.step import Update
 from sentinel_market.train.models.store import load_stored_tensor
 from sentinel_market.verification.checksum import Boundary, GradientChecksum, has_checksum
+from sentinel_market.verification.claims import StepClaim
 from sentinel_market.verification.ema_metrics import TensorStream, TensorSummary, sample_rows
 from sentinel_market.verification.token_table import MAX_CHANNELS, TokenTable
 
@@ -62,12 +63,17 @@ class Pipeline:
 
 
 @dataclass(frozen=True)
-class PipelineStep:
+class PipelineInputs:
     """The inputs of one step of one replica: its batch, and the trained weights of each stage."""
 
     pipeline: Pipeline
     batch: Batch
     weights: Sequence[Tensor]
+
+    @classmethod
+    def from_claims(cls, pipeline: Pipeline, claims: Sequence[StepClaim]) -> PipelineInputs:
+        """Return the inputs that the claims of all stages name."""
+        return cls(pipeline, claims[0].batch, [claim.weights for claim in claims])
 
     def decode(self, kind: str, microbatch: int, codes: Tensor) -> Tensor:
         """Return the values of a published output in fp32."""
@@ -93,17 +99,18 @@ class PipelineStep:
         if microbatch is None:
             return replace(summary, checksum=self._compute_checksum(stream.stage, updates))
 
-        inputs = self.batch.microbatches[microbatch]
+        sequences = self.batch.microbatches[microbatch]
         if stream == TensorStream(0, "activation"):
             assert summary.directions is not None
-            ids = sample_rows(token_ids(inputs.tokens).flatten(), offset)
-            tokens = sample_rows(summary.directions.T, offset, limit=MAX_CHANNELS).T
-            return replace(summary, token_table=TokenTable.from_tokens(ids, tokens))
+            ids = sample_rows(token_ids(sequences.tokens).flatten(), offset)
+            channels = sample_rows(summary.directions.T, offset, limit=MAX_CHANNELS)
+            return replace(summary, token_table=TokenTable.from_tokens(ids, channels.T))
 
         if stream == TensorStream(len(updates) - 1, "input_gradient"):
+            # Only SFT runs in a pipeline, so there is one loss for each target.
             losses = updates[-1].outputs[microbatch].losses
             assert losses is not None
-            targets = inputs.targets.flatten()
+            targets = sequences.targets.flatten()
             positions = sample_rows((targets != IGNORED).nonzero().flatten(), offset)
             head_rows = self.pipeline.get_head(self.weights[-1])[targets[positions]]
             gradient = values.flatten(end_dim=1)[positions]

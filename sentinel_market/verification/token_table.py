@@ -35,7 +35,7 @@ class TokenTable:
     @classmethod
     def from_tokens(cls, ids: Tensor, tokens: Tensor) -> TokenTable:
         """Return the mean direction of each id among some tokens. `ids` has shape [m], and `tokens` [m, channels]."""
-        distinct, rows, counts = ids.unique(return_inverse=True, return_counts=True)
+        distinct, rows, counts = torch.unique(ids, return_inverse=True, return_counts=True)
         directions = functional.normalize(tokens.float(), dim=1)
         sums = torch.zeros(len(distinct), tokens.shape[1]).index_add_(0, rows, directions)
         return cls(distinct, sums / counts[:, None])

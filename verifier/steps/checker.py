@@ -40,7 +40,7 @@ from sentinel_market.verification.ema_check import (
 )
 from sentinel_market.verification.ema_log import EmaLog, build_history, log_step
 from sentinel_market.verification.ema_metrics import Baseline, TensorStream
-from sentinel_market.verification.pipeline_metrics import Pipeline, PipelineStep
+from sentinel_market.verification.pipeline_metrics import Pipeline, PipelineInputs
 from sentinel_market.verification.proofs import derive_audit_key
 from sentinel_market.verification.rules import BrokenRuleError, find_broken_rule
 from verifier.steps.collector import SignedStep, SignedStepClaim
@@ -209,8 +209,9 @@ class StepChecker:
         claims = [update.claim for update in step.updates]
         inputs = None
         if self._pipeline is not None:
-            inputs = PipelineStep(self._pipeline, claims[0].batch, [claim.weights for claim in claims])
-        return run_ema_check(self._baselines, [claim.update for claim in claims], offset=self._ema_offset, step=inputs)
+            inputs = PipelineInputs.from_claims(self._pipeline, claims)
+        published = [claim.update for claim in claims]
+        return run_ema_check(self._baselines, published, offset=self._ema_offset, inputs=inputs)
 
     def _check_local_steps(self, step: SignedStep, ema_result: EmaResult) -> StageFault | None:
         """Audit an update of local steps if it breaks a rule. Keep a flag of the EMA check for a later audit."""

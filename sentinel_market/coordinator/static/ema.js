@@ -9,10 +9,8 @@ const METRIC_NAMES = new Map([
   ["sign_flips", "sign flip ratio against the EMA"],
   ["sliced_wasserstein", "sliced Wasserstein distance to the EMA"],
   ["cosine", "cosine with the tensor received"],
-  ["token_cosine", "cosine with the EMA of the same tokens"],
-  ["target_cosine", "cosine with the head's rows of the targets"],
-  ["coherence", "coherence of the tokens"],
-  ["checksum", "gradient checksum"],
+  ["token_cosine", "token cosine"],
+  ["target_cosine", "target cosine"],
   ["own_rows_cosine", "cosine with the gradient of its own rows"],
 ]);
 

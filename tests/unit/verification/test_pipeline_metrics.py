@@ -23,7 +23,7 @@ from sentinel_market.verification.checksum import GAIN_OFFSETS
 from sentinel_market.verification.claims import StepClaim
 from sentinel_market.verification.ema_check import EmaResult, run_ema_check, update_baselines
 from sentinel_market.verification.ema_metrics import Baseline, TensorStream
-from sentinel_market.verification.pipeline_metrics import Pipeline, PipelineStep, compute_target_cosine
+from sentinel_market.verification.pipeline_metrics import Pipeline, PipelineInputs, compute_target_cosine
 from sentinel_market.verification.token_table import MAX_IDS, TokenTable
 from tests.support.models import ALL_CONFIGS, chats, load_test_model, write_model
 from tests.unit.support import HonestReplica
@@ -40,8 +40,8 @@ class ScreenedReplica(HonestReplica):
             self.baselines = update_baselines(self.baselines, self.screen(self.advance()).observations)
 
     def screen(self, claims: Sequence[StepClaim], offset: int = 0) -> EmaResult:
-        step = PipelineStep(self.pipeline, claims[0].batch, [claim.weights for claim in claims])
-        return run_ema_check(self.baselines, [claim.update for claim in claims], step=step, offset=offset)
+        inputs = PipelineInputs.from_claims(self.pipeline, claims)
+        return run_ema_check(self.baselines, [claim.update for claim in claims], inputs=inputs, offset=offset)
 
 
 def list_values(result: EmaResult, metric: str) -> list[float]:
