@@ -200,7 +200,8 @@ def _have_all_joined(network: LabNetwork, history: JobHistory, workers: Iterable
 
 def _describe_progress(network: LabNetwork, history: JobHistory, progress: JobProgress) -> JobProgress:
     """Show the parties by their names. Count only recorded steps, because a cheat's steps are rolled back."""
-    advice = history.describe_unaudited()  # Its commands need a network that outlives the job.
+    # The advice needs a network that outlives the job. It has no full address, so the names leave its text unchanged.
+    advice = history.describe_unaudited()
     notes = [note for note in describe_incidents(history, get_party_names(network)) if note not in advice]
     step = history.job.recorded_steps
     loss = history.metrics.get(step - 1, {}).get("loss")

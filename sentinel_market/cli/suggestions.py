@@ -50,10 +50,11 @@ def suggest_option(flag: str, context: click.Context) -> str:
 
     name = flag.lstrip("-").replace("-", "_")
     advice = SYNONYMS.get(name, name)
-    # A word after "the" is prose, and no keyword.
-    with_flags = re.sub(r"(?<!the )\b\w+", lambda word: flags.get(word[0], word[0]), advice)
+    with_flags = re.sub(r"\w+", lambda word: flags.get(word[0], word[0]), advice)
     if with_flags != advice:
         return f"Use {with_flags}."
+    if isinstance(command, TrainCommand) and advice == "data":
+        return "Use the second argument, which names the data."
     if isinstance(command, ContinueCommand) and advice in get_options(TrainOptions):
         return "A continued run cannot change it. Remove it, or start a new run with `sentinel tune --adapter`."
     if isinstance(command, TrainCommand) and name in SYNONYMS:

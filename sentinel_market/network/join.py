@@ -14,6 +14,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from sentinel_market.network.chain.client import ChainClient
+from sentinel_market.network.hosting.home import running_pid
 from sentinel_market.network.manifest import (
     DIGEST_DIGITS,
     MAX_FILE_BYTES,
@@ -96,7 +97,7 @@ def join_network(settings: Settings, text: str) -> Network:
     """Check the network of a join line, save it as the home's network, and return it.
 
     A home may join the same network again, for example after the coordinator has moved to another address.
-    It may leave a temporary network for any other.
+    It may leave a temporary network for any other, unless it is running that network itself.
 
     Raises:
         UserError: The line is wrong, the chain lacks the contracts, or the home has another network.
@@ -105,9 +106,10 @@ def join_network(settings: Settings, text: str) -> Network:
     line = parse_join_line(text)
     earlier = load_network(settings.network_file) if settings.network_file.exists() else None
     network = fetch_manifest(line).served_at(line.url)
-    if earlier is not None and not earlier.temporary:
-        _require_same_network(settings, earlier, network)
-        if not earlier.uses_rpc_relay:
+    if earlier is not None:
+        if not _is_same_network(earlier, network):
+            _require_free_to_leave(settings, earlier)
+        elif not earlier.uses_rpc_relay:
             network = replace(network, rpc=earlier.rpc)
     # Connecting checks that the chain has the contracts.
     ChainClient.connect(replace(network, rpc=settings.rpc or network.rpc)).close()
@@ -115,15 +117,22 @@ def join_network(settings: Settings, text: str) -> Network:
     return network
 
 
-def _require_same_network(settings: Settings, earlier: Network, network: Network) -> None:
-    """Raise ConfigError unless `network` is the one that the home has joined earlier.
+def _is_same_network(earlier: Network, network: Network) -> bool:
+    # Two test chains may have the same contract addresses, so the certificates are compared too.
+    return all(getattr(earlier, name) == getattr(network, name) for name in ("chain_id", "contracts", "certificate"))
 
-    Two test chains may have the same contract addresses, so the certificates are compared too.
-    """
-    if any(getattr(earlier, name) != getattr(network, name) for name in ("chain_id", "contracts", "certificate")):
+
+def _require_free_to_leave(settings: Settings, earlier: Network) -> None:
+    """Raise ConfigError if the home may have money on its earlier network, or is running that network."""
+    if not earlier.temporary:
         raise ConfigError(
             f"{settings.home} has joined another network, at {host_of(earlier.coordinator or earlier.rpc[0])}; set "
             f"SENTINEL_HOME to another folder, or take your money out and delete {settings.network_file}"
+        )
+    if running_pid(settings.home) is not None:
+        raise ConfigError(
+            f"{settings.home} is running a network of its own; set SENTINEL_HOME to another folder, or delete that "
+            "network with `sentinel network down`"
         )
 
 

@@ -5,10 +5,9 @@ from __future__ import annotations
 import logging
 import math
 import re
-import time
 from collections import Counter
 from collections.abc import Callable
-from time import sleep
+from time import monotonic, sleep
 from typing import Final, TypeVar
 
 from sentinel_market.network.transport.client import RequestRefusedError
@@ -30,6 +29,8 @@ _T = TypeVar("_T")
 _RETRY_SECONDS: Final = 2.0
 _FIRST_CONTACT_SECONDS: Final = 120
 """A first contact gives up after this time, because its address may be wrong."""
+_MAX_COUNTED_SECONDS: Final = 30
+"""The most that one attempt counts toward that time. A longer one may have measured a device or waited at a prompt."""
 _FIRST_PAUSES: Final = {JobLossError: 3600, JobUnavailableError: 60, ProcessFailedError: 300}
 """The seconds for which a job is skipped after each kind of error that may pass. The first match counts."""
 _MAX_DOUBLINGS: Final = 4
@@ -49,7 +50,7 @@ class WarningLog:
 
     def warn(self, error: Exception | str) -> None:
         """Log the error, unless it was logged a short time ago, perhaps with other numbers or digests."""
-        now = time.monotonic()
+        now = monotonic()
         text = _NUMBER.sub("", str(error))
         self._repeat_at = {known: at for known, at in self._repeat_at.copy().items() if at > now}
         if text not in self._repeat_at:
@@ -68,11 +69,12 @@ def retry_outages(action: Callable[[], _T], *, has_joined: Callable[[], bool] = 
 
     Args:
         has_joined: Tells whether the program has worked on this network before. It then waits without a limit, and
-            also for its disk. Otherwise the error is raised after two minutes.
+            also for its disk. Otherwise the error is raised after two minutes, or later if attempts are slow.
     """
     warnings = WarningLog(log)
-    gives_up_at = math.inf
+    outage_seconds = 0.0
     while True:
+        started_at = monotonic()
         try:
             with disk_errors():
                 return action()
@@ -81,8 +83,8 @@ def retry_outages(action: Callable[[], _T], *, has_joined: Callable[[], bool] = 
             failure = error.__cause__ if isinstance(error.__cause__, RecoverableError) else error
             if not isinstance(failure, RecoverableError) or isinstance(failure, RequestRefusedError):
                 raise
-            gives_up_at = min(gives_up_at, time.monotonic() + _FIRST_CONTACT_SECONDS)
-            needs_user = isinstance(failure, DiskError) or time.monotonic() >= gives_up_at
+            outage_seconds += min(monotonic() - started_at, _MAX_COUNTED_SECONDS) + _RETRY_SECONDS
+            needs_user = isinstance(failure, DiskError) or outage_seconds >= _FIRST_CONTACT_SECONDS
             if needs_user and not has_joined():
                 raise
             warnings.warn(failure)

@@ -24,18 +24,20 @@ def describe_incidents(history: JobHistory, names: Mapping[str, str] | None = No
         names: The names to show for some accounts. Any other account appears as a short address.
     """
     notes = _describe_stages(history)
-    for finding in first_findings(history).values():
+    findings = first_findings(history)
+    for finding in findings.values():
         step = describe_steps([(finding.replica, finding.cursor)], history.spec).capitalize()
         notes += [f"{step}: {line}" for line in describe_finding(finding, history.leases[finding.accused].worker)]
     for round_ in history.rounds:
         for lease in round_.record.dropped:
-            notes.append(f"Record {round_.number}: {_describe_drop(history, round_.record, lease)}")
+            drop = _describe_drop(history, round_.record, lease, findings.get(lease))
+            notes.append(f"Record {round_.number}: {drop}")
     notes += _describe_first_cut(history)
     for case in history.cases:
         worker = history.leases[case.report.accused].worker
         if case.outcome == "open" and not case.blind_judges:
             # Each of a job's verifiers reports a cheat, but only one of these reports leads to the slash.
-            notes.append(describe_event("open", worker))
+            notes.append(describe_event("open", None, worker=worker))
         else:
             notes += [f"Case {case.id[:8]}: {line}" for line in describe_case(case, worker)]
     for tally in history.audits:
@@ -79,11 +81,12 @@ def _describe_stages(history: JobHistory) -> list[str]:
     return lines
 
 
-def _describe_drop(history: JobHistory, record: RoundRecord, lease: LeaseId) -> str:
+def _describe_drop(
+    history: JobHistory, record: RoundRecord, lease: LeaseId, first_finding: FindingMessage | None
+) -> str:
     """Describe a record's drop of a lease, and the unrecorded steps that are lost with the worker's refused step."""
     reason = history.drop_reason(lease) or ""
-    first_finding = first_findings(history).get(lease)
-    if first_finding and first_finding.reason in reason:  # An earlier line has said it.
+    if first_finding and first_finding.reason and first_finding.reason in reason:  # An earlier line has said it.
         reason = ""
     text = describe_event(
         "dropped",

@@ -35,12 +35,14 @@ _SENTENCES: Final[dict[str, str]] = {
     "finding": "A verifier refused the result of worker {account}",
     # A case: the report, and each outcome of a ruling
     "report": "Verifier {account} signed a report against worker {worker}",
-    "open": "A report against worker {account} awaits another verifier's replay",
     "upheld": "Verifier {account} replayed the step, and countersigned",
     "refused": "Verifier {account} refused the report",
     "undecided": "Verifier {account} could not decide",
     "blind": "Verifier {account} signed blind: its ruling does not prove that it replayed the step",
     "unproven": "The slash has the signature of verifier {account}, but the coordinator holds no proof of its replay",
+    # A case's state: before its slash, and after it
+    "open": "A report against worker {worker} awaits another verifier's replay",
+    "transaction": "The slash is transaction {transaction}",
 }
 
 
@@ -52,7 +54,7 @@ def describe_event(kind: str, account: str | None, *, amount: int = 0, reason: s
         account: The address of the party that the event is about.
         amount: The money that the event moves, in base units. For a drop, it is the burnt deposit.
         reason: A verifier's own words. They are untrusted, so the caller must escape the sentence.
-        **fields: The `slot`, `steps` or `worker`, if the sentence names them.
+        **fields: The `slot`, `steps`, `worker` or `transaction`, if the sentence names them.
     """
     sentence = _SENTENCES[kind].format(account=account, amount=show_amount(amount), **fields)
     if reason:
@@ -79,5 +81,5 @@ def describe_case(case: Case, worker: str) -> list[str]:
     sentences += [describe_event("blind", judge) for judge in case.blind_judges]
     if case.slash is not None:
         sentences.append(describe_event("slashed", case.slash.worker, amount=case.slash.amount))
-        sentences.append(f"The slash is transaction {case.slash.transaction}.")
+        sentences.append(describe_event("transaction", None, transaction=case.slash.transaction))
     return sentences

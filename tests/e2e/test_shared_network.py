@@ -14,7 +14,7 @@ import pytest
 from lab.harness.ports import find_free_port
 from sentinel_market.network.connect import connect_coordinator
 from sentinel_market.network.join import join_network
-from sentinel_market.network.testnet.anvil import BLOCKED_PORTS
+from sentinel_market.network.testnet.process import BLOCKED_PORTS
 from sentinel_market.network.transport.health import find_coordinator_problem
 from sentinel_market.utils.blobs import digest_blob
 from sentinel_market.utils.settings import is_loopback, load_settings

@@ -115,16 +115,15 @@ def deploy_contracts(
     plan: TransactionPlan | None = None,
     max_gas_price: int = 2**256,
 ) -> Network:
-    """Deploy the contracts, and return their network.
+    """Deploy the contracts, and return their network. Check an unknown chain with `require_suitable_chain` first.
 
     With a journal and a plan, repeating the call after a crash continues the deployment, and pays for nothing twice.
 
     Raises:
-        ChainMismatchError: No node answers, or see `require_suitable_chain`.
+        ChainMismatchError: No node answers.
     """
     provider = FallbackProvider(rpc, retry_seconds=RETRY_SECONDS)
     chain_id = read_chain_id(provider)
-    require_suitable_chain(provider)
     reader = ChainReader(provider, {})
     journal = None
     if journal_dir is not None:

@@ -10,34 +10,27 @@ from __future__ import annotations
 import gzip
 import json
 import logging
-import socket
 import sys
 import threading
 import time
 import zlib
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
 from sentinel_market.network.chain.rpc import POOL_LAG, FallbackProvider
-from sentinel_market.network.testnet.process import HOST, ServerProcess, wait_until_ready
+from sentinel_market.network.testnet.process import HOST, ServerProcess, reserve_port, wait_until_ready
 from sentinel_market.network.testnet.proxy import RpcProxy
 from sentinel_market.network.testnet.tools import find_anvil
 from sentinel_market.network.transport.http import NETWORK_ERRORS, HttpClient
 from sentinel_market.utils.errors import ChainUnavailableError, ConfigError, DiskError
 from sentinel_market.utils.files import write_atomically
-from sentinel_market.utils.ports import port_error
 
 log = logging.getLogger(__name__)
 
 BLOCK_SECONDS: Final = 5
 """The interval of empty blocks, which advance the chain's clock. A transaction is mined at once."""
-BLOCKED_PORTS: Final = (6665, 6666, 6667, 6668, 6669, 6697, 6566, 4045, 3659, 10080)
-"""The node listens on one of these, because browsers refuse them (the Fetch standard's "bad ports").
-
-On another port, any web page that is open on this machine could send it commands.
-"""
 COMPACTION_BLOCKS: Final = 500
 """The interval, in blocks, at which Anvil is restarted without the old empty blocks."""
 LARGE_STATE_BYTES: Final = 1_000_000
@@ -60,21 +53,6 @@ def compact_state(state: dict[str, Any]) -> dict[str, Any]:
     blocks = [block for block in state["blocks"] if block["transactions"] or is_genesis_or_recent(block)]
     transactions = [entry | {"info": entry["info"] | {"traces": []}} for entry in state["transactions"]]
     return state | {"blocks": blocks, "transactions": transactions}
-
-
-def reserve_port() -> tuple[int, socket.socket]:
-    """Return a free one of `BLOCKED_PORTS`, and a socket that reserves it until it is closed. Raises ConfigError.
-
-    The TCP port is unused while a node starts or restarts. So the UDP port of the same number serves as a lock.
-    """
-    for port in BLOCKED_PORTS:
-        reservation = socket.socket(type=socket.SOCK_DGRAM)
-        with suppress(OSError):
-            reservation.bind((HOST, port))
-            if not port_error(HOST, port):
-                return port, reservation
-        reservation.close()
-    raise ConfigError(f"the test chain needs one of the ports {BLOCKED_PORTS}; stop a program that uses one")
 
 
 class Anvil:

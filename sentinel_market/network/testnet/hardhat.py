@@ -9,8 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from sentinel_market.network.chain.rpc import FallbackProvider
-from sentinel_market.network.testnet.anvil import reserve_port
-from sentinel_market.network.testnet.process import HOST, ServerProcess, wait_until_ready
+from sentinel_market.network.testnet.process import HOST, ServerProcess, reserve_port, wait_until_ready
 from sentinel_market.network.testnet.tools import ensure_tools, find_node
 from sentinel_market.utils.errors import ChainUnavailableError, FatalError
 from sentinel_market.utils.settings import environment_without_settings

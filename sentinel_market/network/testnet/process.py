@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
+import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from sentinel_market.utils.errors import ConfigError, FatalError
+from sentinel_market.utils.ports import port_error
 from sentinel_market.utils.settings import child_environment
 from sentinel_market.utils.supervisor import Program, Supervisor, read_tail
 
 HOST: Final = "127.0.0.1"
+BLOCKED_PORTS: Final = (6665, 6666, 6667, 6668, 6669, 6697, 6566, 4045, 3659, 10080)
+"""A chain node listens on one of these, because browsers refuse them (the Fetch standard's "bad ports").
+
+On another port, any web page that is open on this machine could send it commands.
+"""
 READY_SECONDS: Final = 120.0
 _NAME: Final = "server"
 
@@ -67,6 +75,21 @@ class ServerProcess:
 
     def __exit__(self, *_: object) -> None:
         self.stop()
+
+
+def reserve_port() -> tuple[int, socket.socket]:
+    """Return a free one of `BLOCKED_PORTS`, and a socket that reserves it until it is closed. Raises ConfigError.
+
+    The TCP port is unused while a node starts or restarts. So the UDP port of the same number serves as a lock.
+    """
+    for port in BLOCKED_PORTS:
+        reservation = socket.socket(type=socket.SOCK_DGRAM)
+        with suppress(OSError):
+            reservation.bind((HOST, port))
+            if not port_error(HOST, port):
+                return port, reservation
+        reservation.close()
+    raise ConfigError(f"the test chain needs one of the ports {BLOCKED_PORTS}; stop a program that uses one")
 
 
 def wait_until_ready(child: ServerProcess, ready: Callable[[], bool], name: str) -> ServerProcess:

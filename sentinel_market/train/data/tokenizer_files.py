@@ -126,6 +126,7 @@ def _copy_file(path: Path, folder: Path, target: Path) -> None:
 
 def _read_settings(folder: Path, name: str) -> dict[str, Any]:
     path = folder / name
+    require_contained(path, folder)
     return read_json(path, str(folder)) if path.exists() else {}
 
 

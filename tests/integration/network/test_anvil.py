@@ -58,7 +58,7 @@ def crash_and_start_again(anvil: Anvil) -> None:
 
 
 def test_chains_that_start_together_get_different_ports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(anvil_module, "BLOCKED_PORTS", (find_free_port(),))
+    monkeypatch.setattr("sentinel_market.network.testnet.process.BLOCKED_PORTS", (find_free_port(),))
     make_chain = partial(Anvil, tmp_path / "chain.json.gz", chain_id=1, log_file=tmp_path / "chain.log")
     first = make_chain()
     with pytest.raises(ConfigError, match="ports"):

@@ -54,7 +54,7 @@ def test_a_web_page_controls_only_an_anvil_on_an_ordinary_port(tmp_path: Path, m
 
         shared = start_anvil("shared")
         urls = [stack.enter_context(run_localnet(tmp_path)).url, shared.url, shared.node_url]
-        monkeypatch.setattr(anvil_module, "BLOCKED_PORTS", (find_free_port(),))
+        monkeypatch.setattr("sentinel_market.network.testnet.process.BLOCKED_PORTS", (find_free_port(),))
         urls.append(start_anvil("ordinary").node_url)
         handler = partial(SimpleHTTPRequestHandler, directory=str(tmp_path))
         server = stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), handler))

@@ -7,8 +7,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from sentinel_market.network.retry import SkippedJobs, WarningLog
-from sentinel_market.utils.errors import ConfigError, JobLossError, JobUnavailableError, ProcessFailedError
+from sentinel_market.network.retry import SkippedJobs, WarningLog, retry_outages
+from sentinel_market.utils.errors import (
+    ChainUnavailableError,
+    ConfigError,
+    JobLossError,
+    JobUnavailableError,
+    ProcessFailedError,
+)
 from sentinel_market.utils.text import format_duration
 
 log = logging.getLogger(__name__)
@@ -43,9 +49,9 @@ def test_each_kind_of_passing_error_has_its_own_growing_pause() -> None:
 
 def test_a_later_outage_is_logged_again(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     warnings, clock = WarningLog(log), Mock()
-    monkeypatch.setattr("sentinel_market.network.retry.time", clock)
+    monkeypatch.setattr("sentinel_market.network.retry.monotonic", clock)
     for seconds in (0, 1, 3600):
-        clock.monotonic.return_value = seconds
+        clock.return_value = seconds
         warnings.warn(OSError("no answer"))
     assert caplog.messages == ["no answer; trying again"] * 2
 
@@ -58,3 +64,20 @@ def test_errors_that_alternate_or_differ_only_in_their_numbers_are_logged_once(
         warnings.warn(RuntimeError(f"the node is at block {block}"))
         warnings.warn(RuntimeError("the coordinator does not answer"))
     assert len(caplog.messages) == 2
+
+
+def test_a_first_contact_outlasts_one_long_attempt_but_not_many(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = Mock(return_value=0)
+    monkeypatch.setattr("sentinel_market.network.retry.monotonic", clock)
+    monkeypatch.setattr("sentinel_market.network.retry.sleep", Mock())
+
+    def join(failure_seconds: list[int]) -> str:
+        if failure_seconds:
+            clock.return_value += failure_seconds.pop(0)
+            raise ChainUnavailableError("no answer")
+        return "joined"
+
+    one_long, all_long = [1, 600, 1], [600] * 10
+    assert retry_outages(lambda: join(one_long)) == "joined"
+    with pytest.raises(ChainUnavailableError):
+        retry_outages(lambda: join(all_long))

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from sentinel_market.network.hosting.certificate import leaf_certificate, make_certificate
 from sentinel_market.network.hosting.folder import find_join_line
-from sentinel_market.network.join import fetch_manifest, parse_join_line
-from sentinel_market.network.manifest import network_in_use
-from sentinel_market.utils.errors import CoordinatorUnavailableError
+from sentinel_market.network.hosting.home import lock_home
+from sentinel_market.network.join import fetch_manifest, join_network, parse_join_line
+from sentinel_market.network.manifest import Network, network_in_use
+from sentinel_market.utils.errors import ConfigError, CoordinatorUnavailableError
 from sentinel_market.utils.settings import load_settings
 from tests.unit.network.chain.test_files_and_errors import NETWORK
 
@@ -48,3 +50,27 @@ def test_a_busy_coordinator_is_not_taken_for_a_wrong_certificate(monkeypatch: py
     monkeypatch.setattr("sentinel_market.network.join._download_manifest", download)
     with pytest.raises(CoordinatorUnavailableError, match="429"):
         fetch_manifest(parse_join_line(SHARED.join_line(URL)))
+
+
+def join(network: Network) -> Network:
+    with (
+        patch("sentinel_market.network.join.fetch_manifest", return_value=network),
+        patch("sentinel_market.network.join.ChainClient"),
+    ):
+        return join_network(load_settings(), network.join_line(URL))
+
+
+def test_a_home_cannot_leave_a_temporary_network_while_it_runs_it() -> None:
+    settings = load_settings()
+    replace(SHARED, temporary=True).save(settings.network_file)
+    other = replace(SHARED, chain_id=SHARED.chain_id + 1)
+    with lock_home(settings.home), pytest.raises(ConfigError, match="network down"):
+        join(other)
+    assert network_in_use(settings).chain_id == SHARED.chain_id
+    assert join(other).uses_rpc_relay
+
+
+def test_joining_a_temporary_network_again_keeps_the_homes_own_node() -> None:
+    network = replace(SHARED, temporary=True)
+    network.save(load_settings().network_file)
+    assert join(network).rpc == network.rpc

@@ -11,7 +11,11 @@ from typing import Any
 import pytest
 
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
+from sentinel_market.train.data.parsing.examples import ChatExample, TextExample
+from sentinel_market.train.data.parsing.messages import Message
+from sentinel_market.train.data.tokenization.encoder import Encoder
 from sentinel_market.train.data.tokenizer import load_tokenizer, read_chat_template
+from sentinel_market.train.data.vocabulary import make_vocabulary
 from sentinel_market.train.output.folder import write_tokenizer
 from sentinel_market.utils.errors import ConfigError
 from tests.support.hostile_tokenizers import SECRET, holds_secret, run_code, steal_file
@@ -115,6 +119,17 @@ def test_a_link_to_a_private_file_is_refused(folder, private_vocabulary, name, r
         read(folder)
 
 
+@pytest.mark.parametrize("name", ["config.json", "shared_tokenizer.json"])
+def test_a_link_to_private_settings_is_refused(folder, tmp_path_factory, name):
+    private = tmp_path_factory.mktemp("private") / "login.json"
+    private.write_text('{"access_token": "secret"}')
+    (folder / "tokenizer_config.json").unlink()
+    (folder / name).unlink(missing_ok=True)
+    (folder / name).symlink_to(private)
+    with pytest.raises(ConfigError, match=f"{name} .* is a link"):
+        load_tokenizer(folder)
+
+
 def test_a_huge_file_is_not_read(folder):
     os.truncate(folder / "chat_template.jinja", 129 << 20)
     with pytest.raises(ConfigError, match="128 MiB"):
@@ -124,4 +139,59 @@ def test_a_huge_file_is_not_read(folder):
 def test_a_panic_of_the_library_is_an_ordinary_error(folder):
     update(folder / "tokenizer.json", normalizer={"type": "Precompiled", "precompiled_charsmap": ""})
     with pytest.raises(ConfigError, match="no tokenizer"):
+        load_tokenizer(folder)
+
+
+@pytest.mark.parametrize(
+    "rules",
+    [
+        {"normalizer": {"type": "Replace", "pattern": {"Regex": "^(?!the)"}, "content": "xx"}},
+        {"pre_tokenizer": None, "model": {"type": "WordLevel", "vocab": {"the first word": 0}, "unk_token": "?"}},
+        {"normalizer": {"type": "Replace", "pattern": {"Regex": "<.*>"}, "content": ""}},
+    ],
+    ids=["panic", "error", "no end token"],
+)
+def test_a_tokenizer_that_loads_and_then_fails_is_refused(folder, rules):
+    update(folder / "tokenizer.json", **rules)
+    update(folder / SETTINGS, split_special_tokens=True)
+    load_tokenizer(folder)
+    with pytest.raises(ConfigError, match="tokenizer"):
+        publish(folder)
+
+
+@pytest.mark.parametrize("example", [TextExample("Z"), ChatExample((Message("user", "Z"), Message("assistant", "b")))])
+def test_a_tokenizer_that_fails_on_one_example_is_refused(folder, example):
+    model = json.loads((folder / "tokenizer.json").read_text())["model"]
+    model["vocab"]["other"] = model["vocab"].pop("Z")
+    update(folder / "tokenizer.json", model=model | {"unk_token": "missing"})
+    encoder = Encoder(load_tokenizer(folder))
+    with pytest.raises(ConfigError, match="tokenizer"):
+        list(encoder.tokenize_pending(encoder.encode(example).documents))
+
+
+def test_a_tokenizer_that_fails_to_decode_one_token_is_refused(folder):
+    byte_level = json.loads((folder / "tokenizer.json").read_text())["decoder"]
+    strip = {"type": "Strip", "content": "Z", "start": 1, "stop": 1}
+    update(folder / "tokenizer.json", decoder={"type": "Sequence", "decoders": [strip, byte_level]})
+    tokenizer = load_tokenizer(folder)
+    for decode in (Encoder(tokenizer).decode, make_vocabulary(tokenizer, 272).decode):
+        with pytest.raises(ConfigError, match="tokenizer"):
+            decode(tokenizer.encode("Z"))
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"chat_template": 5},
+        {"chat_template": {"default": 5}},
+        {"chat_template": {"default": "a", "x" * 300: "b"}},
+        {"chat_template": {"default": "a"} | {str(number): "" for number in range(100)}},
+        {"legacy": "\ud800"},
+    ],
+    ids=["number", "named number", "long name", "many files", "surrogate"],
+)
+def test_settings_that_a_result_cannot_hold_are_refused_before_training(folder, settings):
+    (folder / "chat_template.jinja").unlink()
+    update(folder / SETTINGS, **settings)
+    with pytest.raises(ConfigError):
         load_tokenizer(folder)
