@@ -11,6 +11,7 @@ from typing import Final
 from sentinel_market.protocol.job import MAX_REPLY_SECONDS
 from sentinel_market.train.config.spec import SamplingSection
 from sentinel_market.train.data.corpus import Corpus, Sequences
+from sentinel_market.train.data.errors import catch_tokenizer_errors
 from sentinel_market.train.engine.completions import Prompts, pad_rows
 from sentinel_market.train.engine.episodes import EnvironmentResponder
 from sentinel_market.train.planning.hyperparameters import GROUPS_PER_STEP
@@ -57,7 +58,8 @@ def _first_prompts(corpus: Corpus, part: Sequences, count: int) -> Prompts:
 
 def _time_episode(run: PreparedRun, sampling: SamplingSection, prompts: Prompts) -> float:
     """Play one turn in a group for each prompt, and return the mean seconds of an episode that takes all its turns."""
-    turns = [prompts.vocabulary.tokenizer.encode(text, add_special_tokens=False).ids for text in _TEXTS]
+    with catch_tokenizer_errors():
+        turns = [prompts.vocabulary.tokenizer.encode(text, add_special_tokens=False).ids for text in _TEXTS]
     turns = [[*turn[: sampling.max_tokens - 1], *sampling.stop_tokens[:1]] for turn in turns]
 
     start = monotonic()

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 _PROBE: Final = "the first word"
 """A working tokenizer must encode and decode this text without loss."""
+_MAX_TEMPLATES: Final = 32
 
 
 def load_tokenizer(folder: Path, chat_template: TemplateSource = "") -> PreTrainedTokenizerBase:
@@ -48,14 +49,24 @@ def load_tokenizer(folder: Path, chat_template: TemplateSource = "") -> PreTrain
             "put all of the model's own tokenizer files there, tokenizer_config.json too"
         )
     tokenizer.chat_template = chat_template or tokenizer.chat_template
-    if isinstance(tokenizer.chat_template, dict):
-        names = sorted(map(str, tokenizer.chat_template))
-        if "default" not in names or not all(re.fullmatch(r"[\w-]+", name) for name in names):
-            raise ConfigError(
-                f"the chat templates of {folder} are named {names!r:.100}; "
-                "call the usual template default, and use only letters, digits, _ and - in names"
-            )
+    if tokenizer.chat_template is not None:
+        _require_savable_templates(tokenizer.chat_template, folder)
     return tokenizer
+
+
+def _require_savable_templates(source: object, folder: Path) -> None:
+    """Raise ConfigError unless a result can have a text file for each chat template, under the template's name."""
+    templates = source if isinstance(source, dict) else {"default": source}
+    if len(templates) > _MAX_TEMPLATES:
+        raise ConfigError(f"{folder} has {len(templates):,} chat templates; keep at most {_MAX_TEMPLATES}")
+    if not all(isinstance(template, str) for template in templates.values()):
+        raise ConfigError(f"a chat template of {folder} is no text; correct chat_template in tokenizer_config.json")
+    names = sorted(map(str, templates))
+    if "default" not in names or not all(re.fullmatch(r"[\w-]{1,60}", name) for name in names):
+        raise ConfigError(
+            f"the chat templates of {folder} are named {names!r:.100}; "
+            "call the usual template default, and use at most 60 letters, digits, _ and - in a name"
+        )
 
 
 def read_chat_template(folder: Path) -> TemplateSource:

@@ -94,9 +94,12 @@ def copy_tokenizer(folder: Path, target: Path) -> None:
         _require_listed_class(settings["tokenizer_class"], folder)
 
     special_tokens = _keep_safe_settings(_read_settings(folder, "special_tokens_map.json"))
-    (target / "special_tokens_map.json").write_text(json.dumps(special_tokens))
-    (target / _SETTINGS_FILE).write_text(json.dumps(settings))
-    (target / "config.json").write_text(json.dumps(_keep_family(config)))
+    files = {"special_tokens_map.json": special_tokens, _SETTINGS_FILE: settings, "config.json": _keep_family(config)}
+    for name, content in files.items():
+        try:
+            (target / name).write_text(json.dumps(content, ensure_ascii=False), encoding="utf-8")
+        except UnicodeEncodeError:  # transformers would load half a surrogate pair, and fail to save it after training.
+            raise ConfigError(f"{name} of {folder} has invalid Unicode; fix it, or get it again") from None
 
 
 def require_contained(path: Path, folder: Path) -> None:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 from tokenizers import Tokenizer
 
 from sentinel_market.train.config.spec import SamplingSection
+from sentinel_market.train.data.errors import catch_tokenizer_errors
 from sentinel_market.train.rewards.answers import MARKERS, PROMPT_END_TOKENS, split_reasoning
 from sentinel_market.train.rewards.formats import parse_turn
 from sentinel_market.train.rewards.inputs import Completion
@@ -38,7 +39,8 @@ class Vocabulary:
     def decode(self, ids: Iterable[int], *, keep_special: bool = False) -> str:
         """Decode without unused and special tokens. `keep_special` keeps the markers of thoughts and calls."""
         shown = [token for token in ids if token not in self._hidden_ids]
-        return str(self.tokenizer.decode(shown, skip_special_tokens=not keep_special))
+        with catch_tokenizer_errors():
+            return str(self.tokenizer.decode(shown, skip_special_tokens=not keep_special))
 
     @cached_property
     def _hidden_ids(self) -> set[int]:

@@ -196,6 +196,7 @@ class ChatTemplate:
                 tokenize=False,
                 **{name: value for name, value in chat.template_kwargs.items() if name not in unused},
             )
+            str(text).encode()  # A template can write half a surrogate pair, which no tokenizer takes.
         except TemplateSyntaxError as error:
             raise RefuseDataError(
                 f"needs the model's chat template, which is broken ({short_reason(error)}); pass another with "

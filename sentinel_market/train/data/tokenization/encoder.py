@@ -21,7 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from sentinel_market.train.data.cache import TokenCache
-from sentinel_market.train.data.errors import DropRowError, RefuseDataError
+from sentinel_market.train.data.errors import DropRowError, RefuseDataError, catch_tokenizer_errors
 from sentinel_market.train.data.loading.files import BrokenLine, Row
 from sentinel_market.train.data.parsing.examples import ChatExample, Example, TextExample, TokenizedExample
 from sentinel_market.train.data.parsing.messages import Message
@@ -89,8 +89,11 @@ class Encoder:
         self._tokenizer = tokenizer
         self._call: Callable[..., Any] = operator.call
         self.template = ChatTemplate(tokenizer)
-        self.start_ids = [token for token in tokenizer.encode("a")[:1] if token == tokenizer.bos_token_id]
+        with catch_tokenizer_errors():
+            self.start_ids = [token for token in tokenizer.encode("a")[:1] if token == tokenizer.bos_token_id]
         self.end_id: int = tokenizer.eos_token_id
+        if not all(self.tokenize(token) for token in self.template.end_tokens):
+            raise ConfigError(f"the tokenizer of {tokenizer.name_or_path} drops its end token; choose another model")
         self.end_of_answer_id = self.tokenize(self.template.end_of_answer)[-1]
         self.call_end_ids = self.tokenize("".join(self.template.call_end_tokens))
         self._end_ids = {token: self.tokenize(token)[-1] for token in self.template.end_tokens}
@@ -114,12 +117,14 @@ class Encoder:
 
     def tokenize(self, text: str) -> list[int]:
         """Return the token ids of a text, without adding special tokens."""
-        return list(self._tokenizer.encode(text, add_special_tokens=False, verbose=False))
+        with catch_tokenizer_errors():
+            return list(self._tokenizer.encode(text, add_special_tokens=False, verbose=False))
 
     def decode(self, ids: Sequence[int], *, skip_special_tokens: bool = False) -> str:
         """Return the text of these tokens."""
         options = {"skip_special_tokens": skip_special_tokens, "clean_up_tokenization_spaces": False}
-        return str(self._tokenizer.decode(list(ids), **options))
+        with catch_tokenizer_errors():
+            return str(self._tokenizer.decode(list(ids), **options))
 
     def decode_answer(self, ids: Sequence[int], *, keep_special: bool = False) -> str:
         """Decode without special tokens, like `Vocabulary.decode`. `keep_special` keeps those of thoughts and calls."""
@@ -297,7 +302,9 @@ class Encoder:
     def _tokenize_batch(self, texts: list[str], has_quote: bool) -> list[NDArray[np.int32]]:
         backend = self._tokenizer.backend_tokenizer
         backend.encode_special_tokens = has_quote  # transformers sets this anew in each of its own calls.
-        return [np.array(part.ids, np.int32) for part in backend.encode_batch_fast(texts, add_special_tokens=False)]
+        with catch_tokenizer_errors():
+            encodings = backend.encode_batch_fast(texts, add_special_tokens=False)
+        return [np.array(encoding.ids, np.int32) for encoding in encodings]
 
     def _with_tokens(self, document: Document, chunks: Iterable[NDArray[np.int32]]) -> Document:
         """Return a document with the start token and the tokens of its pending text."""
@@ -345,7 +352,8 @@ class Encoder:
 
     def _tokenize_with_mask(self, text: str, spans: Sequence[range]) -> tuple[NDArray[np.int32], NDArray[np.bool_]]:
         """Return the token ids of a text, and a mask of the tokens that end inside these character spans."""
-        encoding = self._tokenizer(text, add_special_tokens=False, return_offsets_mapping=True, verbose=False)
+        with catch_tokenizer_errors():
+            encoding = self._tokenizer(text, add_special_tokens=False, return_offsets_mapping=True, verbose=False)
         ends = np.array([end for _, end in encoding["offset_mapping"]])
         learned = np.zeros(len(ends), np.bool_)
         for span in spans:

@@ -11,9 +11,8 @@ from typing import Any
 import pytest
 
 from sentinel_market.train.data.byte_tokenizer import byte_tokenizer
-from sentinel_market.train.data.parsing.examples import ChatExample, TextExample
-from sentinel_market.train.data.parsing.messages import Message
-from sentinel_market.train.data.tokenization.encoder import Encoder
+from sentinel_market.train.data.parsing.examples import TextExample
+from sentinel_market.train.data.tokenization.encoder import Encoder, prompt_tokens
 from sentinel_market.train.data.tokenizer import load_tokenizer, read_chat_template
 from sentinel_market.train.data.vocabulary import make_vocabulary
 from sentinel_market.train.output.folder import write_tokenizer
@@ -159,11 +158,10 @@ def test_a_tokenizer_that_loads_and_then_fails_is_refused(folder, rules):
         publish(folder)
 
 
-@pytest.mark.parametrize("example", [TextExample("Z"), ChatExample((Message("user", "Z"), Message("assistant", "b")))])
-def test_a_tokenizer_that_fails_on_one_example_is_refused(folder, example):
-    model = json.loads((folder / "tokenizer.json").read_text())["model"]
-    model["vocab"]["other"] = model["vocab"].pop("Z")
-    update(folder / "tokenizer.json", model=model | {"unk_token": "missing"})
+@pytest.mark.parametrize("is_learned", [True, False])
+def test_a_tokenizer_that_fails_on_one_example_is_refused(folder, is_learned):
+    example = TextExample((("Z", is_learned), ("b", True)))
+    update(folder / "tokenizer.json", normalizer={"type": "Replace", "pattern": {"Regex": "^(?=Z)"}, "content": "xx"})
     encoder = Encoder(load_tokenizer(folder))
     with pytest.raises(ConfigError, match="tokenizer"):
         list(encoder.tokenize_pending(encoder.encode(example).documents))
@@ -195,3 +193,9 @@ def test_settings_that_a_result_cannot_hold_are_refused_before_training(folder, 
     update(folder / SETTINGS, **settings)
     with pytest.raises(ConfigError):
         load_tokenizer(folder)
+
+
+def test_a_template_that_writes_invalid_unicode_is_refused(folder):
+    tokenizer = load_tokenizer(folder, r"{{ '\ud800' }}{{ messages[0].content }}")
+    with pytest.raises(ConfigError, match="template"):
+        prompt_tokens(tokenizer, "Hello", chat=True)
