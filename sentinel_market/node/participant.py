@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import threading
@@ -29,6 +30,13 @@ from sentinel_market.utils.errors import (
 )
 from sentinel_market.utils.settings import Settings
 
+log = logging.getLogger(__name__)
+
+_SLOW_STOP_SECONDS: Final = 5
+_SLOW_STOP_NOTICE: Final = (
+    "Still stopping, because work or a network request is unfinished. "
+    "A second Ctrl-C stops at once, which can cost a worker in a slot its deposit."
+)
 _BLOCKS_PER_MAINTENANCE: Final = 450
 _BLOCKS_PER_IDLE_POLL: Final = 4
 
@@ -110,10 +118,13 @@ def open_participant(settings: Settings, name: str, password: str, *, devices: D
 
 @contextmanager
 def _stop_on_signals(stopping: threading.Event) -> Iterator[None]:
+    notice = threading.Timer(_SLOW_STOP_SECONDS, log.warning, [_SLOW_STOP_NOTICE])
+
     def request_stop(*_: object) -> None:
         if stopping.is_set():
             raise KeyboardInterrupt
         stopping.set()
+        notice.start()
 
     def hang_up(*_: object) -> None:
         stopping.set()
@@ -128,5 +139,6 @@ def _stop_on_signals(stopping: threading.Event) -> Iterator[None]:
     try:
         yield
     finally:
+        notice.cancel()
         for number, handler in previous.items():
             signal.signal(number, handler)

@@ -307,7 +307,9 @@ def _describe_skips(job: Job, statuses: Sequence[SeenStatus]) -> Iterator[str]:
     skipping = [seen for seen in statuses if seen.status.state == "skipping" and seen.key not in holder_keys]
     reasons = Counter(sorted(_reason(seen) for seen in skipping if seen.status.role == "worker"))
     for reason, count in reasons.most_common(_MAX_REASONS):
-        yield f"{'A worker skips' if count == 1 else f'{count} workers skip'} the job: {reason}."
+        # Other workers log this sentence too, where "this worker" would mean themselves.
+        retold = reason.replace("this worker", "that worker").replace("this machine", "that machine")
+        yield f"{'A worker skips' if count == 1 else f'{count} workers skip'} the job: {retold}."
 
 
 def _describe_unready(unready: Sequence[SeenStatus]) -> str:

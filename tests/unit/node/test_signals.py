@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import pty
+import signal
 import subprocess
 import sys
+import threading
+from logging.handlers import QueueHandler
+from queue import Queue
 
 import pytest
+
+from sentinel_market.node import participant
 
 PROGRAM = """
 import os, signal, sys, threading
@@ -35,3 +42,12 @@ def test_a_closed_terminal_is_a_clean_stop(handler: str, exit_code: int) -> None
         assert os.read(terminal, 5) == b"ready"
         os.close(terminal)
     assert program.returncode == exit_code
+
+
+def test_a_program_that_is_slow_to_stop_names_the_way_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    records: Queue[logging.LogRecord] = Queue()
+    monkeypatch.setattr(logging.getLogger(participant.__name__), "handlers", [QueueHandler(records)])
+    monkeypatch.setattr(participant, "_SLOW_STOP_SECONDS", 0)
+    with participant._stop_on_signals(threading.Event()):
+        signal.raise_signal(signal.SIGINT)
+        assert "second Ctrl-C" in records.get(timeout=60).getMessage()

@@ -216,3 +216,10 @@ def test_a_swarms_record_is_due_from_the_claim_that_completes_its_eighth() -> No
 
     assert not is_stalled_after([0, 0, 99_999])
     assert is_stalled_after([0, 0, 0, 99_999])
+
+
+def test_a_worker_cannot_mistake_the_reason_of_another_for_its_own() -> None:
+    statuses = verifier_status("working"), worker_status("skipping", 5, reason="this worker's step 25 was refused")
+
+    wait = explain(accepted_job([0], replicas=2, rounds=2), *statuses, seconds=1)
+    assert wait == Wait(skips=("A worker skips the job: that worker's step 25 was refused.",))
