@@ -43,13 +43,16 @@ def train_side_by_side(runs: Mapping[str, Run], *, seconds: float) -> None:
     Each job trains at least one round. After that, no round begins once the time is up.
     """
     began_at = time.monotonic()
-    while True:
-        case = min(runs, key=lambda name: runs[name].steps)
+    active = list(runs)
+    while active:
+        case = min(active, key=lambda name: runs[name].steps)
         run = runs[case]
         is_late = time.monotonic() - began_at >= seconds
         if run.is_done or (is_late and run.rounds > 0):
             return
         run.advance()
+        if run.has_diverged:
+            active.remove(case)
         print(f"{time.monotonic() - began_at:5.0f} s  {case}: {_describe_progress(run)}", file=sys.stderr)
 
 
@@ -88,8 +91,11 @@ def _describe_cheats(run: VerifiedRun) -> Iterator[list[object]]:
 
 def print_results(runs: Mapping[str, Run]) -> None:
     """Print the losses at the most steps that all jobs have evaluated, and what each verifier has found."""
-    steps = min(max(run.losses) for run in runs.values())
-    losses = [[case, f"{run.loss_at(steps):.3f}", run.merged_lies, run.rounds] for case, run in runs.items()]
+    steps = min((max(run.losses) for run in runs.values() if not run.has_diverged), default=0)
+    losses = []
+    for case, run in runs.items():
+        loss = "diverged" if run.has_diverged else f"{run.loss_at(steps):.3f}"
+        losses.append([case, loss, run.merged_lies, run.rounds])
     print_table(["case", f"validation loss at step {steps}", "false updates merged", "rounds"], losses)
 
     verified = {case: run for case, run in runs.items() if isinstance(run, VerifiedRun)}

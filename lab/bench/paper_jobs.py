@@ -38,6 +38,7 @@ from sentinel_market.train.data.corpus import Corpus
 from sentinel_market.train.engine.batches import Batch
 from sentinel_market.train.engine.checkpoint import Checkpoint
 from sentinel_market.train.engine.inputs import train_batch, training_config, validation_batch
+from sentinel_market.train.engine.tensors import NonFiniteError
 from sentinel_market.utils.errors import FatalError
 from sentinel_market.verification.audit import AuditResult, audit_claim
 from sentinel_market.verification.ema_check import EmaResult
@@ -108,6 +109,7 @@ class Run(ABC):
         losses: The validation loss in nats, by the steps so far.
         lies: The rounds in which each cheat has lied.
         merged_lies: The false updates that have been merged.
+        has_diverged: Whether a step has given NaN or Inf, which ends a job without a verifier.
     """
 
     def __init__(self, setup: Setup) -> None:
@@ -120,6 +122,7 @@ class Run(ABC):
         self.losses: dict[int, float] = {}
         self.lies = Counter[LeaseId]()
         self.merged_lies = 0
+        self.has_diverged = False
 
     @property
     def is_done(self) -> bool:
@@ -130,8 +133,11 @@ class Run(ABC):
         """Train one round."""
         # The noise of the attacks must not depend on the other jobs in this process.
         torch.manual_seed(1_000_000 * self.setup.seed + self.rounds)
-        with class_settings(1):
-            self._train_round()
+        try:
+            with class_settings(1):
+                self._train_round()
+        except NonFiniteError:
+            self.has_diverged = True
         self.rounds += 1
 
     def loss_at(self, steps: int) -> float:

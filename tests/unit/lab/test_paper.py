@@ -6,9 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from lab.attacks.swarm import SwarmCheat
 from lab.bench.paper import describe_checks, print_results, start_run, train_side_by_side
 from lab.bench.paper_figure import draw_losses
 from lab.bench.paper_jobs import Setup, VerifiedRun
+from tests.support.scripted_job import overflow
 
 pytestmark = pytest.mark.slow
 
@@ -36,3 +38,15 @@ def test_jobs_that_run_out_of_time_still_report(tmp_path: Path, capsys: pytest.C
 
     assert [run.rounds for run in runs.values()] == [1, 1]
     assert "0 of 2" in capsys.readouterr().out
+
+
+def test_a_job_that_diverges_does_not_stop_the_others(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(SwarmCheat, "falsify", lambda _cheat, _cursor, tensor: overflow(tensor))
+    runs = {case: start_run(case, Setup(stages=2, replicas=3, rounds=2), tmp_path) for case in ("clean", "undefended")}
+    train_side_by_side(runs, seconds=float("inf"))
+    print_results(runs)
+
+    assert runs["clean"].is_done
+    assert "diverged" in capsys.readouterr().out

@@ -94,7 +94,6 @@ def test_the_checksum_is_exact_with_gains_and_biases(tmp_path: Path) -> None:
     assert measure_checksums(tmp_path, "llama-3.2", changes, bits=32) == pytest.approx([1, 1, 1], abs=1e-6)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("model_type", GAIN_OFFSETS)
 def test_the_identity_holds_in_each_family_with_a_checksum(tmp_path: Path, model_type: str) -> None:
     family = next(name for name, config in ALL_CONFIGS.items() if config["model_type"] == model_type)
@@ -108,7 +107,6 @@ def test_the_checksum_survives_quantization(tmp_path: Path) -> None:
     assert min(checksums) > 0.8
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("family", "is_tied", "count"), [("llama-3.2", True, 1), ("gemma-2", False, 0)])
 def test_a_stage_without_the_identity_has_no_checksum(tmp_path: Path, family: str, is_tied: bool, count: int) -> None:
     assert len(measure_checksums(tmp_path, family, {"tie_word_embeddings": is_tied})) == count
