@@ -25,6 +25,7 @@ verifier one audit and an honest worker nothing. The audit also tells the EMA ch
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import median
@@ -57,7 +58,7 @@ FALSE_ALARMS_PER_ROUND = 0.05
 """The same target for a swarm: the honest steps flagged in a round, however many replicas it has."""
 
 MAX_FENCE = 12.0
-"""The upper limit of `Baseline.fence`. Without a limit, a cheat could blind the EMA check by provoking flags."""
+"""The upper limit of a fence. Without a limit, a cheat could blind the EMA check by provoking flags."""
 
 STEP_EXPONENT = 0.75
 """An update of n local steps is divided by this power of n. Its norm grows with a power between 1/2 and 1."""
@@ -69,7 +70,7 @@ OWN_ROWS_COSINE = "own_rows_cosine"
 _WINDOW_SIZE = 32
 # A swarm's window spans this many rounds, because the tensors of one round share their weights and vary too little.
 _WINDOW_ROUNDS = 8
-# A false positive multiplies the fence of its stream by about this factor.
+# A false positive multiplies its metric's fence by about this factor.
 _FENCE_GROWTH = 1.5
 _MIN_FENCE = 3.0
 # A batch that the model has memorized has a far smaller gradient, so the lower threshold gets this much slack.
@@ -235,18 +236,24 @@ def update_baselines(
 def _adapt_fences(
     baselines: Mapping[TensorStream, Baseline], observations: Sequence[Observation], target_rate: float
 ) -> dict[TensorStream, Baseline]:
-    """Widen the fence of each stream with a false positive, and narrow the others a little.
+    """Widen each fence with a false positive, and narrow the others a little.
 
-    Widening and narrowing cancel out when each stream causes an equal share of the target rate.
+    Widening and narrowing cancel out when a fence causes its stream's equal share of the target rate.
     """
-    streams = {observation.stream for observation in observations if observation.thresholds}
-    false_positives = {observation.stream for observation in observations if _find_flag(observation, None)}
-    adapted = {}
-    for stream in streams:
-        share = target_rate / len(streams)
-        exponent = 1 - share if stream in false_positives else -share
-        fence = baselines[stream].fence * math.pow(_FENCE_GROWTH, exponent)
-        adapted[stream] = replace(baselines[stream], fence=min(max(fence, _MIN_FENCE), MAX_FENCE))
+    has_false_positive: dict[tuple[TensorStream, str], bool] = defaultdict(bool)
+    for observation in observations:
+        for name, (lower, upper) in observation.thresholds.items():
+            is_outside = not lower <= observation.metrics[name] <= upper
+            has_false_positive[observation.stream, METRICS[name].fence_group] |= is_outside
+
+    adapted = {stream: baselines[stream] for stream, _ in has_false_positive}
+    for (stream, group), must_widen in has_false_positive.items():
+        baseline = adapted[stream]
+        share = target_rate / len(adapted)
+        exponent = 1 - share if must_widen else -share
+        fence = baseline.get_fence(group) * math.pow(_FENCE_GROWTH, exponent)
+        fence = min(max(fence, _MIN_FENCE), MAX_FENCE)
+        adapted[stream] = replace(baseline, fences={**baseline.fences, group: fence})
     return adapted
 
 
@@ -294,7 +301,8 @@ def _observe(stream: TensorStream, summary: TensorSummary, baseline: Baseline | 
         # So the thresholds, most of which are logarithms, move apart by log(k) / 4.
         slack = abs(math.log(steps / median(baseline.steps))) / 4
         for name, quartiles in _compute_quartiles(baseline, metrics).items():
-            lower, upper = _compute_thresholds(stream, METRICS[name], quartiles, fence=baseline.fence)
+            metric = METRICS[name]
+            lower, upper = _compute_thresholds(stream, metric, quartiles, fence=baseline.get_fence(metric.fence_group))
             thresholds[name] = (lower - slack, upper + slack)
             usual[name] = sum(quartiles) / 2
     return Observation(

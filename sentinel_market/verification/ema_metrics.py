@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final, NamedTuple
 
@@ -30,6 +30,7 @@ _LOSS_OFFSET = 1.0
 # These kinds of tensor have one number for each target or completion.
 _LISTS = ("losses", "rewards", "lengths")
 MAX_ROWS = 1024
+_INITIAL_FENCE = 4.0
 _COHERENCE_TOKENS = 256
 _NUM_PROJECTIONS = 8
 _NUM_QUANTILES = 9
@@ -85,7 +86,7 @@ class Baseline:
         quantiles: The EMA of `TensorSummary.quantiles`.
         window: The metrics of the most recent tensors, the oldest first.
         steps: The number of steps behind each tensor of `window`. Only local steps make it more than 1.
-        fence: The k of Tukey's fences, in interquartile ranges. `ema_check.update_baselines` adapts it.
+        fences: The k of Tukey's fences, in interquartile ranges, for each `Metric.fence_group` that has adapted.
         token_table: The EMA of `TensorSummary.token_table`. Only the first stage's activations have one.
     """
 
@@ -93,8 +94,12 @@ class Baseline:
     quantiles: Tensor
     window: tuple[Mapping[str, float], ...] = ()
     steps: tuple[int, ...] = ()
-    fence: float = 4.0
+    fences: Mapping[str, float] = field(default_factory=dict)
     token_table: TokenTable | None = None
+
+    def get_fence(self, group: str) -> float:
+        """Return the k of a group of metrics. `ema_check.update_baselines` adapts it."""
+        return self.fences.get(group, _INITIAL_FENCE)
 
 
 @dataclass(frozen=True)
@@ -111,7 +116,9 @@ class Metric:
         measures_size: Whether the metric is proportional to the tensor. A gradient then gets a far lower threshold.
         min_range: The smallest interquartile range that the thresholds assume, after the logarithm. A short window
             can be tighter than the next honest value.
-        fence_share: The share of `Baseline.fence` that the thresholds use.
+        fence_share: The share of its group's fence that the thresholds use.
+        fence_group: The metrics of a group share one adaptive fence. A metric with false positives of its own needs
+            its own group, or they would widen the thresholds of the others.
     """
 
     compute: Callable[[TensorSummary, Baseline], Tensor | None]
@@ -121,6 +128,7 @@ class Metric:
     measures_size: bool = False
     min_range: float = 0.1
     fence_share: float = 1.0
+    fence_group: str = "common"
 
 
 def _root_mean_square(summary: TensorSummary, _baseline: Baseline) -> Tensor:
@@ -214,13 +222,24 @@ METRICS: Final[Mapping[str, Metric]] = {
         fence_share=0.5,
     ),
     "token_cosine": Metric(
-        _token_cosine, kinds=("activation",), uses_baseline=True, is_logarithm=False, min_range=0.08, fence_share=0.5
+        _token_cosine,
+        kinds=("activation",),
+        uses_baseline=True,
+        is_logarithm=False,
+        min_range=0.08,
+        fence_share=0.5,
+        fence_group="token_cosine",
     ),
     "target_cosine": Metric(
-        _target_cosine, kinds=("input_gradient",), is_logarithm=False, min_range=0.04, fence_share=0.5
+        _target_cosine,
+        kinds=("input_gradient",),
+        is_logarithm=False,
+        min_range=0.04,
+        fence_share=0.5,
+        fence_group="target_cosine",
     ),
-    "coherence": Metric(_coherence, kinds=("input_gradient",), fence_share=0.75),
-    "checksum": Metric(_checksum, kinds=("gradient",), is_logarithm=False, min_range=0.04),
+    "coherence": Metric(_coherence, kinds=("input_gradient",), fence_share=0.75, fence_group="coherence"),
+    "checksum": Metric(_checksum, kinds=("gradient",), is_logarithm=False, min_range=0.04, fence_group="checksum"),
 }
 """All metrics, by name. A name has at most 24 characters of a-z, 0-9 and _.
 

@@ -166,8 +166,10 @@ def test_false_positives_widen_only_their_own_stream_and_only_up_to_a_limit() ->
     # Rare outliers leave the quartiles alone, so each one is flagged.
     after, flagged = learn([step(1e6 if index % 8 == 0 else 1.0) for index in range(160)], before)
     assert sum(flagged) == 20
-    assert after[TensorStream(1, "losses")].fence == pytest.approx(MAX_FENCE, rel=0.02)
-    assert after[TensorStream(0, "activation")].fence < before[TensorStream(0, "activation")].fence
+    assert after[TensorStream(1, "losses")].get_fence("common") == pytest.approx(MAX_FENCE, rel=0.02)
+    assert after[TensorStream(0, "activation")].get_fence("common") < before[TensorStream(0, "activation")].get_fence(
+        "common"
+    )
     assert run_ema_check(after, step(30.0)).flags
 
 
@@ -297,3 +299,13 @@ def test_the_coherence_flags_false_gradients_although_honest_norms_vary_widely(a
     assert not run_ema_check(baselines, step(gradient(1))).flags
     false = PAPER_ATTACKS[attack](gradient(1), TensorHistory(history=[]))
     assert [flag.metric for flag in run_ema_check(baselines, step(false)).flags] == ["coherence"]
+
+
+def test_false_alarms_of_the_coherence_do_not_blind_the_distances() -> None:
+    def step(rank: int, scale: float = 1.0) -> list[Update]:
+        gradient = torch.randn(1, 128, rank) @ torch.randn(rank, 256)
+        return [Update((MicrobatchOutput(input_gradient=scale * gradient / gradient.std()),), None)]
+
+    baselines, flagged = learn([step(16 if index % 10 == 9 else 1024) for index in range(40)])
+    assert sum(flagged) >= 3
+    assert run_ema_check(baselines, step(1024, scale=2.5)).flags
