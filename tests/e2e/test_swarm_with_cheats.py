@@ -63,11 +63,13 @@ def test_exactly_the_cheats_are_slashed_and_the_model_learns_as_without_them(tmp
         while True:
             time.sleep(2)
             network.require_alive()
-            feed.poll()
             job = network.reader.market.get_job(job_id)
             assert not job.has_ended or job.recorded_steps == clean.steps
             records = network.reader.market.list_records(job)
             start_workers(list_replacements(records))
+            if not job.has_ended:
+                continue
+            feed.poll()  # The owner may read a job only once it has a report.
             losses = {signed.message.steps: signed.message for signed in feed.messages(ValidationLossMessage)}
             accused = {signed.message.accused for signed in feed.messages(FindingMessage)}
             slashed = {slash.report.accused for slash in network.reader.court.list_slashes(job)}
